@@ -253,7 +253,7 @@ cdef class Items:
 cdef class TransactionBase:
     """The part of `Transaction` that most commands need. The subclass handles errors and uncommon cases."""
 
-    cdef readonly dict spaces, drafts, _loaded
+    cdef readonly dict spaces_before, spaces, drafts, _loaded
     cdef readonly list writes
     cdef readonly object revision, definition, context, scope
     cdef public bint is_open
@@ -263,7 +263,7 @@ cdef class TransactionBase:
 
     def __init__(self, definition, dict spaces not None, context, revision=0):
         versioning = context.versioning
-        self.spaces = spaces.copy()
+        self.spaces_before, self.spaces = spaces, spaces.copy()
         self.revision = revision
         self.writes = []
         self.definition = definition
@@ -284,7 +284,7 @@ cdef class TransactionBase:
                 for name, value in PyObject_GenericGetDict(draft, NULL).items():
                     if self.is_upgrade or not self.write_loaded(path, name, value, placed):
                         self._write_attribute(path, name, value, placed)
-            self.scope.finish(result)
+            self.scope.finish(result, self)
             return result
         finally:
             running.source, self.is_open = None, False

@@ -66,7 +66,7 @@ cdef class ScopeBase:
 
     cdef readonly object _codec, _registry, _versioning
     cdef readonly dict _seen, _unknown
-    cdef readonly list unread, _reads, _changed, _unchanged
+    cdef readonly list unread, _reads, _changed
     cdef readonly bint _is_argument
     cdef public object _mixed
     cdef _Plans plans
@@ -77,7 +77,7 @@ cdef class ScopeBase:
         self.plans = plans_of(self._registry)
         self._versioning = versioning
         self._seen, self._unknown = {}, {}
-        self.unread, self._reads, self._changed, self._unchanged = [], [], [], []
+        self.unread, self._reads, self._changed = [], [], []
 
     def decode(self, data):
         """Decode a record. Raises `DecodeError`."""
@@ -110,7 +110,6 @@ cdef class ScopeBase:
         except Exception as error:
             self._raise_encode_error(error, value)
         if old is not None and (new == old or (self._mixed is not None and self._is_equivalent(old, new))):
-            self._unchanged.append(value)
             return old
         self._changed.append(value)
         return new

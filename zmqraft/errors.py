@@ -245,8 +245,9 @@ class ReplicaFailedError(RequestError):
 class HistoryLostError(RequestError):
     """A watch cannot continue without skipping changes.
 
-    The watcher has fallen behind the retained history, the table was dropped, or the cluster was recovered or restored
-    to an earlier state. Discard what the watch has delivered, and start a new one without a revision.
+    The watcher has fallen behind the retained history or an upgrade, the table was dropped, or the cluster was
+    recovered or restored to an earlier state. Discard what the watch has delivered, and start a new one without a
+    revision.
     """
 
 

@@ -19,6 +19,7 @@ from zmqraft import (
     Client,
     CommandError,
     ConfigurationError,
+    HistoryLostError,
     KeyValue,
     Replicated,
     RequestTimeoutError,
@@ -192,7 +193,8 @@ def test_old_caller_is_refused_after_upgrade_except_for_retries(single: Cluster)
     deploy(single, Prices)
     client, observer = single.client().options(object="Counter"), single.observer({"Counter": (old := Prices())})
     watch = client.watch(Prices, "prices")
-    assert next(watch).value == 2
+    first = next(watch)
+    assert first.value == 2
     assert client.options(idempotency_key="first").apply(Prices.put, 3) == next(watch).value == 3
     deploy(single, PricesInCents)
     observer.refresh()
@@ -204,6 +206,8 @@ def test_old_caller_is_refused_after_upgrade_except_for_retries(single: Cluster)
             call()
     assert client.options(idempotency_key="first").apply(Prices.put, 3) == 3
     assert client.query(PricesInCents.get) == 300
+    with pytest.raises(HistoryLostError, match="predate the upgrade"):
+        next(client.watch(PricesInCents, "prices", revision=first.revision))
 
 
 def user_class(*fields: Any) -> type:

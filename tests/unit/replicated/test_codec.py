@@ -541,6 +541,45 @@ def test_flag_does_not_grow_with_its_alias(module: Any, base: Any) -> None:
     assert module.Codec([], [new]).decode(record) == [new.READ | new.WRITE, new(0)]
 
 
+def test_flag_with_bits_of_its_own_is_stored_by_name(module: Any) -> None:
+    old = enum.Flag("Role", {"READ": 1, "WRITE": 3, "ADMIN": 7})
+    new = enum.Flag("Role", {"READ": 1, "COMMENT": 3, "WRITE": 7, "ADMIN": 15})
+    assert module.Codec([], [new]).decode(module.Codec([], [old]).encode([old.WRITE, old.ADMIN])) == [
+        new.WRITE,
+        new.ADMIN,
+    ]
+
+
+def test_default_is_converted_as_for_a_new_instance() -> None:
+    old = make_class("dataclass")
+    for cls in (
+        attrs.make_class("Hold", {"count": attrs.field(default="1", converter=int)}),
+        pydantic.create_model("Hold", count=(int, pydantic.Field("1", validate_default=True))),
+    ):
+        assert Codec([], [cls]).decode(Codec([], [old]).encode(old())).count == 1
+
+
+def test_class_that_runs_code_is_a_volatile_factory() -> None:
+    class Hooked(pydantic.BaseModel):
+        def model_post_init(self, _: Any) -> None: ...
+
+    @dataclass(init=False)
+    class Custom:
+        def __init__(self) -> None: ...
+
+    cls = make_class("dataclass", hooked=Hooked, custom=Custom, plain=Model)
+    assert Codec([], [cls]).shapes["Hold"].volatile_names == {"hooked", "custom"}
+
+
+def test_validated_assignment_keeps_unknown_fields(module: Any) -> None:
+    versions = Versions(module, "dataclass")
+    old = pydantic.dataclasses.dataclass(config={"validate_assignment": True})(make_class("dataclass", "user"))
+    scope = module.Codec([], [old]).scope()
+    (hold,) = scope.decode(versions.record)
+    hold.user = "bob"
+    assert versions.new.decode(scope.encode(hold)) == versions.New("bob", Color.RED)
+
+
 def test_extra_of_a_model_becomes_its_field(module: Any) -> None:
     old = pydantic.create_model("Hold", __config__={"extra": "allow"})
     record = module.Codec([], [old]).encode(old(color="red"))

@@ -110,7 +110,9 @@ def outcome(function: Callable[[Any], object], value: Any) -> object:
         return type(error)
 
 
-@pytest.mark.parametrize("value", [*examples(), [1, 2], {1, 2}, {"a": [Slotted(1)]}, Parcel(1)], ids=ascii)
+@pytest.mark.parametrize(
+    "value", [*examples(), [1, 2], {1, 2}, {"a": [Slotted(1)]}, Parcel(1)], ids=lambda each: type(each).__name__
+)
 def test_read_only_value_gives_same_output(value: Any) -> None:
     frozen = read(value)
     functions = JSON | OTHERS
@@ -130,7 +132,9 @@ def test_every_library_accepts_read_only_value() -> None:
     assert orjson.dumps(read([Box(1), Slotted(2)])) == b'[{"content":1,"tags":[]},{"content":2}]'
 
 
-@pytest.mark.parametrize("plain", [{}, {"a": Box(1)}, {1: 2}, [], [1, 2], ["ab"], [("a", 1), ("a", 2)]], ids=repr)
+@pytest.mark.parametrize(
+    "plain", [{}, {"a": Box(1)}, {1: 2}, [], [1, 2], ["ab"], [("a", 1), ("a", 2)]], ids=lambda each: type(each).__name__
+)
 def test_collection_gives_same_output_or_raises(plain: Any) -> None:
     snapshot = read(Table(plain) if isinstance(plain, dict) else Queue(plain))
     for function in JSON.values():
@@ -140,7 +144,9 @@ def test_collection_gives_same_output_or_raises(plain: Any) -> None:
     assert (type(cached(snapshot)), cached(snapshot)) == (type(snapshot), plain)
 
 
-@pytest.mark.parametrize("value", [[1], {"a": 1}, {1}, Box(1), Slotted(1), Crate(1), Model()], ids=repr)
+@pytest.mark.parametrize(
+    "value", [[1], {"a": 1}, {1}, Box(1), Slotted(1), Crate(1), Model()], ids=lambda each: type(each).__name__
+)
 def test_only_type_tells_read_only_value_from_stored_one(value: Any) -> None:
     frozen, cls = read(value), type(value)
     dispatch = functools.singledispatch(lambda _: False)
@@ -153,7 +159,11 @@ def test_only_type_tells_read_only_value_from_stored_one(value: Any) -> None:
             pytest.fail("the class pattern does not match")
 
 
-@pytest.mark.parametrize("value", [(1,), frozenset({1}), Pair(1), Point(1), values.FrozenModel(content=1)], ids=repr)
+@pytest.mark.parametrize(
+    "value",
+    [(1,), frozenset({1}), Pair(1), Point(1), values.FrozenModel(content=1)],
+    ids=lambda each: type(each).__name__,
+)
 def test_immutable_value_keeps_its_type(value: Any) -> None:
     assert type(read(value)) is type(value)
 

@@ -259,6 +259,74 @@ def test_old_leader_passes_on_new_field(old: type) -> None:
     assert call(leader, app(run=run), new) == new("ada", True)
 
 
+@pytest.mark.parametrize("is_leader_old", [False, True])
+@pytest.mark.parametrize("plain", [False, True])
+def test_keeping_the_old_instance_elsewhere_does_not_permit_its_replacement(is_leader_old: bool, plain: bool) -> None:
+    def run(self: Any, value: Any, key: str) -> None:
+        self.seats["previous"] = self.seats.pop("A1")
+        self.seats[key] = value
+
+    old, new = hold("user"), hold("user", ("paid", bool, False))
+    store = stored(new, seats=(dict if plain else Table)({"A1": new("ada", True)}))
+    leader = Leader(app(run=run), store, types=[old if is_leader_old else new])
+    with pytest.raises(SchemaError, match="would drop the stored field 'paid'"):
+        call(leader, app(run=run), old, old("bob"), "A1")
+    call(leader, app(run=run), old, None, "A1")
+
+
+def test_timer_remembers_that_its_caller_lacked_a_field() -> None:
+    def run(self: Any, value: Any, delay: Any = None) -> None:
+        if delay is None:
+            self.seats[1] = value
+        else:
+            self.call_later(delay, self.run, value)
+
+    old, new = hold("user"), hold("user", ("paid", bool, False))
+    leader = Leader(code := app(run=run, seats=Table({1: new("ada", True)})), types=[new])
+    call(leader, app(run=run), old, old("bob"), 1)
+    leader.pass_time(2)
+    assert (code.seats[1], leader.store.space(timers.WAITING).length) == (new("ada", True), 1)
+
+
+@pytest.mark.parametrize("old", OLD_HOLDS, ids=["dataclass", "tuple"])
+def test_exception_of_old_leader_has_new_field(old: type) -> None:
+    def run(self: Any) -> None:
+        raise ValueError(*self.seats)
+
+    second, third = hold("user", ("paid", bool, False)), hold("user", ("paid", bool, True))
+    leader = Leader(app(run=run), stored(second, seats=[second("ada", True)]), types=[old])
+    leader = Leader(code := app(run=lambda self: self.seats.append(old("bob"))), leader.store, types=[old])
+    leader.apply(code.run)
+    with pytest.raises(ValueError, match="ada") as raised:
+        call(Leader(app(run=run), leader.store, types=[old]), app(run=run), third)
+    assert raised.value.args == (third("ada", True), third("bob", False))
+
+
+def test_recorded_default_is_checked_and_migrated_like_a_stored_value() -> None:
+    def types(*fields: Any) -> list[type]:
+        prefs = make_dataclass("Prefs", fields, frozen=True)
+        return [hold("user", ("prefs", Any, prefs(*fields[:1]) if fields == ("zone",) else prefs())), prefs]
+
+    def upgrade(self: Any, _: int) -> None:
+        object.__setattr__(self.seats[1].prefs, "zone", "UTC")
+
+    store = stored(first := hold("user"), seats=Table({1: first("ada")}))
+    store = Leader(app(seats=Table()), store, types=types()).store
+    with pytest.raises(SchemaError, match="Prefs has no field zone"):
+        report(app(seats=Table()), store, *types("zone")).verify()
+    Leader(code := app(2, upgrade, seats=Table()), store, types=types("zone"))
+    assert code.seats[1].prefs.zone == "UTC"
+    Leader(code := app(seats=Table()), store, types=types(("id", Any, field(default_factory=uuid4))))
+    assert code.seats[1].prefs.id == code.seats[1].prefs.id
+
+
+def test_unread_data_does_not_hide_unreadable_data() -> None:
+    old, box = hold("user"), make_dataclass("Box", ["gone"])
+    store = stored(old, box, a=old("ada"), b=box(old("bob")), seats=Table({1: old("eve")}))
+    with pytest.raises(SchemaError, match=r"App\.seats\[1\]"):
+        report(app(b=0, seats=Table()), store, hold("user", "email"), make_dataclass("Box", [])).verify()
+
+
 def test_new_caller_gets_no_default_for_field_that_old_leader_has_left_out() -> None:
     def run(self: Any) -> Any:
         return replace(self.seats[1], user="***")
@@ -440,7 +508,7 @@ def test_old_shape_does_not_outlive_upgrade_in_timer_or_result() -> None:
     old, new = hold("dollars"), hold(("cents", int, 0))
     leader = Leader(code := app(run=run, orders=[]), types=[old])
     leader.apply(code.run, key="k")
-    with pytest.raises(SchemaError, match=r"has the field Hold\.cents instead of dollars"):
+    with pytest.raises(SchemaError, match=r"has the field Hold\.cents, which needs the upgraded data"):
         call(Leader(app(run=run), leader.store, types=[hold(("dollars", int, 0))]), app(2, run=run), new, new(1200))
     leader = Leader(code := app(2, run=run, orders=[]), leader.store, types=[new])
     leader.pass_time(2)
@@ -448,6 +516,9 @@ def test_old_shape_does_not_outlive_upgrade_in_timer_or_result() -> None:
     assert call(leader, app(run=run), old, key="k") == old(12)
     with pytest.raises(DecodeError, match=r"has succeeded.*left out the field cents"):
         leader.apply(code.run, key="k")
+    leader.apply(code.run, 1, key="new")
+    with pytest.raises(DecodeError, match=r"has succeeded.*the caller has version 1"):
+        call(leader, app(run=run), old, 1, key="new")
 
 
 def test_version_of_nested_object_requires_that_of_outer_one() -> None:

@@ -7,13 +7,14 @@ decoding those records shows what is certain to fail. So code that equals the sc
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from functools import partial
 from typing import Final, NamedTuple
 
 from zmqraft.errors import DecodeError, SchemaError
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.codec import Census
 from zmqraft.replicated.store.codec.layout import ENUM_PREFIX
-from zmqraft.replicated.store.records import NESTED, QUEUE, TABLE, Space, Store, within
+from zmqraft.replicated.store.records import NESTED, QUEUE, TABLE, Space, Store
 from zmqraft.replicated.store.schema import (
     NO_SCHEMA,
     SCHEMAS,
@@ -99,22 +100,36 @@ def unreadable(definition: Definition, spaces: Mapping[str, Space]) -> list[Prob
         )
 
     names = [*unfilled, *(name for name in lacking if name not in codec.shapes)]
-    # Nothing reads the attributes that the code lacks.
-    orphans = _orphaned_attributes(definition, schema)
-    readable = {name: space for name, space in spaces.items() if not any(within(name, each) for each in orphans)}
     problems: dict[str, Problem] = {}
-    for name, key, data in scan_layouts(readable, definition.name, Census(names)) if names else ():
+    new_census = partial(Census, names, schema.defaults, codec.fields)
+    for name, key, data in (
+        scan_layouts(_reachable(definition, schema, spaces), definition.name, new_census()) if names else ()
+    ):
         path, item = (f"{name}.{key.decode()}", None) if name in definition.classes else (name, key)
-        if path in orphans or (item is not None and record_of(spaces, name) not in COLLECTIONS):
-            continue
         try:
             decode_at(codec.scope(versioning).decode, data, path, item)
         except DecodeError as error:
-            (census := Census(names)).add(data)
+            (census := new_census()).add(data)
             found = [is_new(cls, layout) for cls, layouts in census.found.items() if cls in names for layout in layouts]
             if found and not problems.get(cause := str(error).rpartition(" a value: ")[2], Problem("", False)).is_new:
                 problems[cause] = Problem(str(error), any(found))
     return [*problems.values()]
+
+
+def _reachable(definition: Definition, schema: Schema, spaces: Mapping[str, Space]) -> dict[str, Space]:
+    """Return the spaces without the attributes that the code lacks, which nothing reads."""
+    reachable = {
+        name: space
+        for name, space in spaces.items()
+        if name in definition.classes
+        or (name.rpartition(".")[0] in definition.classes and record_of(spaces, name) in COLLECTIONS)
+    }
+    for orphan in _orphaned_attributes(definition, schema):
+        path, _, name = orphan.rpartition(".")
+        reachable.pop(orphan, None)
+        if path in reachable:
+            reachable[path] = reachable[path].write(name.encode(), None)
+    return reachable
 
 
 def _unfilled(definition: Definition, schema: Schema, spaces: Mapping[str, Space]) -> Iterator[str]:

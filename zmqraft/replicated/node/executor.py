@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from zmqraft.errors import AccessDeniedError, CommandError, IdempotencyKeyError, SchemaError, shown
+from zmqraft.errors import AccessDeniedError, CommandError, DecodeError, IdempotencyKeyError, SchemaError, shown
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated.node import manifests, migration, sessions
 from zmqraft.replicated.node.clock import UPTIME_STEP_MAX, LeaderClock
@@ -373,8 +373,8 @@ class Executor:
     def _call(self, name: str, key: bytes | None, arguments: bytes, caller: Caller, code: bytes) -> Steps[bytes]:
         if key is not None:
             try:
-                result = sessions.recall(self._spaces, key, name, self._services.limits)
-            except IdempotencyKeyError as error:
+                result = sessions.recall(self._spaces, key, name, code, self._services.limits)
+            except (IdempotencyKeyError, DecodeError) as error:
                 return refusal(error)
             if result is not None:
                 return result
@@ -383,7 +383,7 @@ class Executor:
         outcome = yield from self._run_command(name, arguments, caller, None, code)
         if key is not None and outcome.error is None:
             writes = WriteSet(self._spaces)
-            sessions.remember(writes, key, outcome.result, self._time_us)
+            sessions.remember(writes, key, name, outcome.result, self._time_us)
             self._keep(writes)
         return outcome.result
 

@@ -210,19 +210,22 @@ class Invoker:
                 remedy = "raise ObjectLimits.upgrade_size" if is_bulk else "split the work into several commands"
                 raise CommandError(f"{name} would write {size} bytes, but the limit is {size_max}; {remedy}")
         except BaseException as error:
-            return self._failure(name, codec, error)
+            return self._failure(name, codec, transaction.scope, error)
         return Outcome(result, None, record)
 
     def _run_query(self, name: str, target: Target, view: View, arguments: bytes, code: bytes) -> Outcome:
         definition, path, function = target
-        codec, running.source = definition.codec, view
+        codec, scope, running.source = definition.codec, None, view
         try:
             with view.querying() as pin:
                 reader = view.reader(path, pin.store.spaces, code)
-                value = as_result(function(view.instance(path), **reader.scope.decode_arguments(arguments)))
-            return Outcome(_encode_result(reader.scope, name, value))
+                try:
+                    value = as_result(function(view.instance(path), **reader.scope.decode_arguments(arguments)))
+                finally:
+                    scope = reader.scope
+            return Outcome(_encode_result(scope, name, value))
         except BaseException as error:
-            return self._failure(name, codec, error)
+            return self._failure(name, codec, scope, error)
         finally:
             running.source = None
 
@@ -257,15 +260,15 @@ class Invoker:
             counters.slow += 1
             self._incidents[name, "slow"] = (self._now(), f"{seconds * 1e3:.0f} ms")
 
-    def _failure(self, name: str, codec: Codec, error: BaseException) -> Outcome:
+    def _failure(self, name: str, codec: Codec, scope: Scope | None, error: BaseException) -> Outcome:
         # Describing an exception runs application code, and an exception from a job would stop the peer.
         try:
-            return self._describe(name, codec, error)
+            return self._describe(name, codec, scope, error)
         except BaseException:
             message = f"{name} raised {type(error).__name__}, whose details cannot be read"
             return Outcome(refusal(CommandError(message)), message, None, type(error).__name__)
 
-    def _describe(self, name: str, codec: Codec, error: BaseException) -> Outcome:
+    def _describe(self, name: str, codec: Codec, scope: Scope | None, error: BaseException) -> Outcome:
         frames = [
             f"{frame.f_code.co_filename}:{line}"
             for frame, line in traceback.walk_tb(error.__traceback__)
@@ -282,7 +285,7 @@ class Invoker:
         is_bug = isinstance(error, _BUGS) and not _is_deliberate(error.__traceback__)
         is_mismatch = isinstance(error, (DecodeError, SchemaError))
         return Outcome(
-            RAISED + codec.encode_error(error), text, None, type(error).__name__ + place, is_bug, is_mismatch
+            RAISED + codec.encode_error(error, scope), text, None, type(error).__name__ + place, is_bug, is_mismatch
         )
 
     def _explain(self, name: str, transaction: Transaction, seconds: float) -> None:

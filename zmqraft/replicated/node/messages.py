@@ -299,6 +299,7 @@ SKIPPED: Final = b"\5"
 _REFUSALS: Final = (
     errors.AccessDeniedError,
     errors.CommandError,
+    errors.DecodeError,
     errors.DiskFullError,
     errors.HistoryLostError,
     errors.IdempotencyKeyError,

@@ -16,6 +16,7 @@ import msgpack
 
 from zmqraft.errors import DecodeError, SchemaError
 from zmqraft.replicated.node import compatibility, manifests
+from zmqraft.replicated.store.codec import Census
 from zmqraft.replicated.store.keys import encode_key
 from zmqraft.replicated.store.records import EMPTY, MARKERS, TABLE, Space, within
 from zmqraft.replicated.store.schema import (
@@ -98,6 +99,7 @@ def _merged(definition: Definition, spaces: Mapping[str, Space]) -> Schema:
         schema.defaults | defaults,
         schema.filled_fields | filled,
         {name: names for name, names in retired.items() if names},
+        schema.upgraded_at,
     )
 
 
@@ -157,7 +159,11 @@ def _upgrade(definition: Definition, transaction: Transaction) -> None:
         transaction.run(run)
     finally:
         transaction.release()
-    _write_schema(transaction, definition.name, _upgraded(definition, transaction.spaces))
+    _write_schema(
+        transaction,
+        definition.name,
+        _upgraded(definition, transaction.spaces)._replace(upgraded_at=transaction.revision),
+    )
     if errors := compatibility.unreadable(definition, transaction.spaces):
         raise SchemaError(f"it would leave data that this code cannot read: {errors[0].text}")
 
@@ -192,7 +198,7 @@ def _convert(definition: Definition, path: str, key: bytes, marker: bytes) -> It
 
 def _backfill(definition: Definition, spaces: Spaces, classes: list[str]) -> Iterator[Step]:
     """Store a value for each missing field with a volatile default, in every record with an instance of ``classes``."""
-    class_names = [name.encode() for name in classes]
+    class_names = [name.encode() for name in Census(classes, definition.versioning(spaces()).defaults).names]
     errors: deque[DecodeError] = deque(maxlen=1)
 
     def rewrite(name: str, keys: list[bytes], transaction: Transaction) -> None:

@@ -14,16 +14,16 @@ from typing import Final, NamedTuple
 
 import msgpack
 
-from zmqraft.errors import IdempotencyKeyError
+from zmqraft.errors import DecodeError, IdempotencyKeyError, SchemaError
 from zmqraft.replicated.node.limits import ObjectLimits
 from zmqraft.replicated.node.messages import KEY_SIZE, returned, split_returned
 from zmqraft.replicated.store.codec import DIGEST_SIZE, Census, defaults_for
 from zmqraft.replicated.store.records import EMPTY, Space, WriteSet
-from zmqraft.replicated.store.schema import NO_SCHEMA, read_schema
+from zmqraft.replicated.store.schema import NO_SCHEMA, check_versions, decode_caller, read_schema
 
 #: `Session` by id.
 SESSIONS: Final = "#sessions"
-#: By the hash of an idempotency key, oldest first: the `Codec.fingerprint` of the call, and its result.
+#: By the hash of an idempotency key, oldest first: the `Codec.fingerprint` of the call, the versions, and its result.
 KEYS: Final = "#idempotency"
 
 _TIME_SIZE: Final = 8
@@ -81,11 +81,12 @@ def expire(writes: WriteSet, now_us: int, limits: ObjectLimits, count_max: int) 
     return True
 
 
-def recall(spaces: Mapping[str, Space], key: bytes, name: str, limits: ObjectLimits) -> bytes | None:
+def recall(spaces: Mapping[str, Space], key: bytes, name: str, code: bytes, limits: ObjectLimits) -> bytes | None:
     """Return the result of the first successful call with an idempotency key, or None if the call must run.
 
     Raises:
         IdempotencyKeyError: The key was used for another call, or the quota is exhausted.
+        DecodeError: The result is from a higher version than the caller's ``code``.
     """
     keys = spaces.get(KEYS, EMPTY)
     if (record := keys.get(key[:KEY_SIZE])) is None:
@@ -99,12 +100,17 @@ def recall(spaces: Mapping[str, Space], key: bytes, name: str, limits: ObjectLim
         raise IdempotencyKeyError(
             f"{name} was not run: its idempotency key was already used for another command or other arguments"
         )
+    versions, result = msgpack.unpackb(record[_TIME_SIZE + 2 * DIGEST_SIZE :])
+    try:
+        check_versions(decode_caller(code)[0], versions, "the caller")
+    except SchemaError as error:
+        raise DecodeError(f"the call has succeeded, but its result cannot be read: {error}") from None
     # The result may be from earlier code.
-    data, defaults = split_returned(record[_TIME_SIZE + 2 * DIGEST_SIZE :])
+    data, defaults = split_returned(result)
     schema = read_schema(spaces, name.partition(".")[0]) or NO_SCHEMA
     needed = defaults_for([data], schema.defaults)
     needed |= {cls: {**needed.get(cls, {}), **fields} for cls, fields in defaults.items()}
-    if schema.retired_fields and (census := Census(schema.retired_fields)).add(data):
+    if schema.retired_fields and (census := Census(schema.retired_fields, {})).add(data):
         for cls, retired in schema.retired_fields.items():
             # No upgrade has converted this instance, so a default would stand in for a renamed field.
             if any(layout.intersection(retired) for layout in census.found.get(cls, ())):
@@ -112,8 +118,10 @@ def recall(spaces: Mapping[str, Space], key: bytes, name: str, limits: ObjectLim
     return returned(data, needed)
 
 
-def remember(writes: WriteSet, key: bytes, result: bytes, now_us: int) -> None:
+def remember(writes: WriteSet, key: bytes, name: str, result: bytes, now_us: int) -> None:
     """Store the result of a successful call with an idempotency key."""
     if KEYS not in writes.spaces:
         writes.add((KEYS, None, True))
-    writes.put(KEYS, key[:KEY_SIZE], now_us.to_bytes(_TIME_SIZE) + key[KEY_SIZE:] + result)
+    versions = (read_schema(writes.spaces, name.partition(".")[0]) or NO_SCHEMA).versions
+    raised = {path: version for path, version in versions.items() if version != 1}
+    writes.put(KEYS, key[:KEY_SIZE], now_us.to_bytes(_TIME_SIZE) + key[KEY_SIZE:] + msgpack.packb((raised, result)))

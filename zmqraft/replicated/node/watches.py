@@ -266,6 +266,10 @@ class Watches:
                 self._refuse(group, f"the table was dropped at revision {dropped_at}")
             else:
                 changes = piece.select(group.space, group.watchers, group.revision)
+                schema = read_schema(state.store.spaces, group.space.partition(".")[0]) or NO_SCHEMA
+                if any(selected[0][0] < schema.upgraded_at for selected in changes.values()):
+                    self._refuse(group, f"its next changes predate the upgrade at revision {schema.upgraded_at}")
+                    continue
                 group.advance(piece.end, piece.revision)
                 self._send(group, changes, may_continue=True)
 

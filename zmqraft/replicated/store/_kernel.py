@@ -180,7 +180,7 @@ class TransactionBase:
         def _raise_unstorable(self, error: Exception | int, path: str, key: bytes | None) -> NoReturn: ...
 
     def __init__(self, definition: Any, spaces: dict[str, Any], context: Any, revision: int = 0) -> None:
-        self.spaces = spaces.copy()
+        self.spaces_before, self.spaces = spaces, spaces.copy()
         self.revision = revision
         self.writes: list[Any] = []
         self.definition = definition
@@ -203,7 +203,7 @@ class TransactionBase:
             for path, draft in self.drafts.items():
                 for name, value in attributes_of(draft).items():
                     self._write_attribute(path, name, value, placed)
-            self.scope.finish(result)
+            self.scope.finish(result, self)
             return result
         finally:
             running.source, self.is_open = None, False

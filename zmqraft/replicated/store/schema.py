@@ -115,6 +115,8 @@ class Schema(NamedTuple):
     filled_fields: dict[str, list[str]]
     #: The fields that upgrades have removed from the code.
     retired_fields: dict[str, list[str]]
+    #: The revision of the last upgrade, or 0.
+    upgraded_at: int = 0
 
 
 NO_SCHEMA: Final = Schema({}, [], {}, {}, {}, {})
@@ -175,7 +177,7 @@ def scan_layouts(spaces: Mapping[str, Space], root: str, census: Census) -> Iter
 
 def stored_layouts(spaces: Mapping[str, Space], root: str, names: Collection[str]) -> dict[str, set[frozenset[str]]]:
     """Return the `Census.found` of an object, for the classes with some names."""
-    census = Census(names)
+    census = Census(names, (read_schema(spaces, root) or NO_SCHEMA).defaults)
     for _ in scan_layouts(spaces, root, census) if names else ():
         pass
     return census.found

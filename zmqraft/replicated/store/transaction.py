@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final, NoReturn
 
@@ -84,6 +84,13 @@ class Transaction(TransactionBase, WriteSet):
         """Return the number of touched items and the path of the collection with the most."""
         collections = [items_of(value) for _, data, value in self._loaded.copy().values() if data in COLLECTIONS]
         return max(((len(items.touched), items.path) for items in collections), default=(0, ""))
+
+    def changed_records(self) -> Iterator[tuple[bytes | None, bytes | None]]:
+        """Iterate over the old and the new version of each value that was written or deleted."""
+        for name, key in {(name, key) for name, key, _ in self.writes if not name.startswith("#")}:
+            if key is not None:
+                old, new = (each.get(name, EMPTY).get(key) for each in (self.spaces_before, self.spaces))
+                yield None if old in MARKERS else old, None if new in MARKERS else new
 
     def release(self) -> None:
         """Close the transaction, and free its values in small steps. Millions at once would hold the GIL too long."""

@@ -135,7 +135,8 @@ class Coordination:
                 await app.process.sleep(0.1)
 
     def _may_lose_history(self) -> bool:
-        return self._history.is_recovered or any(peer.log.snapshot.index for peer in self._cluster.peers.values())
+        is_compacted = any(peer.log.snapshot.index for peer in self._cluster.peers.values())
+        return is_compacted or self._history.is_recovered or self._history.version > 1
 
     async def _watch(self, app: Application) -> None:
         """Check that the changes add up to each committed state in turn."""

@@ -13,8 +13,8 @@ finds the application's classes, and `registry` holds them. `encoded` examines v
 from __future__ import annotations
 
 import hashlib
-from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property, partial
@@ -25,7 +25,16 @@ from weakref import WeakValueDictionary
 from zmqraft.errors import DecodeError, SchemaError, shown
 from zmqraft.replicated.store.codec import layout
 from zmqraft.replicated.store.codec.discovery import find_classes
-from zmqraft.replicated.store.codec.encoded import Census, canonical, parse, render, unexpected_layouts
+from zmqraft.replicated.store.codec.encoded import (
+    Census,
+    canonical,
+    field_value,
+    field_values,
+    parse,
+    render,
+    unexpected_layouts,
+    without_fields,
+)
 from zmqraft.replicated.store.codec.exceptions import exception_classes, join_error, split_error
 from zmqraft.replicated.store.codec.kinds import RefusedError
 from zmqraft.replicated.store.codec.layout import MODEL_STATE, UNKNOWN, Node
@@ -39,6 +48,7 @@ __all__ = ["Census", "Codec", "Defaults", "Scope", "Versioning", "defaults_for",
 Defaults: TypeAlias = Mapping[str, Mapping[str, bytes]]
 #: The names of fields, by the name of their class.
 Fields: TypeAlias = Mapping[str, Iterable[str]]
+_Field: TypeAlias = tuple[Shape, str]
 
 #: The size of each half of `Codec.fingerprint`, in bytes.
 DIGEST_SIZE: Final = 16
@@ -128,14 +138,24 @@ class Codec:
         except Exception as error:
             raise _decode_error(error) from error
 
-    def encode_error(self, error: BaseException) -> bytes:
+    def encode_error(self, error: BaseException, scope: Scope | None = None) -> bytes:
         """Encode an exception, without the attributes that are unsupported or too large. Never raises."""
-        return self.encode(split_error(error, self._exceptions, self.encode))
+        defaults: dict[str, dict[str, bytes]] = {}
+
+        def encode(value: object) -> bytes:
+            data, needed = (scope or self.scope()).encode_result(value)
+            defaults.update({cls: _merge(defaults.get(cls, {}), each) for cls, each in (needed or {}).items()})
+            return data
+
+        return self.encode((split_error(error, self._exceptions, encode), defaults))
 
     def decode_error(self, data: bytes) -> Exception:
-        """Return an exception of the nearest known class, or a `CommandError` if there is none or it would mislead."""
+        """Return an exception of the original type or a known base class, or else a `CommandError`."""
         try:
-            return join_error(self.decode(data), self._exceptions, self.decode)
+            match self.decode(data):
+                case (parts, dict(defaults)):
+                    return join_error(parts, self._exceptions, partial(self.decode, defaults=defaults))
+            raise ValueError("malformed exception")
         except (DecodeError, ValueError) as error:
             return DecodeError(f"the command failed, but its exception cannot be decoded: {error}")
 
@@ -161,13 +181,15 @@ class Codec:
     def _adapt(
         self, shape: Shape, names: list[str], parts: list[Any], is_frozen: bool, defaults: Defaults = _NO_DEFAULTS
     ) -> Any:
-        return self._rebuild(shape, dict(zip(names, parts, strict=True)), defaults, is_frozen=is_frozen)[0]
+        decode = partial(self.decode, defaults=defaults, is_frozen=is_frozen)
+        return self._rebuild(shape, dict(zip(names, parts, strict=True)), defaults, decode, is_frozen=is_frozen)[0]
 
     def _rebuild(
         self,
         shape: Shape,
         stored: dict[str, Any],
         defaults: Defaults,
+        decode: Callable[[bytes], Any],
         *,
         is_frozen: bool = False,
         may_generate: bool = False,
@@ -181,9 +203,8 @@ class Codec:
         state, is_model = stored.pop(MODEL_STATE, None), isinstance(shape, ModelShape)
         unknown = {name: data for name, data in stored.items() if name not in shape.defaults}
         fields = {name: stored[name] for name in shape.names if name in stored}
-        decode = partial(self.decode, defaults=defaults)
         if state is not None and not is_model:
-            state = decode(state, is_frozen=is_frozen)
+            state = decode(state)
         given, extra, private = state or (tuple(stored), None, None)
         if extra:
             # To a model that lacks a field, that is an extra.
@@ -199,7 +220,7 @@ class Codec:
             if data is None and default is not None and (may_generate or name not in shape.volatile_names):
                 data = self.encode(default.make(fields))
             if data:
-                fields[name], filled[name] = decode(data, is_frozen=is_frozen), data
+                fields[name], filled[name] = decode(data), data
             elif not is_upgrade:
                 raise ValueError(_explain_missing(shape, name, data))
         parts = [fields.get(name, UNSET) for name in shape.names]
@@ -208,10 +229,16 @@ class Codec:
         value = shape.join_frozen(parts) if is_frozen else shape.join(parts)
         if not unknown:
             return value, None, filled
+        decode = partial(self.decode, defaults=defaults)
         carried = UnknownFields(unknown, tuple(name for name in unknown if name in given), decode, is_upgrade)
         if shape.can_carry:
             vars(value)[UNKNOWN] = carried
         return value, carried, filled
+
+
+def _merge(first: Mapping[str, bytes], second: Mapping[str, bytes]) -> dict[str, bytes]:
+    """Combine the defaults of one class. An empty one prevails."""
+    return {**first, **second} | {name: b"" for name in first if not first[name]}
 
 
 def _explain_missing(shape: Shape, name: str, default: bytes | None) -> str:
@@ -232,7 +259,7 @@ class _Mixed:
         #: Those with unknown fields.
         self.carriers: list[tuple[Shape, Any, UnknownFields]] = []
         #: By class and field: the encoded values that were filled into arguments, because the caller lacks that field.
-        self.filled: defaultdict[tuple[Shape, str], set[bytes]] = defaultdict(set)
+        self.filled: defaultdict[_Field, set[bytes]] = defaultdict(set)
         self.has_volatile = False
 
 
@@ -244,7 +271,17 @@ class Scope(ScopeBase):
     def encode_timer(self, arguments: dict[str, Any]) -> bytes:
         """Encode the arguments of a timer. Raises the errors of `Codec.encode`."""
         self._changed.append(arguments)
-        return self._codec.encode(arguments, self._unknown)  # type: ignore[no-any-return]
+        data: bytes = self._codec.encode(arguments, self._unknown)
+        if self._mixed is None or not self._mixed.filled:
+            return data
+        # What the caller has left out stays out, so that the timer cannot overwrite that field either.
+        omitted = {
+            (shape.name, name, _comparable(name, each))
+            for (shape, name), values in self._mixed.filled.items()
+            for each in values
+            if self._is_default(shape, name, each)
+        }
+        return without_fields(parse(data), omitted, self._codec.encode)
 
     def encode_result(self, result: object) -> tuple[bytes, Defaults | None]:
         """Encode a result. If it may lack fields that the caller has, also return their defaults."""
@@ -262,10 +299,11 @@ class Scope(ScopeBase):
                     defaults[shape.name] = {**defaults.get(shape.name, {}), name: b""}
         return data, defaults
 
-    def finish(self, result: object = None) -> None:
-        """Check that the transaction has lost no field that this code or the caller lacks.
+    def finish(self, result: object = None, transaction: Any = None) -> None:
+        """Check that a transaction has lost no field that this code or the caller lacks.
 
-        It may delete an instance with such a field, but not while it stores or returns one without that field.
+        It may delete an instance with such a field, but not while it stores or returns one without that field. Nor may
+        it hand that instance to a caller that cannot carry the field.
 
         Raises:
             SchemaError: A field would be lost, as after `dataclasses.replace`.
@@ -277,16 +315,20 @@ class Scope(ScopeBase):
             if filled or self._codec._other_layouts.search(record):
                 with suppress(DecodeError):  # Such a record must not block its own repair.
                     self.decode(record)
-        if not (lost := self._lost_fields(filled, result)):
+        carriers = [each for each in (self._mixed.carriers if self._mixed else ()) if not each[2].is_dropped]
+        # This also covers arguments, which have no record.
+        unstored = self._unknown_values(each for each in carriers if not each[2].is_kept)
+        unknown = self._unknown_values(carriers)
+        blank, handed = self._blank_fields([*self._changed, result], unknown, filled), self._handed_fields(result)
+        if not blank and not handed:
             return
-        for shape, value in self._new_instances([*self._changed, result], lost):
-            for name in lost[shape]:
-                if (data := self._field(shape, value, name)) is None or data in filled.get((shape, name), ()):
-                    raise _loss(shape, name, "this version of the code" if data is None else "the caller")
-        for shape, value in self._instances([result], lost):
-            for name in lost[shape].difference(self._versioning.caller_fields.get(shape.name, lost[shape])):
-                if not self._is_default(shape, name, self._field(shape, value, name)):
-                    raise _loss(shape, name, "the caller")
+        before, after = self._stored_values(transaction.changed_records() if transaction else (), {*blank, *handed})
+        for (shape, name), culprit in blank.items():
+            if name in unstored.get(shape, ()) or before[shape, name] - after[shape, name]:
+                raise _loss(shape, name, culprit)
+        for shape, name in handed:
+            if name in unstored.get(shape, ()) or before[shape, name].total() > after[shape, name].total():
+                raise _loss(shape, name, "the caller")
 
     @property
     def has_unknown_fields(self) -> bool:
@@ -313,31 +355,59 @@ class Scope(ScopeBase):
         """Free the values in small steps. Freeing millions at once would hold the GIL for a second."""
         while self._seen:
             self._seen.popitem()
-        for values in (self._reads, self._changed, self._unchanged, self._mixed.carriers if self._mixed else []):
+        for values in (self._reads, self._changed, self._mixed.carriers if self._mixed else []):
             while values:
                 del values[-64:]
         self._mixed = None
         self.unread.clear()
 
-    def _lost_fields(self, filled: Mapping[tuple[Shape, str], set[bytes]], result: object) -> dict[Shape, set[str]]:
-        """Return the fields that this code or the caller lacks, and of which a value is no longer stored."""
-        carriers = () if self._mixed is None else self._mixed.carriers
-        lost = self._unknown_values(each for each in carriers if not (each[2].is_kept or each[2].is_dropped))
-        lacking = [*filled]
-        if self._versioning.is_mixed and result is not None:
-            for class_name, names in self._versioning.caller_fields.items():
-                if (shape := self._codec.shapes.get(class_name)) is not None:
-                    lacking += [(shape, name) for name in shape.stored_names if name not in names]
-        shapes = {shape for shape, _ in lacking}
-        kept = {id(value) for _, value in self._instances([*self._changed, *self._unchanged] if shapes else (), shapes)}
-        for shape, name in lacking:
-            for value in self._reads:
-                if type(value) is shape.cls and id(value) not in kept:
-                    data = self._field(shape, value, name)
-                    if not self._is_default(shape, name, data) and data not in filled.get((shape, name), ()):
-                        lost.setdefault(shape, set()).add(name)
-                        break
-        return lost
+    def _blank_fields(
+        self, roots: list[object], unknown: dict[Shape, set[str]], filled: Mapping[_Field, set[bytes]]
+    ) -> dict[_Field, str]:
+        """Return the fields that a new instance has no value for, each with whose code lacks it."""
+        suspects = {shape: {*names} for shape, names in unknown.items()}
+        for shape, name in filled:
+            suspects.setdefault(shape, set()).add(name)
+        blank = {}
+        for shape, value in self._new_instances(roots, suspects):
+            for name in suspects[shape]:
+                if (data := self._field(shape, value, name)) is None or data in filled.get((shape, name), ()):
+                    blank[shape, name] = "this version of the code" if data is None else "the caller"
+        return blank
+
+    def _handed_fields(self, result: object) -> set[_Field]:
+        """Return the fields that have a value in a result, and that the caller can neither read nor carry."""
+        shapes, handed = self._codec.shapes, set()
+        known = {shapes[name]: names for name, names in self._versioning.caller_fields.items() if name in shapes}
+        for shape, value in self._instances(() if result is None else [result], known):
+            unknown = self._carried(shape, value)
+            for name in {*shape.stored_names, *(unknown.fields if unknown else ())}.difference(known[shape]):
+                if not self._is_default(shape, name, self._field(shape, value, name)):
+                    handed.add((shape, name))
+        return handed
+
+    def _stored_values(self, records: Iterable[Any], fields: set[_Field]) -> list[defaultdict[_Field, Counter[Any]]]:
+        """Count the values of some fields by record and place, in the old and in the new records. Skip defaults."""
+        by_name = {(shape.name, name): (shape, name) for shape, name in fields}
+        skipped = {(*key, b"") for key in by_name}
+        for cls, name in by_name:
+            defaults = {self._versioning.defaults.get(cls, {}).get(name), *self._mixed_values(*by_name[cls, name])}
+            skipped |= {(cls, name, _comparable(name, data)) for data in defaults if data}
+        counts: list[defaultdict[_Field, Counter[Any]]] = [defaultdict(Counter), defaultdict(Counter)]
+        for number, versions in enumerate(records):
+            for count, data in zip(counts, versions, strict=True):
+                for cls, name, value, place in field_values(data and parse(data), by_name):
+                    if (cls, name, value) not in skipped:
+                        count[by_name[cls, name]][number, place, value] += 1
+        return counts
+
+    def _mixed_values(self, shape: Shape, name: str) -> Iterator[bytes]:
+        """Yield the values of a field that were filled into arguments, or that an upgrade has dropped."""
+        if self._mixed is not None:
+            yield from self._mixed.filled.get((shape, name), ())
+            for other, _, unknown in self._mixed.carriers:
+                if other is shape and unknown.is_dropped and name in unknown.fields:
+                    yield unknown.fields[name]
 
     def _unknown_values(self, carriers: Iterable[tuple[Shape, Any, UnknownFields]]) -> dict[Shape, set[str]]:
         """Return the unknown fields that have another value than the one that they would get if they were missing."""
@@ -355,12 +425,14 @@ class Scope(ScopeBase):
         """Return the encoded value of a field, or None if the instance neither has nor carries it."""
         if name == MODEL_STATE and isinstance(shape, ModelShape):
             attributes = shape.state(value)[1:]
-            return self._codec.encode(attributes, self._unknown) if any(attributes) else b""
+            return self._codec.encode(((), *attributes), self._unknown) if any(attributes) else b""
         if name in shape.defaults:
             with suppress(AttributeError, TypeError, ValueError):
                 return self._codec.encode(getattr(value, name), self._unknown)  # type: ignore[no-any-return]
-        unknown = vars(value).get(UNKNOWN) if shape.can_carry else self._unknown.get(id(value))
-        return None if unknown is None else unknown.fields.get(name)
+        return None if (unknown := self._carried(shape, value)) is None else unknown.fields.get(name)
+
+    def _carried(self, shape: Shape, value: Any) -> UnknownFields | None:
+        return vars(value).get(UNKNOWN) if shape.can_carry else self._unknown.get(id(value))
 
     def _instances(self, roots: Iterable[object], shapes: Iterable[Shape]) -> Iterator[tuple[Shape, Any]]:
         by_class = {shape.cls: shape for shape in shapes}
@@ -370,9 +442,12 @@ class Scope(ScopeBase):
                     yield shape, value
 
     def _new_instances(self, roots: Iterable[object], shapes: Iterable[Shape]) -> Iterator[tuple[Shape, Any]]:
-        """Yield the instances that do not come from a record."""
+        """Yield the instances that do not come from a record, or have lost the unknown fields that they had there."""
         classes = {shape.cls for shape in shapes}
         stored = {id(value) for value in (self._reads if classes else ()) if type(value) in classes}
+        for shape, value, _ in self._mixed.carriers if classes and self._mixed else ():
+            if self._carried(shape, value) is None:
+                stored.discard(id(value))
         return (each for each in self._instances(roots, shapes) if id(each[1]) not in stored)
 
     def _adapt(self, shape: Shape, names: list[str], parts: list[Any], is_frozen: bool) -> Any:
@@ -382,9 +457,19 @@ class Scope(ScopeBase):
                 f"an argument has the field {shape.name}.{min(retired)}, which an upgrade has removed; deploy the new "
                 "code in the caller, or for a timer, add the field again until it has run"
             )
+        if self._is_argument and versioning.is_caller_newer and (new := stored.keys() - shape.names - {MODEL_STATE}):
+            raise SchemaError(
+                f"an argument has the field {shape.name}.{min(new)}, which needs the upgraded data; retry when all "
+                "members have the new code"
+            )
         may_generate = self._is_argument or not versioning.is_query
         value, unknown, filled = self._codec._rebuild(
-            shape, stored, versioning.defaults, may_generate=may_generate, is_upgrade=versioning.is_upgrade
+            shape,
+            stored,
+            versioning.defaults,
+            self._decode_default,
+            may_generate=may_generate,
+            is_upgrade=versioning.is_upgrade,
         )
         mixed = self._mixed = self._mixed or _Mixed()
         if unknown is not None:
@@ -394,17 +479,15 @@ class Scope(ScopeBase):
         if not self._is_argument:
             recorded = versioning.defaults.get(shape.name, ())
             mixed.has_volatile |= any(name in shape.volatile_names and name not in recorded for name in filled)
-        elif unknown is not None and filled and versioning.is_caller_newer:
-            raise SchemaError(
-                f"an argument has the field {shape.name}.{min(unknown.fields)} instead of {min(filled)}, so it cannot "
-                "be used until the upgrade has committed"
-            )
         else:
             if MODEL_STATE in shape.stored_names and MODEL_STATE not in names:
                 filled[MODEL_STATE] = self._field(shape, value, MODEL_STATE)
             for name, data in filled.items():
                 mixed.filled[shape, name].add(data)
         return value
+
+    def _decode_default(self, data: bytes) -> Any:
+        return unpack(data, self._registry, self._adapt, False, None if self._is_argument else self._reads)
 
     def _raise_decode_error(self, error: Exception) -> NoReturn:
         if isinstance(error, SchemaError):
@@ -425,6 +508,10 @@ class Scope(ScopeBase):
             return scope.encode(scope.decode(old)) == new and not (scope._mixed and scope._mixed.has_volatile)
         except (DecodeError, TypeError, ValueError):
             return False
+
+
+def _comparable(name: str, data: bytes) -> bytes:
+    return field_value(name, parse(data)) if data else b""
 
 
 def _loss(shape: Shape, name: str, culprit: str) -> SchemaError:

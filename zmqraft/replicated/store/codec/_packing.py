@@ -69,9 +69,8 @@ class ScopeBase:
         self._unknown: dict[int, UnknownFields] = {}
         #: The instances that were decoded from records.
         self._reads: list[Any] = []
-        #: The values that were encoded, by whether they differ from their old records.
+        #: The encoded values that differ from their old records.
         self._changed: list[Any] = []
-        self._unchanged: list[Any] = []
         #: What the subclass knows about the instances of other versions, or None if there were none.
         self._mixed: Any = None
         self._is_argument = False
@@ -107,7 +106,6 @@ class ScopeBase:
         except Exception as error:
             self._raise_encode_error(error, value)
         if old is not None and (new == old or (self._mixed is not None and self._is_equivalent(old, new))):
-            self._unchanged.append(value)
             return old
         self._changed.append(value)
         return new

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
@@ -94,6 +94,51 @@ def canonical(node: Any, defaults: Mapping[str, Mapping[str, bytes]], *, is_orde
     return b"%c%a(%b)" % (node.tag, name, b",".join(parts))
 
 
+def field_values(node: Any, wanted: Container[tuple[str, str]], place: bytes = b"") -> Iterator[tuple[Any, ...]]:
+    """Yield the class, name, `field_value` and place of some fields. A place ignores positions within sequences."""
+    if type(node) is not layout.Node:
+        return
+    if node.tag == layout.DICT:
+        for key, child in zip(node.children[::2], node.children[1::2], strict=True):
+            yield from field_values(key, wanted, place)
+            if type(child) is layout.Node:
+                yield from field_values(child, wanted, place + canonical(key, {}))
+    elif node.tag == layout.OBJECT and layout.SEPARATOR in node.children[0]:
+        cls, *names = node.children[0].split(layout.SEPARATOR)
+        for name, child in zip(names, node.children[1:], strict=False):
+            if (cls, name) in wanted:
+                yield cls, name, field_value(name, child), place
+            yield from field_values(child, wanted, place + b"." + name.encode())
+    else:
+        for child in node.children:
+            yield from field_values(child, wanted, place)
+
+
+def field_value(name: str, node: Any) -> bytes:
+    """Return a form in which the values of a field can be compared. It is empty for a model without extra state."""
+    if name != layout.MODEL_STATE:
+        return canonical(node, {})
+    parts = [] if node is None else node.children[1:]
+    return canonical(layout.Node(layout.TUPLE, parts), {}) if any(part and part.children for part in parts) else b""
+
+
+def without_fields(node: Any, values: Container[tuple[str, str, bytes]], encode: Callable[[Any], bytes]) -> bytes:
+    """Encode a result of `parse` again, without some fields. ``values`` has their classes, names and `field_value`."""
+    if type(node) is not layout.Node:
+        return encode(node)
+    children = node.children
+    if node.tag == layout.OBJECT and layout.SEPARATOR in children[0]:
+        cls, *names = children[0].split(layout.SEPARATOR)
+        fields = zip(names, children[1:], strict=True)
+        kept = {name: child for name, child in fields if (cls, name, field_value(name, child)) not in values}
+        children = [layout.SEPARATOR.join((cls, *kept)), *kept.values()]
+    return (
+        bytes([node.tag])
+        + _number(len(children))
+        + b"".join([without_fields(each, values, encode) for each in children])
+    )
+
+
 def unexpected_layouts(names: Iterable[str], headers: Iterable[str], members: Iterable[list[Any]] = ()) -> Any:
     """Return a pattern that finds each instance of the classes with ``names``, and occasionally other bytes.
 
@@ -121,31 +166,56 @@ def _string(text: str) -> bytes:
 class Census:
     """Collects the fields with which the instances of some classes are stored, and the stored members of enums.
 
+    Args:
+        names: The classes to search for.
+        defaults: The recorded defaults. An instance that lacks a field counts as containing its default.
+        fields: If given, the values of other fields than these are passed over, because nothing decodes them.
+
     Attributes:
         found: By name of a class, the different sets of fields or members. It may also have other classes.
+        names: The given ones, and the classes whose defaults may contain them.
         pattern: Matches any bytes that contain a value for which `add` would find something new.
     """
 
-    def __init__(self, names: Iterable[str]) -> None:
+    def __init__(
+        self,
+        names: Iterable[str],
+        defaults: Mapping[str, Mapping[str, bytes]],
+        fields: Mapping[str, Container[str]] | None = None,
+    ) -> None:
         self.found: dict[str, set[frozenset[str]]] = {}
-        self._names = [*names]
+        self.names = [*names]
+        for name in self.names:  # The list grows.
+            self.names += [
+                outer
+                for outer, values in defaults.items()
+                if outer not in self.names and any(name.encode() in data for data in values.values())
+            ]
+        self._defaults = defaults
+        self._fields = fields or {}
         self._headers: set[str] = set()
         self._members: list[list[Any]] = []
-        self.pattern = unexpected_layouts(self._names, ())
+        self.pattern = unexpected_layouts(self.names, ())
 
     def add(self, data: bytes) -> bool:
         """Add the instances in a value, and return whether that has changed ``found``. Raises DecodeError."""
         count, is_new = len(self._headers) + len(self._members), False
-        pending = [parse(data)]
+        pending, expanded = [parse(data)], set()
         while pending:
             if type(node := pending.pop()) is not layout.Node:
                 continue
-            pending += node.children
             if node.tag != layout.OBJECT:
+                pending += node.children
                 continue
             name, *names = node.children[0].split(layout.SEPARATOR)
             if not name.startswith(layout.ENUM_PREFIX):
-                self._headers.add(node.children[0])
+                self._headers.add(header := node.children[0])
+                parts = zip(names, node.children[1:], strict=False) if name in self._fields else None
+                pending += node.children if parts is None else [part for key, part in parts if self._reads(name, key)]
+                if header not in expanded:
+                    expanded.add(header)
+                    defaults = self._defaults.get(name, {})
+                    pending += [parse(defaults[key]) for key in defaults if key not in names and self._reads(name, key)]
             else:
                 names = [part for part in node.children[1:] if type(part) is str]
                 if node.children not in self._members and len(self._members) < _KNOWN_COUNT_MAX:
@@ -154,5 +224,8 @@ class Census:
             is_new |= fields not in layouts
             layouts.add(fields)
         if len(self._headers) + len(self._members) > count and len(self._headers) < _KNOWN_COUNT_MAX:
-            self.pattern = unexpected_layouts(self._names, self._headers, self._members)
+            self.pattern = unexpected_layouts(self.names, self._headers, self._members)
         return is_new
+
+    def _reads(self, name: str, field: str) -> bool:
+        return name not in self._fields or field in self._fields[name]

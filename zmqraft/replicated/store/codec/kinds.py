@@ -8,7 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, Flag
-from functools import cache
+from functools import cache, reduce
+from operator import or_
 from types import MappingProxyType
 from typing import Any, Final
 from uuid import UUID
@@ -92,18 +93,17 @@ class _Standard(Kind):
 class EnumKind(Kind):
     """Stores members by name, so that their values may change.
 
-    A flag is stored as the names of its single bits, and any bits without one. An alias such as ``ALL`` may grow later.
+    A flag is stored as the names of its members, and any bits without a name. An alias such as ``ALL``, which only
+    combines other members, is never stored, because it may grow later.
     """
 
     def __init__(self, cls: type[Enum], name: str) -> None:
         super().__init__(cls, ENUM_PREFIX + name)
         self.name = name
-        is_flag = issubclass(cls, Flag)
-        self.members = {
-            key: member
-            for key, member in sorted(cls.__members__.items())
-            if not is_flag or (member._value_ > 0 and member._value_.bit_count() == 1 and member._name_ == key)
-        }
+        members = {key: member for key, member in sorted(cls.__members__.items()) if member._name_ == key}
+        if issubclass(cls, Flag):
+            members = {key: each for key, each in members.items() if each._value_ > 0 and not _is_alias(each, members)}
+        self.members = members
 
     def split(self, value: Any) -> Sequence[Any]:
         if value._name_ in self.members and self.members[value._name_] is value:
@@ -112,7 +112,7 @@ class EnumKind(Kind):
             raise RefusedError(ValueError, value, f"{shown(value)} is not a declared member of {self.name}")
         names, rest = [], value._value_
         for name, member in self.members.items():
-            if member._value_ & rest:
+            if member._value_ & value._value_ == member._value_:
                 names.append(name)
                 rest &= ~member._value_
         if not 0 <= rest < 2**64:
@@ -133,6 +133,12 @@ class EnumKind(Kind):
         if name not in self.cls.__members__:
             raise ValueError(f"{self.name} has no member {shown(name)} in this version of the code")
         return self.cls.__members__[name]
+
+
+def _is_alias(flag: Enum, members: Mapping[str, Enum]) -> bool:
+    """Return whether smaller members add up to a flag."""
+    bits = [each._value_ for each in members.values() if each is not flag]
+    return bool(reduce(or_, [each for each in bits if each & flag._value_ == each], 0) == flag._value_)
 
 
 @cache

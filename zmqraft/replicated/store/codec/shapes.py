@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property
 from types import CodeType, FunctionType, MemberDescriptorType
 from typing import Any, Final, NamedTuple
@@ -86,7 +86,9 @@ class Shape(Kind):
         self._caches_hash = _ATTRS_HASH in getattr(getattr(cls.__hash__, "__code__", None), "co_names", ())
         if type(self) is Shape and not self._other_slots and not self._caches_hash:
             self.plain_names = self.names
-        self.can_carry = bool(cls.__dictoffset__)
+        # A pydantic dataclass that validates an assignment replaces its whole `__dict__`.
+        is_rebuilt = getattr(cls, "__pydantic_config__", {}).get("validate_assignment")
+        self.can_carry = bool(cls.__dictoffset__) and not is_rebuilt
 
     @cached_property
     def volatile_names(self) -> frozenset[str]:
@@ -156,7 +158,7 @@ class ModelShape(Shape):
     """A pydantic model. Its last part is (fields that were set, extras, private attributes), or None if trivial."""
 
     def __init__(self, cls: Any, name: str) -> None:
-        defaults = {key: _model_default(field) for key, field in cls.model_fields.items()}
+        defaults = {key: _field_default(field, cls.model_config) for key, field in cls.model_fields.items()}
         super().__init__(cls, name, defaults, is_mutable=not cls.model_config.get("frozen"))
         self._allows_extra = cls.model_config.get("extra") == "allow"
         # With both options, an assignment would turn the unknown fields into an extra.
@@ -209,13 +211,37 @@ def _is_constant(factory: Any) -> bool:
     if factory is None or factory in FACTORIES.values():
         return True
     if isinstance(factory, type):
-        has_hook = hasattr(factory, "__post_init__") or hasattr(factory, "__attrs_post_init__")
-        return not has_hook and (shape := shape_of(factory, "")) is not None and not shape.volatile_names
+        shape = shape_of(factory, "")
+        return shape is not None and not shape.volatile_names and not _runs_own_code(factory)
     if not isinstance(factory, FunctionType):
         return False
     code = factory.__code__
     has_inner_code = any(isinstance(each, CodeType) for each in code.co_consts)
     return not (code.co_names or code.co_freevars or code.co_argcount or code.co_kwonlyargcount or has_inner_code)
+
+
+def _runs_own_code(cls: Any) -> bool:
+    """Return whether creating an instance may do more than to assign the defaults."""
+    if hasattr(cls, "__pydantic_decorators__"):
+        hooks = cls.__pydantic_decorators__
+        has_hook = getattr(cls, "__pydantic_post_init__", None) or getattr(cls, "__pydantic_custom_init__", None)
+        if has_hook or hooks.model_validators or hooks.field_validators or hooks.root_validators:
+            return True
+    elif hasattr(cls.__init__, "__code__") and not cls.__init__.__code__.co_filename.startswith("<"):
+        return True  # Generated code has no file.
+    return any(hasattr(cls, name) for name in ("__post_init__", "__attrs_post_init__", "__attrs_pre_init__"))
+
+
+def _converted(default: Default | None, convert: Callable[[Any], Any]) -> Default | None:
+    return default and default._replace(make=lambda fields: convert(default.make(fields)))
+
+
+def _field_default(field: Any, config: Mapping[str, Any]) -> Default | None:
+    """Return the default of a field of a pydantic model or dataclass."""
+    if not (config.get("validate_default") if field.validate_default is None else field.validate_default):
+        return _model_default(field)
+    adapter = sys.modules["pydantic"].TypeAdapter
+    return _converted(_model_default(field), lambda value: adapter(field.rebuild_annotation()).validate_python(value))
 
 
 def _constant(value: object) -> Default:
@@ -238,7 +264,7 @@ def _dataclass_defaults(cls: Any) -> Iterator[tuple[str, Default | None]]:
     model_fields = getattr(cls, "__pydantic_fields__", {})
     for field in dataclasses.fields(cls):
         if field.name in model_fields:
-            yield field.name, _model_default(model_fields[field.name])
+            yield field.name, _field_default(model_fields[field.name], getattr(cls, "__pydantic_config__", {}))
         elif field.default_factory is not dataclasses.MISSING:
             yield field.name, _factory(field.default_factory)
         else:
@@ -258,7 +284,13 @@ def _attrs_defaults(cls: Any) -> Iterator[tuple[str, Default | None]]:
         return Default(make, factory)
 
     for field in cls.__attrs_attrs__:
+        default: Default | None
         if isinstance(field.default, attr.Factory):
-            yield field.name, (from_self if field.default.takes_self else _factory)(field.default.factory)
+            default = (from_self if field.default.takes_self else _factory)(field.default.factory)
         else:
-            yield field.name, None if field.default is attr.NOTHING else _constant(field.default)
+            default = None if field.default is attr.NOTHING else _constant(field.default)
+        if getattr(field.converter, "takes_self", False) or getattr(field.converter, "takes_field", False):
+            default = None  # Only the constructor can compute it.
+        elif field.converter is not None:
+            default = _converted(default, getattr(field.converter, "converter", field.converter))
+        yield field.name, default
