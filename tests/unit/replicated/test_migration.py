@@ -405,6 +405,26 @@ def test_caller_without_pydantic_never_drops_extras(is_taken: bool) -> None:
         call(Leader(app(run=run, seat=model(paid=True)), types=[model]), app(run=run), slotted, new)
 
 
+def test_old_caller_never_resets_field_that_leader_cannot_decode() -> None:
+    def run(self: Any, new: Any) -> None:
+        self.seats[1] = new
+
+    old, new, size = hold("user"), hold("user", ("size", Any, None)), make_dataclass("Size", [])
+    store = stored(new, size, seats=Table({1: new("ada", size())}))
+    leader = Leader(app(run=run, seats=Table()), store, types=[new])
+    with pytest.raises(SchemaError, match="'size' of a Hold, which the caller does not have"):
+        call(leader, app(run=run), old, old("bob"))
+    call(leader, app(run=run), new, new("bob"))
+
+
+def test_retry_of_outdated_caller_gets_no_default_for_renamed_field() -> None:
+    old, new = hold(("user", str, "")), hold("owner")
+    leader = Leader(app(2, run=lambda self: new("ada")), stored(old), types=[new])
+    assert call(leader, app(2), new, key="key") == new("ada")
+    with pytest.raises(DecodeError, match="the caller has version 1"):
+        call(leader, app(), old, key="key")
+
+
 def test_reports_only_orphans_that_hold_data() -> None:
     old, unused, gone = hold("user"), make_dataclass("Unused", ["name"]), make_dataclass("Gone", [])
     store = stored(old, unused, gone, seats=Table({1: old("ada")}), other=gone(), inner=app(size=1))
@@ -519,6 +539,20 @@ def test_old_shape_does_not_outlive_upgrade_in_timer_or_result() -> None:
     leader.apply(code.run, 1, key="new")
     with pytest.raises(DecodeError, match=r"has succeeded.*the caller has version 1"):
         call(leader, app(run=run), old, 1, key="new")
+
+
+@pytest.mark.parametrize("is_dropped", [False, True])
+def test_copy_with_removed_field_is_stale_only_if_upgrade_has_dropped_it(is_dropped: bool) -> None:
+    def code() -> Any:
+        return app(2, lambda self, _: is_dropped and unknown_fields(self.seat), lambda self, seat: seat.user, seat=None)
+
+    old, new = hold("user", "note"), hold("user")
+    view_of(early := code(), store := stored(old, seat=old("ada", "aisle")), [new])
+    leader = Leader(late := code(), store, types=[new])
+    if is_dropped:
+        with pytest.raises(SchemaError, match=r"Hold\.note, so it is from before the upgrade"):
+            leader.apply(late.run, early.seat)
+    assert leader.apply(late.run, late.seat) == "ada"
 
 
 def test_version_of_nested_object_requires_that_of_outer_one() -> None:

@@ -92,6 +92,7 @@ class Definition:
             versioning = cache[caller, is_query] = Versioning(
                 schema.defaults,
                 schema.retired_fields,
+                schema.fields,
                 fields,
                 is_mixed=is_behind or is_ahead,
                 is_caller_newer=any(each > schema.versions.get(path, each) for path, each in versions.items()),

@@ -66,6 +66,8 @@ class Versioning:
     defaults: Defaults = field(default_factory=dict)
     #: The fields that upgrades have removed.
     retired: Fields = field(default_factory=dict)
+    #: The fields that stored instances may have, which includes the retired ones that an upgrade has left behind.
+    stored: Fields = field(default_factory=dict)
     #: The fields that the caller has, for its classes that cannot carry other ones.
     caller_fields: Fields = field(default_factory=dict)
     #: Whether the schema has a field that this code lacks, or this code has one that is not in ``caller_fields``.
@@ -452,10 +454,12 @@ class Scope(ScopeBase):
 
     def _adapt(self, shape: Shape, names: list[str], parts: list[Any], is_frozen: bool) -> Any:
         versioning, stored = self._versioning, dict(zip(names, parts, strict=True))
-        if self._is_argument and (retired := stored.keys() & versioning.retired.get(shape.name, ())):
+        retired = stored.keys() & versioning.retired.get(shape.name, ()) if self._is_argument else set()
+        # A complete instance may be a copy of one that the upgrade has left as it was.
+        if retired and (retired.difference(versioning.stored.get(shape.name, ())) or shape.defaults.keys() - stored):
             raise SchemaError(
-                f"an argument has the field {shape.name}.{min(retired)}, which an upgrade has removed; deploy the new "
-                "code in the caller, or for a timer, add the field again until it has run"
+                f"an argument has the field {shape.name}.{min(retired)}, so it is from before the upgrade; read the "
+                "value again with the new code, or for a timer, add the field again until it has run"
             )
         if self._is_argument and versioning.is_caller_newer and (new := stored.keys() - shape.names - {MODEL_STATE}):
             raise SchemaError(
