@@ -360,6 +360,8 @@ class Case:
         self.version, self.recorded = 1, dict(self.leader.defaults)
         self.is_one_record = self.leader.spec.container in ("dict", "list")
         self.removed: set[tuple[str, str]] = set()
+        #: The version of the data at the first call with each idempotency key.
+        self.first_versions: dict[str | None, int] = {}
         self.log: list[str] = []
 
     def run(self) -> None:
@@ -407,7 +409,7 @@ class Case:
         """Return the causes for which the leader cannot run a command that touches some items."""
         causes = self.unreadable(self.leader, [*items], may_generate=True)
         if caller.spec.version > self.version and arguments:
-            causes.add("until the upgrade has committed")
+            causes.add("needs the upgraded data")
         return causes | (OUTDATED if caller.spec.version < self.version else set())
 
     def moved(self, index: int) -> list[dict[str, Any]]:
@@ -454,6 +456,7 @@ class Case:
 
     def call(self, caller: Code, method: str, causes: set[str], key: str | None = None, **arguments: Any) -> Any:
         self.log.append(f"  {caller}: {method} {arguments}")
+        self.first_versions.setdefault(key, self.version)
         result = self.attempt(lambda: self.cluster.call(caller, method, key, arguments), causes)
         assert result is FAILED or not causes & OUTDATED, "outdated code has used upgraded data"
         return result
@@ -548,6 +551,8 @@ class Case:
 
     def retry(self, first: dict[str, Any], caller: Code, method: str, causes: set[str], key: str, **args: Any) -> None:
         self.change_leader()
+        if caller.spec.version < self.first_versions[key]:
+            causes.add("the caller has version 1")
         if self.retired(first):
             # No upgrade converts a stored result, so any field that it lacks may be a renamed one.
             causes |= {name for _, name in caller.fields - fields_of(first).keys()}

@@ -115,6 +115,9 @@ def recall(spaces: Mapping[str, Space], key: bytes, name: str, code: bytes, limi
             # No upgrade has converted this instance, so a default would stand in for a renamed field.
             if any(layout.intersection(retired) for layout in census.found.get(cls, ())):
                 needed[cls] = dict.fromkeys(schema.fields.get(cls, ()), b"")
+            # The schema no longer has the defaults that an outdated caller would need.
+            if cls in census.found:
+                needed[cls] = {**needed.get(cls, {}), **dict.fromkeys(retired, b"")}
     return returned(data, needed)
 
 
