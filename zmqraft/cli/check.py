@@ -6,7 +6,10 @@ import inspect
 import logging
 import os
 import sys
+import time
 from collections import Counter
+from itertools import chain, islice
+from typing import Any, Final
 
 import click
 
@@ -19,9 +22,12 @@ from zmqraft.replicated.hosting import catalog_of
 from zmqraft.replicated.node import compatibility
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import Store
+from zmqraft.replicated.store.schema import Age, age_of, read_schema
 from zmqraft.replicated.store.timers import TIMERS, read_timer
 from zmqraft.server.runtime.offline import load_class
 from zmqraft.testing.replicas import InlineLeader
+
+_ERROR_COUNT_MAX: Final = 10
 
 
 @click.command()
@@ -30,6 +36,16 @@ from zmqraft.testing.replicas import InlineLeader
 )
 @click.option("--app-dir", default=".", metavar="DIR", help="Look for MODULE here first.  [default: .]")
 @click.option("--strict", is_flag=True, help="Also fail for warnings.")
+@click.option(
+    "--upgrade-timeout",
+    default=ObjectLimits.upgrade_timeout,
+    show_default=True,
+    metavar="SECONDS",
+    help="As in the peers' limits.",
+)
+@click.option(
+    "--upgrade-size", default=ObjectLimits.upgrade_size, metavar="BYTES", help="Likewise.  [default: 100 MiB]"
+)
 @backup_option
 @click.argument("class_names", nargs=-1, required=True, metavar="[NAME=]MODULE:CLASS...")
 @cluster_options
@@ -40,6 +56,7 @@ def check(
     app_dir: str,
     strict: bool,
     backup: str | None,
+    **limits: Any,
 ) -> int:
     """Check that new code fits the stored data.
 
@@ -55,7 +72,7 @@ def check(
         raise click.ClickException(str(error)) from None
     with open_history(cluster, backup) as steps:
         store = state_before(steps, None)
-    errors, warnings = _findings(catalog, store)
+    errors, warnings = _findings(catalog, store, ObjectLimits(**limits))
     output = Output()
     for line in (*(f"error: {text}" for text in errors), *(f"warning: {text}" for text in warnings)):
         output.line(line)
@@ -64,11 +81,11 @@ def check(
     return int(bool(errors or (strict and warnings)))
 
 
-def _findings(catalog: Catalog, store: Store) -> tuple[list[str], list[str]]:
+def _findings(catalog: Catalog, store: Store, limits: ObjectLimits) -> tuple[list[str], list[str]]:
     report = compatibility.check(catalog, store, expects_all_objects=True)
     if report.errors:
         return [each.text for each in report.errors], report.warnings
-    leader = InlineLeader("check", catalog, ObjectLimits(), store, store.time_us)
+    leader, started_at = InlineLeader("check", catalog, limits, store, store.time_us), time.monotonic()
     # The findings repeat what the leader would log.
     logging.disable(logging.ERROR)
     try:
@@ -77,6 +94,15 @@ def _findings(catalog: Catalog, store: Store) -> tuple[list[str], list[str]]:
         logging.disable(logging.NOTSET)
     if failures := leader.executor.failures:
         return [*failures.values()], report.warnings
+    is_upgraded = any(
+        age_of(each.versions, read_schema(store.spaces, name)) is Age.NEWER
+        for name, each in catalog.definitions.items()
+    )
+    if is_upgraded and (seconds := time.monotonic() - started_at) > limits.upgrade_timeout:
+        return [f"the upgrade took {seconds:.1f} s, but the limit is {limits.upgrade_timeout:g} s"], report.warnings
+    failing = (compatibility.undecodable(each, leader.store.spaces) for each in catalog.definitions.values())
+    if errors := [*islice(chain.from_iterable(failing), _ERROR_COUNT_MAX)]:
+        return errors, report.warnings
     orphans = compatibility.check(catalog, leader.store, expects_all_objects=True).orphans
     keys = leader.store.space(TIMERS).keys()
     stuck = Counter(filter(None, (_timer_problem(catalog, leader.store, key) for key in keys)))

@@ -54,6 +54,8 @@ class ReplicaChannel(Channel):
         self._members = node.members
         self._is_posted = self._is_open = self._has_failed = False
         self.session.applied = self.advance
+        # Code that does not fit the data must not write.
+        self.session.held_by = self._problem
         self.view.adopt(node.catalog)
 
     def open(self, driver: SessionDriver) -> None:
@@ -87,7 +89,7 @@ class ReplicaChannel(Channel):
     def has_caught_up(self) -> bool:
         """Whether the replica has everything that was committed before the start, so that it may be read."""
         started = self.node.started
-        return self.session.has_applied or (started.done() and started.exception() is None)
+        return started.done() and started.exception() is None
 
     def _check_readable(self) -> None:
         """Wait for the first catch-up if the caller may block, and raise unless it has happened."""
@@ -101,8 +103,11 @@ class ReplicaChannel(Channel):
             raise node.error or self._not_caught_up(may_wait)
         self._reader_id, self.view.is_starting = os.getpid(), False
 
+    def _problem(self) -> str:
+        return self.node.problem or "no leader has responded, or the data is still loading"
+
     def _not_caught_up(self, has_waited: bool) -> RequestTimeoutError:
-        problem = self.node.problem or "no leader has responded, or the data is still loading"
+        problem = self._problem()
         when = f"within {self._timeout:g} s" if has_waited else "yet"
         remedy = "`await peer.refresh()` first, or check `peer.ready`" if self._is_stepwise else "check `peer.ready`"
         error = RequestTimeoutError(
@@ -155,6 +160,8 @@ class ReplicaChannel(Channel):
         if (error := self.node.error) is not None:
             self.session.close(error)
         self.session.set_route(self._route, now)
+        if self.session.held_by is not None and self.has_caught_up:
+            self.session.release()
         for watcher in [*self.watchers]:
             watcher()
         while self._leader_events and self.has_caught_up:

@@ -18,9 +18,14 @@ from zmqraft import Replicated, Table, command, unknown_fields
 class Hold:
     user: str
 
+@dataclass(frozen=True)
+class Ban:
+    pass
+
 class Office(Replicated):
     def __init__(self):
         self.seats = Table({"A1": Hold("ada")})
+        self.banned = {Ban()}
 """
 REQUIRED = APP.replace("user: str", "user: str\n    email: str").replace('"ada"', '"ada", ""')
 UPGRADE = """
@@ -54,8 +59,10 @@ def config(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
         (REQUIRED + UPGRADE % "get", [], 0, "warning: until the upgrade has committed"),
         (REQUIRED + UPGRADE % "pop", [], 1, "error: Office.upgrade failed, and changed nothing: KeyError"),
         (APP.replace("seats", "holds"), ["--strict"], 1, "warning: the code lacks the stored attribute Office.seats"),
+        (REQUIRED + UPGRADE % "get", ["--upgrade-timeout", "1e-9"], 1, "error: the upgrade took"),
+        (APP.replace("frozen=True", "").replace("{Ban()}", "set()"), [], 1, "error: cannot read Office.banned"),
     ],
-    ids=["same", "required field", "upgrade", "failing upgrade", "renamed attribute"],
+    ids=["same", "required field", "upgrade", "failing upgrade", "renamed attribute", "slow upgrade", "unhashable"],
 )
 def test_check(config: Path, tmp_path: Path, source: str, options: list[str], status: int, text: str) -> None:
     # The command runs in this process, so each version needs a module of its own.

@@ -7,6 +7,7 @@ import re
 import sys
 import types
 from dataclasses import make_dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -236,11 +237,12 @@ def test_code_that_cannot_read_the_data_does_not_start(tmp_path: Path, ids: str)
             with pytest.raises(SchemaError, match=r"nothing was changed.*'ada'.*User has no field email"):
                 cluster.peer("a", KeyValue(), types=[new]).start()
         peer, kv = cluster.start(KeyValue, "a", types=[new], wait=False)
-        wait_for(lambda: cluster.raft("a").error and peer._node.error, "the peer to stop")
-        with pytest.raises(SchemaError):
-            peer.apply(kv.put, "bob", 1)
+        for use in (partial(peer.apply, kv.put, "bob", 1), kv.keys):
+            with pytest.raises(SchemaError):
+                use()
+        wait_for(lambda: cluster.raft("a").error, "the peer to stop")
         _, kv = cluster.start(KeyValue, "a", types=[old])
-        assert kv["ada"] == old("Ada")
+        assert kv.items() == {"ada": old("Ada")}
         with pytest.raises(SchemaError, match="User has no field email"):
             cluster.observer(KeyValue(), types=[new])
 

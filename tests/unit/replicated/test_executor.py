@@ -300,6 +300,18 @@ def test_endless_timers_leave_time_for_other_work() -> None:
     assert next(step for step in steps if isinstance(step, Job)).timeout == 5
 
 
+def test_endless_timers_end_although_most_attempts_get_the_short_timeout() -> None:
+    leader = Leader(account := Account())
+    for _ in range(50):
+        leader.apply(account.add_later, 1, -5)
+    steps, outcome, end_us = leader.executor.steps(), None, leader.wall_us + 1200_000_000
+    while leader.wall_us < end_us:
+        step = steps.send(outcome)
+        outcome = Aborted("") if isinstance(step, Job) else None
+        leader.wall_us += round(1e6 * (step.timeout if isinstance(step, Job) else max(step - leader.now(), 1e-6)))
+    assert leader.store.space(timers.FAILED).length == 50
+
+
 def test_timer_outlives_code_without_its_command(caplog: pytest.LogCaptureFixture) -> None:
     leader = Leader(account := Account())
     leader.apply(account.add_later, 1, 5)

@@ -139,7 +139,9 @@ def test_collection_gives_same_output_or_raises(plain: Any) -> None:
     snapshot = read(Table(plain) if isinstance(plain, dict) else Queue(plain))
     for function in JSON.values():
         assert outcome(function, snapshot) is TypeError
-    for name, function in (OTHERS | {"model": functools.partial(respond, response_model=type(plain))}).items():
+    for name, function in (
+        OTHERS | {model: functools.partial(respond, response_model=model) for model in (type(plain), Any)}
+    ).items():
         assert outcome(function, snapshot) == outcome(function, plain), name
     assert (type(cached(snapshot)), cached(snapshot)) == (type(snapshot), plain)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 import functools
 import gc
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import field, make_dataclass, replace
 from typing import Any, NamedTuple
@@ -132,10 +132,16 @@ def test_old_code_keeps_working_on_converted_data() -> None:
 
 @pytest.mark.parametrize(
     ("plain", "cls", "message"),
-    [({1}, Table, "holds a set"), (deque([1], maxlen=2), Queue, "holds a deque"), ({1: 1, 1.5: 2}, Table, "float")],
+    [
+        ({1}, Table, "holds a set"),
+        (deque([1], maxlen=2), Queue, "holds a deque"),
+        ({1: 1, 1.5: 2}, Table, "float"),
+        (Counter("a"), Table, "holds a Counter"),
+    ],
 )
 def test_failed_conversion_keeps_data(plain: Any, cls: type, message: str) -> None:
-    leader = Leader(new := app(data=cls()), stored(data=plain))
+    leader = Leader(new := app(data=cls(), other=Table()), stored(data=plain, other={1: 2}))
+    assert leader.store.space("App.other").length == 1
     assert message in leader.executor.failures["App"]
     assert new.data == plain
 

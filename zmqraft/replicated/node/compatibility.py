@@ -14,7 +14,7 @@ from zmqraft.errors import DecodeError, SchemaError
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.codec import Census
 from zmqraft.replicated.store.codec.layout import ENUM_PREFIX
-from zmqraft.replicated.store.records import NESTED, QUEUE, TABLE, Space, Store
+from zmqraft.replicated.store.records import MARKERS, NESTED, QUEUE, TABLE, Space, Store
 from zmqraft.replicated.store.schema import (
     NO_SCHEMA,
     SCHEMAS,
@@ -105,15 +105,30 @@ def unreadable(definition: Definition, spaces: Mapping[str, Space]) -> list[Prob
     for name, key, data in (
         scan_layouts(_reachable(definition, schema, spaces), definition.name, new_census()) if names else ()
     ):
-        path, item = (f"{name}.{key.decode()}", None) if name in definition.classes else (name, key)
         try:
-            decode_at(codec.scope(versioning).decode, data, path, item)
+            decode_at(codec.scope(versioning).decode, data, *_place(definition, name, key))
         except DecodeError as error:
             (census := new_census()).add(data)
             found = [is_new(cls, layout) for cls, layouts in census.found.items() if cls in names for layout in layouts]
             if found and not problems.get(cause := str(error).rpartition(" a value: ")[2], Problem("", False)).is_new:
                 problems[cause] = Problem(str(error), any(found))
     return [*problems.values()]
+
+
+def undecodable(definition: Definition, spaces: Mapping[str, Space]) -> Iterator[str]:
+    """Decode every record, and yield the errors. This also finds what the schema cannot show, such as a time zone."""
+    versioning, schema = definition.versioning(spaces), read_schema(spaces, definition.name) or NO_SCHEMA
+    for name, space in _reachable(definition, schema, spaces).items():
+        for key, data in space.items():
+            try:
+                if data not in MARKERS:
+                    decode_at(definition.codec.scope(versioning).decode, data, *_place(definition, name, key))
+            except DecodeError as error:
+                yield str(error)
+
+
+def _place(definition: Definition, name: str, key: bytes) -> tuple[str, bytes | None]:
+    return (f"{name}.{key.decode()}", None) if name in definition.classes else (name, key)
 
 
 def _reachable(definition: Definition, schema: Schema, spaces: Mapping[str, Space]) -> dict[str, Space]:

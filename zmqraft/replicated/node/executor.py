@@ -11,7 +11,7 @@ import inspect
 import logging
 import math
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import groupby
@@ -184,7 +184,7 @@ class Executor:
         self._responses: list[tuple[Request, Status, Any]] = []
         self._successor: str | None = None
         # By object: its migration, and the next step.
-        self._migrations: dict[str, tuple[Iterator[migration.Step], migration.Step]] = {}
+        self._migrations: dict[str, tuple[migration.Migration, migration.Step]] = {}
         self._ages: dict[str, Age] = {}
         # By name: the commands that certainly have no `_obstacle`.
         self._ready: dict[str, Target] = {}
@@ -499,7 +499,7 @@ class Executor:
             return
         writes = WriteSet(self._spaces)
         # With the full timeout, a timer that was aborted early might succeed.
-        if timer.attempts + 1 < timers.ATTEMPTS_MAX or (is_suspect and outcome.is_aborted):
+        if timer.attempts + 1 < timers.ATTEMPTS_MAX * (2 if is_suspect and outcome.is_aborted else 1):
             timers.retry_later(writes, timer_id, self._time_us, outcome.error, outcome.summary)
             self._report_timer(timer.name, "failed and will be retried", outcome.error)
         else:
@@ -547,7 +547,7 @@ class Executor:
                 self.failures[name] = f"{step.name} failed, and changed nothing: {outcome.error}"
                 self.failure_summaries[name] = f"{step.name} failed, and changed nothing: {outcome.summary}"
                 logger.error("%s: %s", services.peer_id, self.failures[name])
-            self._advance(name, steps if outcome.error is None else iter(()))
+            self._advance(name, steps, outcome.error is None)
 
     def _plan(self, names: list[str], members: Sequence[str]) -> None:
         services, now = self._services, self._services.now()
@@ -564,14 +564,14 @@ class Executor:
         newer = [name for name, age in self._ages.items() if age is Age.NEWER]
         return [name for name in newer if name not in self._migrations and name not in self.failures]
 
-    def _advance(self, name: str, steps: Iterator[migration.Step]) -> None:
+    def _advance(self, name: str, steps: migration.Migration, is_ok: Any = None) -> None:
         definition = self._services.catalog.definitions[name]
         self._ages[name] = age_of(definition.versions, read_schema(self._spaces, name))
-        if (step := next(steps, None)) is None:
+        try:
+            self._migrations[name] = (steps, steps.send(is_ok))
+        except StopIteration:
             self._migrations.pop(name, None)
-        else:
-            self._migrations[name] = (steps, step)
-        if self._ages[name] is Age.SAME and step is None:
+        if self._ages[name] is Age.SAME and name not in self._migrations:
             commands = self._services.catalog.commands
             self._ready |= {key: target for key, target in commands.items() if target.definition is definition}
         else:

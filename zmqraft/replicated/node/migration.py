@@ -7,10 +7,10 @@ leader starts over from whatever was committed.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Generator, Mapping
 from functools import partial
 from itertools import islice
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgpack
 
@@ -36,6 +36,8 @@ from zmqraft.replicated.store.transaction import COLLECTIONS, Transaction, decod
 _CHUNK: Final = 500
 
 Spaces = Callable[[], Mapping[str, Space]]
+#: Yields each step, and receives whether it has succeeded.
+Migration: TypeAlias = Generator["Step", bool, None]
 
 
 class Step(NamedTuple):
@@ -48,17 +50,17 @@ class Step(NamedTuple):
     is_upgrade: bool = False
 
 
-def migrate(definition: Definition, spaces: Spaces, members: Collection[str], alive: Collection[str]) -> Iterator[Step]:
+def migrate(definition: Definition, spaces: Spaces, members: Collection[str], alive: Collection[str]) -> Migration:
     """Yield the steps that the data of an object needs. ``spaces`` returns the state after the steps so far."""
     name = definition.name
     schema = read_schema(spaces(), name)
     age = age_of(definition.versions, schema)
     if age is Age.OLDER or (age is Age.NEWER and lagging_members(definition, spaces(), members, alive)):
         return
-    if age is Age.NEWER:
-        yield Step(f"{name}.upgrade", partial(_upgrade, definition), is_upgrade=True)
-    elif schema != _merged(definition, spaces()):
-        yield Step(f"{name}.__init__", partial(_introduce, definition))
+    if age is Age.NEWER or schema != _merged(definition, spaces()):
+        upgrade = Step(f"{name}.upgrade", partial(_upgrade, definition), is_upgrade=True)
+        if not (yield upgrade if age is Age.NEWER else Step(f"{name}.__init__", partial(_introduce, definition))):
+            return
     for path in definition.classes:
         for key, marker in definition.initial.get(path, EMPTY).items():
             if marker in COLLECTIONS and spaces().get(path, EMPTY).get(key) not in MARKERS:
@@ -168,7 +170,7 @@ def _upgrade(definition: Definition, transaction: Transaction) -> None:
         raise SchemaError(f"it would leave data that this code cannot read: {errors[0].text}")
 
 
-def _convert(definition: Definition, path: str, key: bytes, marker: bytes) -> Iterator[Step]:
+def _convert(definition: Definition, path: str, key: bytes, marker: bytes) -> Migration:
     """Copy a plain container to a `Table` or `Queue`. It replaces the attribute only in the last step."""
     name, scope = f"{path}.{key.decode()}", definition.codec.scope()
     pending: deque[tuple[Any, Any]] = deque()
@@ -177,7 +179,8 @@ def _convert(definition: Definition, path: str, key: bytes, marker: bytes) -> It
         nonlocal scope
         scope = definition.codec.scope(transaction.context.versioning)
         value = decode_at(scope.decode, transaction.space(path).get(key) or b"", name)
-        if not is_convertible(value, marker):
+        # Old code would go on to use the methods of a Counter, for example, which differ from those of a table.
+        if not is_convertible(value, marker) or (marker == TABLE and type(value) is not dict):
             raise TypeError(
                 f"{name} holds a {type(value).__name__}, which cannot become a {COLLECTIONS[marker].__name__}; raise "
                 "the version, and convert it in upgrade()"
@@ -190,13 +193,14 @@ def _convert(definition: Definition, path: str, key: bytes, marker: bytes) -> It
             item_key, value = pending.popleft()
             transaction.put(name, encode_key(item_key), scope.encode(value))
 
-    yield Step(f"convert {name}", begin)
-    while pending:
-        yield Step(f"convert {name}", copy)
-    yield Step(f"convert {name}", lambda transaction: transaction.put(path, key, marker))
+    is_ok = yield Step(f"convert {name}", begin)
+    while is_ok and pending:
+        is_ok = yield Step(f"convert {name}", copy)
+    if is_ok:
+        yield Step(f"convert {name}", lambda transaction: transaction.put(path, key, marker))
 
 
-def _backfill(definition: Definition, spaces: Spaces, classes: list[str]) -> Iterator[Step]:
+def _backfill(definition: Definition, spaces: Spaces, classes: list[str]) -> Migration:
     """Store a value for each missing field with a volatile default, in every record with an instance of ``classes``."""
     class_names = [name.encode() for name in Census(classes, definition.versioning(spaces()).defaults).names]
     errors: deque[DecodeError] = deque(maxlen=1)
@@ -222,5 +226,6 @@ def _backfill(definition: Definition, spaces: Spaces, classes: list[str]) -> Ite
     for name in [name for name in spaces() if within(name, definition.name)]:
         keys = spaces().get(name, EMPTY).keys()
         while chunk := [*islice(keys, _CHUNK)]:
-            yield Step(f"backfill {name}", partial(rewrite, name, chunk), is_blocking=False)
+            if not (yield Step(f"backfill {name}", partial(rewrite, name, chunk), is_blocking=False)):
+                return
     yield Step(f"finish backfill {definition.name}", finish, is_blocking=False)

@@ -8,6 +8,7 @@ thread of one `CallSession`.
 from __future__ import annotations
 
 import enum
+import itertools
 import logging
 import math
 import threading
@@ -57,6 +58,8 @@ _ORPHANS_INTERVAL: Final = 1.0
 _RETRY_DELAY: Final = 0.5
 #: Seconds after which a starting node logs what it is waiting for.
 _WARNING_DELAY: Final = 1.5
+#: The reason is updated more often than it is logged, for the calls that time out meanwhile.
+_EXPLANATIONS_PER_WARNING: Final = 15
 #: An observer is not ready if the leader has not responded for this many seconds.
 _CONTACT_TIMEOUT: Final = 2.0
 
@@ -362,8 +365,8 @@ class Node:
 
     def _explain_wait(self) -> Routine[None]:
         logged = None
-        while True:
-            yield from self._sleep(_WARNING_DELAY)
+        for count in itertools.count(1):
+            yield from self._sleep(_WARNING_DELAY / _EXPLANATIONS_PER_WARNING)
             if self.started.done():
                 return
             # A peer that is not admitted logs its own reason, and so does the member on behalf of a standby worker.
@@ -371,7 +374,8 @@ class Node:
                 self.problem = "it is not admitted yet, and its log says why"
                 continue
             self.problem = self._session.explain()
-            if self.source is not Source.STANDBY and self.problem not in (None, logged):
+            is_due = count % _EXPLANATIONS_PER_WARNING == 0
+            if is_due and self.source is not Source.STANDBY and self.problem not in (None, logged):
                 logged = self.problem
                 logger.warning("%s: waiting for a majority: %s", self.id, logged)
 

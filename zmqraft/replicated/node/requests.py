@@ -209,8 +209,8 @@ class CallSession(ClientSession):
         self.post: Callable[[Callable[[float], object]], None]
         #: If set, a call only completes once this returns a position that covers it, so that local reads include it.
         self.applied: Callable[[], Position] | None = None
-        #: Whether `applied` has covered a call, and so everything that was committed before this session began.
-        self.has_applied = False
+        #: If set, no call is sent until `release`. It returns the reason, for the calls that time out meanwhile.
+        self.held_by: Callable[[], str] | None = None
         #: When each sleeping task wakes up.
         self.sleeping: dict[Task, float] = {}
         #: Called with an error by `close`, after which tasks are not resumed, and when the cluster is replaced.
@@ -260,6 +260,10 @@ class CallSession(ClientSession):
         """Whether `on_applied` may have calls to complete. Thread-safe."""
         return bool(self._unapplied)
 
+    def release(self) -> None:
+        """Send the calls that `held_by` has held back, and all later ones."""
+        self.held_by, self._has_work = None, not self.closed
+
     def set_route(self, route: Route | None, now: float) -> None:
         """Follow the local member's view of the cluster."""
         if route is self._route or route is None or self.closed:
@@ -282,7 +286,6 @@ class CallSession(ClientSession):
             self._unapplied = deque(each for each in waiting if not applied.covers(each[0]))
             for position, calls, results in waiting:
                 if applied.covers(position):
-                    self.has_applied = True
                     _resolve(zip(calls, results, strict=True))
 
     def tick(self, now: float) -> None:
@@ -296,7 +299,8 @@ class CallSession(ClientSession):
                 task.resume()
         if self._has_work:
             self._has_work = False
-            self._flush(now)
+            if self.held_by is None:
+                self._flush(now)
         super().tick(now)
 
     def next_time(self) -> float | None:
@@ -539,7 +543,7 @@ class CallSession(ClientSession):
         overdue = self._remove_overdue(now)
         problem = self.explain() if overdue and (self._route is None or self._route.submit is None) else None
         for call, waiting in overdue:
-            call.time_out(waiting, problem)
+            call.time_out(waiting, problem if self.held_by is None else self.held_by())
 
     def _remove_overdue(self, now: float) -> list[tuple[Call, str | None]]:
         """Remove the overdue and cancelled calls. Return the former, each with its argument for `Call.time_out`."""

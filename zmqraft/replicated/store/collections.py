@@ -5,7 +5,9 @@ They do not subclass dict and deque, because C code such as `json` and `heapq` w
 
 from __future__ import annotations
 
+import functools
 import operator
+import sys
 from collections import deque
 from collections.abc import (
     ItemsView,
@@ -68,6 +70,26 @@ def _clear(items: Items) -> None:
         items.delete(key)
 
 
+@functools.cache
+def _pydantic_serializer() -> Any:
+    core = sys.modules["pydantic_core"]
+    schemas = core.core_schema
+    copy = schemas.plain_serializer_function_ser_schema(as_result)
+    return core.SchemaSerializer(schemas.any_schema(serialization=copy))
+
+
+class _Serializable:
+    """Lets pydantic, and so FastAPI, serialize a collection where it expects `typing.Any`."""
+
+    __slots__ = ()
+
+    @property
+    def __pydantic_serializer__(self) -> Any:
+        if "pydantic_core" not in sys.modules:
+            raise AttributeError("__pydantic_serializer__")
+        return _pydantic_serializer()
+
+
 class _Keys(KeysView[_K]):
     __zmqraft_not_a_value__ = _NOT_A_LIST
     _mapping: Table[_K, Any]
@@ -100,7 +122,7 @@ class _Pairs(ItemsView[_K, _V]):
         return zip(reversed(self._mapping), reversed(_Values(self._mapping)), strict=True)
 
 
-class Table(MutableMapping[_K, _V]):
+class Table(_Serializable, MutableMapping[_K, _V]):
     """A mapping for state that grows. A command pays only for the items that it touches.
 
     It works like a dict, and iterates in insertion order. `range` and `prefix` read in key order, so a second table can
@@ -245,7 +267,7 @@ class Table(MutableMapping[_K, _V]):
         return (decode_key(key) for key, _ in items.space.items(start, stop) if key in items)
 
 
-class Queue(MutableSequence[_V]):
+class Queue(_Serializable, MutableSequence[_V]):
     """A sequence for state that grows, like `collections.deque`. A command pays only for the items that it touches.
 
     Indexing, and adding or removing at either end, take O(log n). Inserting or removing elsewhere rewrites the items up
