@@ -11,10 +11,10 @@ from zmqraft.replicated.locks import Lease, Lock
 from zmqraft.replicated.node.limits import ObjectLimits
 from zmqraft.replicated.peer import Observer, Peer
 from zmqraft.replicated.recipes.key_value import KeyValue
-from zmqraft.replicated.store.codec import unknown_fields
 from zmqraft.replicated.store.collections import Queue, Table
 from zmqraft.replicated.store.locks import LockInfo, LockRequest
 from zmqraft.replicated.store.objects import Replicated, Timer, command, query
+from zmqraft.replicated.store.view import unknown_fields
 from zmqraft.replicated.watch import Change, Watch
 
 __all__ = [

@@ -142,6 +142,20 @@ def test_decoding_runs_no_constructor_and_ignores_caches(module: Any) -> None:
     assert vars(codec.decode(codec.encode(price))) == {"cents": 100}
 
 
+def test_read_only_value_shares_no_cached_value(module: Any) -> None:
+    cls = make_dataclass("Page", [], namespace={"tags": functools.cached_property(lambda _: [])})
+    page = (codec := module.Codec([], [cls])).decode(codec.encode(cls()), is_frozen=True)
+    page.tags.append(1)
+    assert page.tags == []
+
+
+def test_refuses_field_with_setter(module: Any) -> None:
+    cls = make_dataclass("Page", ["title"])
+    cls.title = property(lambda self: vars(self)["title"], lambda self, text: vars(self).update(title=text + "!"))
+    with pytest.raises(TypeError, match=r"Page\.title has a setter"):
+        module.Codec([], [cls]).encode(cls("a"))
+
+
 def test_threads_share_a_codec(codec: Codec) -> None:
     interval, value = sys.getswitchinterval(), examples()
     sys.setswitchinterval(1e-5)

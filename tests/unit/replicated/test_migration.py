@@ -143,7 +143,7 @@ def test_failed_conversion_keeps_data(plain: Any, cls: type, message: str) -> No
     leader = Leader(new := app(data=cls(), other=Table()), stored(data=plain, other={1: 2}))
     assert leader.store.space("App.other").length == 1
     assert message in leader.executor.failures["App"]
-    assert new.data == plain
+    assert (new.data, new.data.__class__ is type(plain)) == (plain, True)
 
 
 def test_volatile_default_is_stored_once() -> None:
@@ -521,7 +521,7 @@ def test_upgrade_runs_without_garbage_collector_and_in_parts(fails: bool) -> Non
     states: list[bool] = []
     leader = Leader(code := app(2, upgrade), stored(rows=Table(dict.fromkeys(range(70_000), 0))))
     assert (states, gc.isenabled(), sum(code.rows.values())) == ([False], True, 0 if fails else 35_000)
-    assert [len(each.writes) for each in leader.transactions()] == ([] if fails else [5002, 10_000, 10_000, 10_000])
+    assert [len(each.writes) for each in leader.transactions()] == ([] if fails else [5003, 10_000, 10_000, 10_000])
 
 
 def test_old_shape_does_not_outlive_upgrade_in_timer_or_result() -> None:
@@ -559,6 +559,31 @@ def test_copy_with_removed_field_is_stale_only_if_upgrade_has_dropped_it(is_drop
         with pytest.raises(SchemaError, match=r"Hold\.note, so it is from before the upgrade"):
             leader.apply(late.run, early.seat)
     assert leader.apply(late.run, late.seat) == "ada"
+
+
+@pytest.mark.parametrize("is_forgotten", [False, True])
+def test_upgrade_sees_recorded_default_of_renamed_field(is_forgotten: bool) -> None:
+    def upgrade(self: Any, _: int) -> None:
+        self.cents = 0 if is_forgotten else 100 * unknown_fields(self.seat)["price"]
+
+    store = stored(first := hold("user"), seat=first("ada"))
+    store = Leader(app(seat=None), store, types=[hold("user", ("price", int, 12))]).store
+    store = Leader(code := app(2, upgrade, seat=None, cents=0), store, types=[first]).store
+    Leader(restored := app(2, seat=None, cents=0), store, types=[hold("user", ("price", int, 15))])
+    assert (code.cents, restored.seat.price) == ((0, 12) if is_forgotten else (1200, 15))
+
+
+def test_class_attribute_cannot_hide_stored_one_from_upgrade() -> None:
+    type(code := app(2)).revenue = 0
+    with pytest.raises(SchemaError, match=r"cannot read the stored App\.revenue"):
+        report(code, stored(revenue=12)).verify()
+
+
+def test_nested_object_keeps_its_version_while_code_lacks_it() -> None:
+    store = Leader(app(2), stored(inner=app(size=1))).store
+    inner = app(2, lambda self, _: setattr(self, "size", self.size * 10), size=0)
+    Leader(code := app(3, lambda self, _: setattr(self, "seen", self.inner.version), inner=inner, seen=0), store)
+    assert (code.inner.size, code.seen) == (10, 2)
 
 
 def test_version_of_nested_object_requires_that_of_outer_one() -> None:

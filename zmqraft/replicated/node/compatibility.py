@@ -14,7 +14,7 @@ from zmqraft.errors import DecodeError, SchemaError
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.codec import Census
 from zmqraft.replicated.store.codec.layout import ENUM_PREFIX
-from zmqraft.replicated.store.records import MARKERS, NESTED, QUEUE, TABLE, Space, Store
+from zmqraft.replicated.store.records import EMPTY, MARKERS, NESTED, QUEUE, TABLE, Space, Store
 from zmqraft.replicated.store.schema import (
     NO_SCHEMA,
     SCHEMAS,
@@ -77,6 +77,7 @@ def check(catalog: Catalog, store: Store, *, expects_all_objects: bool) -> Repor
             report.orphans.extend(_orphans(definition, schema, store.spaces))
         else:
             report.errors.extend(_unraised_versions(definition, schema))
+            report.errors.extend(_hidden_attributes(definition, store.spaces))
             report.warnings.extend(f"until the upgrade has committed, this code {each.text}" for each in problems)
     return report
 
@@ -164,6 +165,14 @@ def _unraised_versions(definition: Definition, schema: Schema) -> Iterator[Probl
     for path in sorted(raised):
         if (outer := path.rpartition(".")[0]) and outer not in raised:
             yield Problem(f"the version of {path} was raised, so that of {outer} must be raised, too", True)
+
+
+def _hidden_attributes(definition: Definition, spaces: Mapping[str, Space]) -> Iterator[Problem]:
+    for path, cls in definition.classes.items():
+        for name in map(bytes.decode, spaces.get(path, EMPTY).keys()):
+            if hasattr(cls, name):
+                text = f"upgrade() cannot read the stored {path}.{name}, because the class defines that name"
+                yield Problem(f"{text}; leave at most an annotation there until the next deploy", True)
 
 
 def _orphaned_attributes(definition: Definition, schema: Schema) -> list[str]:

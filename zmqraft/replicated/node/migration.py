@@ -18,7 +18,7 @@ from zmqraft.errors import DecodeError, SchemaError
 from zmqraft.replicated.node import compatibility, manifests
 from zmqraft.replicated.store.codec import Census
 from zmqraft.replicated.store.keys import encode_key
-from zmqraft.replicated.store.records import EMPTY, MARKERS, TABLE, Space, within
+from zmqraft.replicated.store.records import EMPTY, MARKERS, NESTED, TABLE, Space, within
 from zmqraft.replicated.store.schema import (
     NO_SCHEMA,
     SCHEMAS,
@@ -105,7 +105,7 @@ def _merged(definition: Definition, spaces: Mapping[str, Space]) -> Schema:
     )
 
 
-def _upgraded(definition: Definition, spaces: Mapping[str, Space]) -> Schema:
+def _upgraded(definition: Definition, spaces: Mapping[str, Space], migrated: Collection[str]) -> Schema:
     """Return the schema after an upgrade. It forgets the names that are gone, so no later start searches for them."""
     schema, own = _merged(definition, spaces), definition.codec.fields
     removed = definition.lacking_fields(schema)
@@ -116,12 +116,19 @@ def _upgraded(definition: Definition, spaces: Mapping[str, Space]) -> Schema:
         if name in own or name in layouts
     }
     defaults = {name: schema.defaults[name] for name in fields if name in schema.defaults}
+    # Unless the upgrade has asked for their unknown fields, records may rely on the default of one.
+    unmigrated = layouts.keys() - {*migrated}
     retired = {name: removed[name] for name in definition.codec.shapes if name in removed}
     return Schema(
-        definition.versions,
+        # The data of a nested object that the code lacks is kept.
+        {path: each for path, each in schema.versions.items() if record_of(spaces, path) == NESTED}
+        | definition.versions,
         [path for path in schema.attributes if record_of(spaces, path) is not None],
         fields,
-        {name: {key: data for key, data in each.items() if key in fields[name]} for name, each in defaults.items()},
+        {
+            name: {key: data for key, data in each.items() if key in fields[name] or name in unmigrated}
+            for name, each in defaults.items()
+        },
         {name: names for name, names in schema.filled_fields.items() if name in fields},
         schema.retired_fields
         | {name: sorted(retired[name].union(schema.retired_fields.get(name, ()))) for name in retired},
@@ -155,16 +162,20 @@ def _upgrade(definition: Definition, transaction: Transaction) -> None:
         for path, version in reversed(definition.versions.items()):
             if version > before.versions.get(path, version):
                 transaction.draft(path).upgrade(before.versions[path])
+                # The upgrade of the outer object may use queries that depend on the version.
+                schema = read_schema(transaction.spaces, definition.name) or NO_SCHEMA
+                _write_schema(transaction, definition.name, schema._replace(versions=schema.versions | {path: version}))
 
     _introduce(definition, transaction)
     try:
         transaction.run(run)
+        migrated = transaction.scope.migrated_classes
     finally:
         transaction.release()
     _write_schema(
         transaction,
         definition.name,
-        _upgraded(definition, transaction.spaces)._replace(upgraded_at=transaction.revision),
+        _upgraded(definition, transaction.spaces, migrated)._replace(upgraded_at=transaction.revision),
     )
     if errors := compatibility.unreadable(definition, transaction.spaces):
         raise SchemaError(f"it would leave data that this code cannot read: {errors[0].text}")
@@ -179,8 +190,7 @@ def _convert(definition: Definition, path: str, key: bytes, marker: bytes) -> Mi
         nonlocal scope
         scope = definition.codec.scope(transaction.context.versioning)
         value = decode_at(scope.decode, transaction.space(path).get(key) or b"", name)
-        # Old code would go on to use the methods of a Counter, for example, which differ from those of a table.
-        if not is_convertible(value, marker) or (marker == TABLE and type(value) is not dict):
+        if not is_convertible(value, marker, is_exact=True):
             raise TypeError(
                 f"{name} holds a {type(value).__name__}, which cannot become a {COLLECTIONS[marker].__name__}; raise "
                 "the version, and convert it in upgrade()"

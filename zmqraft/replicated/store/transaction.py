@@ -44,10 +44,13 @@ class Context:
     versioning: Versioning = Versioning()  # noqa: RUF009
 
 
-def is_convertible(value: object, marker: bytes | None) -> bool:
-    """Return whether a plain value can become the collection that ``marker`` stands for, without a loss."""
+def is_convertible(value: object, marker: bytes | None, *, is_exact: bool = False) -> bool:
+    """Return whether a plain value can become the collection that ``marker`` stands for, without a loss.
+
+    With ``is_exact``, old code must also be able to use the result. A Counter, for example, has another ``update``.
+    """
     if marker == TABLE:
-        return isinstance(value, dict)
+        return value.__class__ is dict if is_exact else isinstance(value, dict)
     is_deque = issubclass(type(value), deque)  # A Queue only passes for one with isinstance().
     return marker == QUEUE and (isinstance(value, list) or (is_deque and getattr(value, "maxlen", None) is None))
 

@@ -8,6 +8,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, NoReturn, Self
 
+from zmqraft.replicated.store import codec
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.codec import Versioning
 from zmqraft.replicated.store.collections import Queue, Table, attach, detach, items_of
@@ -15,7 +16,7 @@ from zmqraft.replicated.store.kernel import Items
 from zmqraft.replicated.store.objects import Replicated, attributes_of, bind, running
 from zmqraft.replicated.store.records import EMPTY, MARKERS, NESTED, Space, Store
 from zmqraft.replicated.store.schema import SCHEMAS, Definition, stored_version
-from zmqraft.replicated.store.transaction import COLLECTIONS, decode_at, is_convertible, label_of
+from zmqraft.replicated.store.transaction import COLLECTIONS, Transaction, decode_at, is_convertible, label_of
 
 #: A query that has read this many values checks and forgets them, so that a scan does not keep a table in memory.
 _QUERY_VALUES_MAX: Final = 4096
@@ -224,7 +225,7 @@ class View:
         if data in MARKERS:
             return attach(COLLECTIONS[data], Items(spaces.get(full_path, EMPTY), reader, full_path, is_private=False))
         value = reader.decode_item(full_path, None, data)
-        if is_convertible(value, marker := definition.initial_record(path, key)):
+        if is_convertible(value, marker := definition.initial_record(path, key), is_exact=True):
             # This code expects a collection, but the leader has not converted the attribute yet.
             with contextlib.suppress(TypeError, ValueError):
                 value = COLLECTIONS[marker or b""](value)
@@ -234,3 +235,29 @@ class View:
 
     def decode_item(self, path: str, key: bytes, data: bytes) -> Any:
         return self.reader(path, self.current().spaces).decode_item(path, key, data)
+
+
+def unknown_fields(value: object) -> dict[str, Any]:
+    """Return the stored fields of an instance that its class does not have. In ``upgrade()``, also drop them.
+
+    This is the only way to remove stored fields from an instance. All of them are dropped when the upgrade commits, so
+    assign those that you need to other fields. To rename a field::
+
+        for hold in self.seats.values():
+            hold.owner = unknown_fields(hold)["user"]
+
+    Args:
+        value: An instance that was read from the state, or a copy of one. A NamedTuple or an instance with slots only
+            has its unknown fields in the command or query that has read it, and its copies have none.
+
+    Returns:
+        A copy of each field's value, by name. A value whose class no longer exists is returned as plain dicts, lists
+        and strings. In a command or query, this includes the default of a field that the instance predates.
+    """
+    pin = _pin.get()
+    if isinstance(running.source, Transaction):
+        scopes = [running.source.scope]
+    else:
+        scopes = [reader.scope for reader in pin.readers.values()] if pin is not None and pin.readers else []
+    implied = {name: each for scope in scopes for name, each in scope.implied_fields(value).items()}
+    return implied | codec.unknown_fields(value)

@@ -263,6 +263,7 @@ class _Mixed:
         #: By class and field: the encoded values that were filled into arguments, because the caller lacks that field.
         self.filled: defaultdict[_Field, set[bytes]] = defaultdict(set)
         self.has_volatile = False
+        self.migrated: set[str] = set()
 
 
 class Scope(ScopeBase):
@@ -331,6 +332,23 @@ class Scope(ScopeBase):
         for shape, name in handed:
             if name in unstored.get(shape, ()) or before[shape, name].total() > after[shape, name].total():
                 raise _loss(shape, name, "the caller")
+
+    def implied_fields(self, value: object) -> dict[str, Any]:
+        """Return the recorded defaults of the fields that the class of a value lacks. Its record may rely on them."""
+        shape, defaults = self._registry.by_class.get(type(value)), self._versioning.defaults
+        if not isinstance(shape, Shape):
+            return {}
+        if self._versioning.is_upgrade:
+            self._mixed = self._mixed or _Mixed()
+            self._mixed.migrated.add(shape.name)
+        decode = partial(self._codec.decode, defaults=defaults)
+        recorded = defaults.get(shape.name, {})
+        return {name: _readable(decode, recorded[name]) for name in recorded if name not in shape.defaults}
+
+    @property
+    def migrated_classes(self) -> set[str]:
+        """The classes of which an upgrade has passed an instance to `implied_fields`."""
+        return set() if self._mixed is None else self._mixed.migrated
 
     @property
     def has_unknown_fields(self) -> bool:
@@ -538,33 +556,19 @@ def defaults_for(values: list[bytes], defaults: Defaults) -> dict[str, Mapping[s
 
 
 def unknown_fields(value: object) -> dict[str, Any]:
-    """Return the stored fields of an instance that its class does not have. In ``upgrade()``, also drop them.
-
-    This is the only way to remove stored fields from an instance. All of them are dropped when the upgrade commits, so
-    assign those that you need to other fields. To rename a field::
-
-        for hold in self.seats.values():
-            hold.owner = unknown_fields(hold)["user"]
-
-    Args:
-        value: An instance that was read from the state, or a copy of one. A NamedTuple or an instance with slots only
-            has its unknown fields in the command or query that has read it, and its copies have none.
-
-    Returns:
-        A copy of each field's value, by name. A value whose class no longer exists is returned as plain dicts, lists
-        and strings.
-    """
+    """Return the unknown fields that an instance has in its record. If an upgrade has read it, also drop them."""
     unknown = getattr(value, "__dict__", {}).get(UNKNOWN) or _uncarried.get(id(value))
     if unknown is None:
         return {}
     unknown.is_dropped = unknown.is_droppable
-    fields = {}
-    for name, data in unknown.fields.items():
-        try:
-            fields[name] = (unknown.decode or Codec([]).decode)(data)
-        except DecodeError:
-            fields[name] = inspect(data)
-    return fields
+    return {name: _readable(unknown.decode or Codec([]).decode, data) for name, data in unknown.fields.items()}
+
+
+def _readable(decode: Callable[[bytes], Any], data: bytes) -> Any:
+    try:
+        return decode(data)
+    except DecodeError:
+        return inspect(data)
 
 
 def inspect(data: bytes) -> Any:

@@ -6,6 +6,7 @@ Like `copy.copy`, joining runs no constructor or validator. Neither attrs nor py
 from __future__ import annotations
 
 import dataclasses
+import inspect
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property
@@ -84,7 +85,9 @@ class Shape(Kind):
             if slot not in defaults and "__attrs_attrs__" not in vars(base) and not slot.startswith("__pydantic_")
         ]
         self._caches_hash = _ATTRS_HASH in getattr(getattr(cls.__hash__, "__code__", None), "co_names", ())
-        if type(self) is Shape and not self._other_slots and not self._caches_hash:
+        # Decoding would run their setters again, on the values that they have already converted.
+        self._descriptors = [each for each in defaults if type(self) is Shape and _has_setter(cls, each)]
+        if type(self) is Shape and not (self._other_slots or self._caches_hash or self._descriptors):
             self.plain_names = self.names
         # A pydantic dataclass that validates an assignment replaces its whole `__dict__`.
         is_rebuilt = getattr(cls, "__pydantic_config__", {}).get("validate_assignment")
@@ -98,9 +101,16 @@ class Shape(Kind):
     @cached_property
     def frozen_class(self) -> type:
         """The class of read-only instances."""
-        return read_only_class(self.cls, self._thaw) if self.is_mutable else self.cls
+        if not self.is_mutable:
+            return self.cls
+        # All readers would share a cached value, which is not read-only.
+        members = inspect.getmembers_static(self.cls, lambda member: isinstance(member, cached_property))
+        return read_only_class(self.cls, self._thaw, **{name: property(member.func) for name, member in members})
 
     def split(self, value: Any) -> Sequence[Any]:
+        for name in self._descriptors:
+            reason = f"{self.name}.{name} has a setter, which would run at every read; use a plain field"
+            raise RefusedError(TypeError, value, reason)
         for name in (*getattr(value, "__dict__", ()), *self._other_slots):
             if name not in self.defaults and hasattr(value, name) and not self._is_cache(name):
                 reason = f"{self.name}.{name} is not a field, so it would be lost; declare it as a field"
@@ -204,6 +214,11 @@ class ModelShape(Shape):
             object.__setattr__(value, "__pydantic_extra__", extra)
             object.__setattr__(value, "__pydantic_private__", private)
         return value
+
+
+def _has_setter(cls: type, name: str) -> bool:
+    member = type(inspect.getattr_static(cls, name, None))
+    return member is not MemberDescriptorType and hasattr(member, "__set__")
 
 
 def _is_constant(factory: Any) -> bool:
