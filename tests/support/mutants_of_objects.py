@@ -16,7 +16,7 @@ from zmqraft.replicated.node.node import Node
 from zmqraft.replicated.node.requests import CallSession
 from zmqraft.replicated.node.watches import Watches
 from zmqraft.replicated.store import entries
-from zmqraft.replicated.store.codec import Scope
+from zmqraft.replicated.store.codec import Codec, Scope
 from zmqraft.replicated.store.locks import Locks
 from zmqraft.replicated.watch import _Cursor, _Request
 from zmqraft.server.engine.clients.requests import ClientRequests
@@ -103,10 +103,11 @@ OBJECTS = (
         "",
         changed(Executor, "_call", "key is not None and outcome.error is None", "False"),
     ),
-    Mutant(
+    RareMutant(
         "objects: a call that has timed out definitely is sent with its batch",
         "",
         changed(CallSession, "_remove_overdue", "not rpc.attempts and", "False and"),
+        "unit/replicated/test_requests.py::test_call_that_timed_out_definitely_is_not_sent_with_its_batch",
     ),
     # Only the leader's executor writes entries, and it stamps the time.
     Mutant(
@@ -165,7 +166,7 @@ OBJECTS = (
     Mutant(
         "objects: old code drops the fields that it lacks",
         "",
-        changed(Scope, "_adapt", "self._unknown[id(value)] = ", ""),
+        changed(Codec, "_rebuild", "if not unknown:", "if True:"),
     ),
     RareMutant(
         "objects: leadership moves to any member that has the command",

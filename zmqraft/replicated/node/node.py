@@ -373,10 +373,11 @@ class Node:
             if self.peer is not None and not self.peer.is_admitted:
                 self.problem = "it is not admitted yet, and its log says why"
                 continue
-            self.problem = self._session.explain()
+            problem = self._session.explain()
+            self.problem = self._session.postponement or problem
             is_due = count % _EXPLANATIONS_PER_WARNING == 0
-            if is_due and self.source is not Source.STANDBY and self.problem not in (None, logged):
-                logged = self.problem
+            if is_due and self.source is not Source.STANDBY and problem not in (None, logged):
+                logged = problem
                 logger.warning("%s: waiting for a majority: %s", self.id, logged)
 
     def _catch_up(self, replica: Replica) -> Routine[None]:

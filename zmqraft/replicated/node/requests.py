@@ -211,6 +211,8 @@ class CallSession(ClientSession):
         self.applied: Callable[[], Position] | None = None
         #: If set, no call is sent until `release`. It returns the reason, for the calls that time out meanwhile.
         self.held_by: Callable[[], str] | None = None
+        #: Why a call was last postponed, until one completes.
+        self.postponement: str | None = None
         #: When each sleeping task wakes up.
         self.sleeping: dict[Task, float] = {}
         #: Called with an error by `close`, after which tasks are not resumed, and when the cluster is replaced.
@@ -377,7 +379,7 @@ class CallSession(ClientSession):
         return calls
 
     def _postpone(self, call: Call, reason: str, now: float) -> None:
-        call.reason = reason
+        call.reason = self.postponement = reason
         self._postponed.append((now + _RETRY_DELAY, call))
 
     def _start(self, operation: Callable[[], Operation], calls: list[Call], now: float) -> _Rpc:
@@ -495,7 +497,7 @@ class CallSession(ClientSession):
         return finished, outcomes
 
     def _complete(self, position: Position, calls: Sequence[Call], results: Sequence[Any]) -> None:
-        outcomes = zip(calls, results, strict=True)
+        outcomes, self.postponement = zip(calls, results, strict=True), None
         if self.applied is None:
             _resolve(outcomes)
         else:
