@@ -140,6 +140,11 @@ def test_corruption_spares_only_member() -> None:
     assert run_seed(41007148, workload=OBJECTS).violation is None
 
 
+def test_liveness_spares_worker_that_knows_only_lost_peers() -> None:
+    """In this run, a standby worker starts while the only peer in its list is down, and that one never returns."""
+    assert run_seed(3600003838, workload=OBJECTS).violation is None
+
+
 def test_shrink_minimizes_fault_plan() -> None:
     mutant = next(mutant for mutant in MUTANTS if mutant.name == "every append truncates the log")
     result = first_seed(mutant, 200)

@@ -478,6 +478,11 @@ class Applications:
             """A removed member may never learn of it. A standby worker can become one during this check."""
             return app.process.incarnation is not None and app.process.host not in voters
 
+        # A worker that has never reached the cluster cannot find it once all the peers that it knows are gone.
+        for app in self._alive:
+            if app.process.incarnation is None and app.node is not None and not app.node.started.done():
+                app.process.has_exited |= all(self._cluster.peers[each].is_down_permanently for each in app.seeds)
+
         def wait_for(condition: Callable[[Application], bool], what: str) -> None:
             for app in apps:
                 self._wait(partial(lambda app: is_removed(app) or condition(app), app), f"{what} of {app.process.name}")
