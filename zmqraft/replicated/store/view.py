@@ -10,9 +10,9 @@ from typing import Any, Final, NoReturn, Self
 
 from zmqraft.replicated.store import codec
 from zmqraft.replicated.store.catalog import Catalog
-from zmqraft.replicated.store.codec import Versioning
+from zmqraft.replicated.store.codec import Scope, Versioning
 from zmqraft.replicated.store.collections import Queue, Table, attach, detach, items_of
-from zmqraft.replicated.store.kernel import Items
+from zmqraft.replicated.store.kernel import Items, read_record
 from zmqraft.replicated.store.objects import Replicated, attributes_of, bind, running
 from zmqraft.replicated.store.records import EMPTY, MARKERS, NESTED, Space, Store
 from zmqraft.replicated.store.schema import SCHEMAS, Definition, stored_version
@@ -43,25 +43,27 @@ class _QueryReader(_Reader):
     """Decodes private copies for one query. A read-only value would have a subclass of its type."""
 
     def __init__(self, view: View, definition: Definition, spaces: dict[str, Space], caller: bytes) -> None:
-        super().__init__(view, definition, spaces, definition.versioning(spaces, caller, is_query=True))
-        self.scope = definition.codec.scope(self.versioning)
+        versioning = definition.versioning(spaces, caller, is_query=True)
+        _Reader.__init__(self, view, definition, spaces, versioning)
+        self.scope = Scope(definition.codec, versioning)
         #: False once the query has ended. It may have returned a collection, or an iterator.
         self.is_open = True
-        self._values: list[tuple[str, bytes | None, bytes, Any]] = []
+        self.values: list[tuple[str, bytes | None, bytes, Any]] = []
 
     def decode_item(self, path: str, key: bytes | None, data: bytes) -> Any:
         if not self.is_open:
             return super().decode_item(path, key, data)
-        if len(self._values) >= _QUERY_VALUES_MAX and not self.scope.has_unknown_fields:
+        if len(self.values) >= _QUERY_VALUES_MAX and not self.scope.has_unknown_fields:
             self.check_unmodified()
-            self._values = [each for each in self._values if each[1] is None]
+            self.values = [each for each in self.values if each[1] is None]
             self.scope = self.definition.codec.scope(self.versioning)
-        if type(value := decode_at(self.scope.decode, data, path, key)) not in _SCALARS:
-            self._values.append((path, key, data, value))
+        cls = type(value := decode_at(self.scope.decode, data, path, key))
+        if not (cls in _SCALARS or (cls is tuple and _SCALARS.issuperset(map(type, value)))):
+            self.values.append((path, key, data, value))
         return value
 
     def check_unmodified(self) -> None:
-        for path, key, data, value in self._values:
+        for path, key, data, value in self.values:
             if self.scope.is_modified(value, data):
                 raise TypeError(f"{label_of(path, key)} is read-only outside a command; change it in a @command")
 
@@ -78,7 +80,7 @@ class _Pin:
     def __enter__(self) -> Self:
         assert self.view is not None
         self.store, self.outer = self.view.current(), _pin.get()
-        enclosing = _pin_of(self.view)
+        enclosing = None if self.outer is None else _pin_of(self.view)
         #: In a query, its readers by top-level object.
         self.readers: dict[str, _QueryReader] | None = {} if self._is_query else None
         if enclosing is not None and enclosing.readers is not None:
@@ -92,7 +94,7 @@ class _Pin:
         for reader in self.readers.values() if self._is_query and self.readers else ():
             reader.is_open = False
             reader.attributes.clear()
-            if error_class is None:
+            if error_class is None and reader.values:
                 reader.check_unmodified()
 
 
@@ -145,7 +147,9 @@ class View:
                 "a command or query can only access replicated state through self; to use two objects together, make "
                 "them attributes of a third"
             )
-        return self.pinned() or self._latest()
+        if (pin := _pin.get()) is None:
+            return self._latest()
+        return pin.store if pin.view is self else self.pinned() or self._latest()
 
     def _definition(self, path: str) -> Definition:
         return self._definitions[path.partition(".")[0]]
@@ -153,7 +157,9 @@ class View:
     def reader(self, path: str, spaces: dict[str, Space], caller: bytes = b"") -> Any:
         """Return what decodes the records of an object. Raises the errors of `Definition.versioning`."""
         root = path.partition(".")[0]
-        if _pin.get() is not None and (pin := _pin_of(self)) is not None and pin.readers is not None:
+        if (pin := _pin.get()) is not None and pin.view is not self:
+            pin = _pin_of(self)
+        if pin is not None and pin.readers is not None:
             if root not in pin.readers:
                 pin.readers[root] = _QueryReader(self, self._definitions[root], spaces, caller)
             return pin.readers[root]
@@ -211,7 +217,7 @@ class View:
         if cached is not None and space is not None and cached[0] is space:
             return cached[2]
         definition, key = reader.definition, name.encode()
-        if (data := (space or EMPTY).get(key)) is None:
+        if (data := read_record(space or EMPTY, key)) is None:
             # The leader has not stored this attribute yet, perhaps because it runs older code.
             spaces, space, data = definition.initial, None, definition.initial_record(path, key)
         if cached is not None and cached[1] == data:
