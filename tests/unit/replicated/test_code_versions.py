@@ -89,7 +89,7 @@ APP = """class App(Replicated):
     @command
     def cancel_timer(self, timer): timer.cancel()
 """
-TWIN = "    @dataclass\n    class Part:\n        n: int = 0\n    class Status(enum.Enum):\n        OPEN = 1\n"
+SAME_NAMES = "    @dataclass\n    class Part:\n        n: int = 0\n    class Status(enum.Enum):\n        OPEN = 1\n"
 _serials = itertools.count()
 
 
@@ -128,7 +128,7 @@ class Spec:
     enums: dict[str, tuple[str, list[str]]]
     version: int = 1
     moved_count: int = 0
-    twin: str = ""
+    name_clash: str = ""
     parameters: list[str] = field(default_factory=list)
 
     def constant(self, random: Random) -> str:
@@ -161,7 +161,7 @@ class Spec:
                 members.insert(random.randint(0, len(members)), f"MEMBER{serial}")
             case "other":
                 self.moved_count = random.randrange(5)
-                self.twin = random.choice(["", "nested", "nested", "named", "ambiguous"])
+                self.name_clash = random.choice(["", "nested", "nested", "named", "ambiguous"])
                 self.parameters.append(f"option{serial}")
             case "rename" if self.version == 1:
                 del self.fields["Item"]["owner"]
@@ -185,11 +185,11 @@ class Spec:
         texts = ["\n".join(lines) + "\n" for lines in classes]
         app = "from models import *\nimport other\n" + "".join(texts[self.moved_count :])
         other, annotations = "", ""
-        if self.twin == "nested":
-            app, annotations = f"{app}class Refund:\n{TWIN}", ", a: Refund.Status, b: Refund.Part"
-        elif self.twin:
+        if self.name_clash == "nested":
+            app, annotations = f"{app}class Refund:\n{SAME_NAMES}", ", a: Refund.Status, b: Refund.Part"
+        elif self.name_clash:
             other, annotations = "@dataclass\nclass Part:\n    n: int = 0\n", ", a: other.Part"
-            other += "    __zmqraft_name__ = 'other.Part'\n" if self.twin == "named" else ""
+            other += "    __zmqraft_name__ = 'other.Part'\n" if self.name_clash == "named" else ""
         app += APP.format_map(
             vars(self) | {"annotations": annotations, "parameters": "".join(f", {p}=0" for p in self.parameters)}
         )
@@ -272,9 +272,9 @@ def history(seed: int) -> list[Code]:
         try:
             codes.append(Code(number, spec))
         except TypeError as error:
-            if spec.twin != "ambiguous" or "several classes are named Part" not in str(error):
+            if spec.name_clash != "ambiguous" or "several classes are named Part" not in str(error):
                 raise
-            spec.twin = "named"
+            spec.name_clash = "named"
             codes.append(Code(number, spec))
     return codes
 
