@@ -21,6 +21,7 @@ from random import Random
 from typing import Any
 
 from chaos.history import Recorder, value_of
+from simulator.histories import Operation
 from support.both_clients import Proxy
 from zmqraft import Client as StoreClient
 from zmqraft import DiskFullError, KeyValue, RequestExpiredError, RequestTimeoutError
@@ -28,7 +29,6 @@ from zmqraft.asyncio import Client as AsyncStoreClient
 from zmqraft.asyncio import ZmqRaftClient as AsyncZmqRaftClient
 from zmqraft.client import ZmqRaftClient
 from zmqraft.protocol import new_request_id
-from zmqraft.testing.histories import Operation
 
 KINDS = ("log", "asyncio log", "store", "asyncio store")
 #: Clients per process.

@@ -15,12 +15,12 @@ from typing import Any
 
 from chaos.history import read_history
 from chaos.network import CLIENTS, Network
+from simulator.histories import Operation
 from support.process import PYTHON, ZMQRAFT, Process
 from support.process_cluster import SECRET, ProcessCluster
 from zmqraft.client import LogInfo, ZmqRaftPeerClient
 from zmqraft.errors import RequestError
 from zmqraft.protocol import Protocols
-from zmqraft.testing.histories import Operation
 
 _POLL_S = 0.02
 #: Request timeouts for a peer that may be paused, and for one that should be healthy.

@@ -14,9 +14,9 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
+from simulator.histories import HistoryError, Operation, check_key_values, check_log
 from zmqraft.protocol import LogEntry
 from zmqraft.replicated.store.entries import decode
-from zmqraft.testing.histories import HistoryError, Operation, check_key_values, check_log
 
 _VALUE = re.compile(rb"value ([0-9a-f]{24})")
 

@@ -29,13 +29,13 @@ from chaos.faults import DISK_MIB, Clock, FaultInjector, clock_environment, miss
 from chaos.history import check_store, check_updates, value_of
 from chaos.network import CLIENTS, Network, ProxyNetwork
 from chaos.schedule import KINDS, Fault, draw_faults, draw_size, draw_workload
+from simulator.histories import HistoryError, Operation
 from support.loop_file_system import mounted
 from support.namespaces import NamespaceNetwork
 from support.process_cluster import SECRET
 from zmqraft import Client, KeyValue
 from zmqraft.client import ZmqRaftClient
 from zmqraft.protocol import LogEntry, new_request_id
-from zmqraft.testing.histories import HistoryError, Operation
 
 OK, VIOLATION, INVALID = "ok", "violation", "invalid"
 #: A run does not count if there were fewer updates per second before its first fault.

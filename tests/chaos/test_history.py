@@ -8,10 +8,10 @@ import msgpack
 import pytest
 
 from chaos.history import Recorder, check_store, check_updates, read_history, value_of
+from simulator.histories import HistoryError, Operation
 from zmqraft.protocol import EntryType, LogEntry
 from zmqraft.replicated.store import entries
 from zmqraft.replicated.store.records import Store
-from zmqraft.testing.histories import HistoryError, Operation
 
 
 def request_id(number: int) -> bytes:

@@ -12,6 +12,7 @@ from random import Random
 
 import pytest
 
+from simulator.disk import SimulatedDisk
 from support.fuzzing import fuzz, mutated
 from support.golden import COMPAT
 from support.logs import read_all
@@ -21,7 +22,6 @@ from zmqraft.storage import FileLog, RaftPersistence, SnapshotFile, StatePersist
 from zmqraft.storage.fs.data_directory import ensure_directory
 from zmqraft.storage.recovery.data_files import data_files, inspect_file
 from zmqraft.storage.recovery.verification import verify
-from zmqraft.testing.simulator.disk import SimulatedDisk
 
 Files = dict[str, bytes]
 

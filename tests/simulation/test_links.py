@@ -6,9 +6,10 @@ from random import Random
 
 import pytest
 
+from simulator.clients import SimulatedClient
+from simulator.cluster import SimulatedCluster
+from simulator.peer import SimulatedPeer
 from zmqraft.api import StateMachineBase
-from zmqraft.testing.simulator import SimulatedClient, SimulatedCluster
-from zmqraft.testing.simulator.peer import SimulatedPeer
 
 
 class Blob(StateMachineBase):

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 from _pytest.outcomes import Failed
 
+from simulator.run import run_seed
 from support.mutant import Mutant, MutantError, Scenario, changed
 from support.mutants import MUTANTS, first_seed, workload_for
 from zmqraft.core.raft import Raft
 from zmqraft.errors import ZmqRaftError
-from zmqraft.testing.simulator import run_seed
 
 #: How a scenario may fail: an assertion, a Violation, an error from a peer that detected the bug, or a missing reply.
 _FAILURES = (AssertionError, LookupError, TimeoutError, ZmqRaftError, ValueError, Failed)

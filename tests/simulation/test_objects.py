@@ -8,6 +8,9 @@ from typing import Any
 
 import pytest
 
+from simulator.applications import Applications
+from simulator.callers import Application
+from simulator.cluster import SimulatedCluster
 from zmqraft.errors import RequestTimeoutError
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated.node.messages import (
@@ -20,9 +23,6 @@ from zmqraft.replicated.node.messages import (
     decode_response,
     encode_request,
 )
-from zmqraft.testing.simulator import SimulatedCluster
-from zmqraft.testing.simulator.applications import Applications
-from zmqraft.testing.simulator.callers import Application
 
 
 class Scenario:

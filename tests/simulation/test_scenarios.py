@@ -7,13 +7,15 @@ from random import Random
 
 import pytest
 
+from simulator.clients import SimulatedClient
+from simulator.cluster import SimulatedCluster
+from simulator.disk import SimulatedDisk
+from simulator.environment import Violation
+from simulator.peer import SimulatedPeer
 from zmqraft.constants import CAPABILITIES, INSTALL_SNAPSHOT
 from zmqraft.errors import StorageFailedError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
 from zmqraft.storage import FileLog, RaftPersistence
-from zmqraft.testing.simulator import SimulatedClient, SimulatedCluster, Violation
-from zmqraft.testing.simulator.disk import SimulatedDisk
-from zmqraft.testing.simulator.peer import SimulatedPeer
 
 
 class Scenario:

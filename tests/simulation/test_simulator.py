@@ -12,21 +12,22 @@ from random import Random
 
 import pytest
 
+from simulator.clients import SimulatedClient
+from simulator.cluster import SimulatedCluster
+from simulator.disk import PowerCut, SimulatedDisk
+from simulator.environment import Violation
+from simulator.fault_plan import APPLICATION_KINDS, KINDS, Fault, draw_faults
+from simulator.faults import Faults
+from simulator.machine import KeyValueMachine, encode_command
+from simulator.network import Network
+from simulator.protocol_invariants import ResponseTracker
+from simulator.run import OBJECTS, Workload, run_seed, shrink
 from support.builds import BUILDS, COMPILED
 from support.mutants import MUTANTS, first_seed
 from zmqraft import constants
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols
 from zmqraft.storage import MemorySnapshot
 from zmqraft.testing import command
-from zmqraft.testing.simulator import Fault, KeyValueMachine, SimulatedCluster, Violation, Workload, run_seed, shrink
-from zmqraft.testing.simulator.clients import SimulatedClient
-from zmqraft.testing.simulator.disk import PowerCut, SimulatedDisk
-from zmqraft.testing.simulator.fault_plan import APPLICATION_KINDS, KINDS, draw_faults
-from zmqraft.testing.simulator.faults import Faults
-from zmqraft.testing.simulator.machine import encode_command
-from zmqraft.testing.simulator.network import Network
-from zmqraft.testing.simulator.protocol_invariants import ResponseTracker
-from zmqraft.testing.simulator.run import OBJECTS
 
 ROOT = Path(__file__).parent.parent.parent
 #: What must happen in the applications for their checks to mean something.
@@ -57,7 +58,7 @@ def check(seed: int, workload: Workload) -> None:
     result = run_seed(seed, workload=workload)
     options = "--objects " if workload is OBJECTS else ""
     assert result.violation is None, (
-        f"{result.message}\npython -m zmqraft.testing {options}--seeds 1 --first-seed {seed} --trace trace.txt"
+        f"{result.message}\npython -m tests.simulator {options}--seeds 1 --first-seed {seed} --trace trace.txt"
     )
 
 
@@ -76,7 +77,8 @@ def hashes(seeds: int, tmp_path: Path, *options: str, **environment: str) -> str
     path = tmp_path / f"{'-'.join(environment.values()) or 'plain'}.txt"
     arguments = ["--seeds", str(seeds), "--first-seed", "40", "--hashes", str(path), *options]
     done = subprocess.run(
-        [sys.executable, "-m", "zmqraft.testing", *arguments],
+        [sys.executable, "-m", "tests.simulator", *arguments],
+        cwd=Path(__file__).parents[2],
         env={**os.environ, **environment},
         capture_output=True,
         text=True,

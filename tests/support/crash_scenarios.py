@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from simulator.disk import SimulatedDisk
 from support.crashes import Scenario
 from support.logs import LogOracle, batch_of, make_entry, read_all, request_id_at
 from zmqraft.api import SnapshotContext
@@ -12,7 +13,6 @@ from zmqraft.server.config.settings import DataSettings, PeerAddress, Settings
 from zmqraft.server.engine.startup import recover_configurations
 from zmqraft.storage import FileLog, FileSystem, IndexFile, RaftPersistence, SnapshotFile
 from zmqraft.storage.recovery.repair import find_corrupt_entries, repair_entries
-from zmqraft.testing.simulator.disk import SimulatedDisk
 
 PEERS = [(str(number), f"tcp://host-{number}.example.org:8047") for number in range(1, 20)]
 

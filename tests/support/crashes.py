@@ -13,9 +13,9 @@ from itertools import combinations
 from random import Random
 from typing import Any
 
+from simulator.disk import PowerCut, SimulatedDisk, Unsynced
 from support.file_systems import ProbeFileSystem
 from zmqraft.storage import FileSystem
-from zmqraft.testing.simulator.disk import PowerCut, SimulatedDisk, Unsynced
 
 #: Up to this many unsynced changes, every subset of them is tried, if the run is long enough.
 EXHAUSTIVE_MAX = 12

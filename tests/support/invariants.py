@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from simulator.invariants import Agreement, fingerprints
 from support.virtual_cluster import VirtualCluster
 from zmqraft.protocol import EntryBatch
 from zmqraft.server.engine.peers.inbound import configurations_of
-from zmqraft.testing.simulator.invariants import Agreement, fingerprints
 
 
 class Invariants(Agreement):

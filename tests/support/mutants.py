@@ -15,14 +15,14 @@ from pathlib import Path
 if __name__ == "__main__":
     sys.path.insert(0, str(Path(__file__).parent.parent))
 
+from simulator.run import OBJECTS as OBJECTS_WORKLOAD
+from simulator.run import RunResult, Workload, run_seed
 from support.mutant import Mutant, UnsimulatedMutant
 from support.mutants_of_admission import ADMISSION
 from support.mutants_of_objects import OBJECTS
 from support.mutants_of_raft import RAFT
 from support.mutants_of_server import SERVER
 from support.mutants_of_storage import STORAGE
-from zmqraft.testing.simulator import RunResult, Workload, run_seed
-from zmqraft.testing.simulator.run import OBJECTS as OBJECTS_WORKLOAD
 
 MUTANTS = RAFT + SERVER + ADMISSION + STORAGE + OBJECTS
 

@@ -6,15 +6,15 @@ import math
 from collections.abc import Callable, Sequence
 from random import Random
 
+from simulator.cluster import SECRET, SimulatedCluster
+from simulator.machine import encode_command
+from simulator.peer import SimulatedPeer
 from support.session_driver import GRACE_S, TIMEOUT_S, Sink
 from zmqraft.client.session.requests import BatchUpdateRequest, Request, UpdateRequest
 from zmqraft.client.session.session import ClientSession
 from zmqraft.client.session.subscription import Subscription
 from zmqraft.constants import REQUEST_BROADCAST_URL
 from zmqraft.protocol import EntryBatch, Protocols, new_request_id
-from zmqraft.testing.simulator.cluster import SECRET, SimulatedCluster
-from zmqraft.testing.simulator.machine import encode_command
-from zmqraft.testing.simulator.peer import SimulatedPeer
 
 
 class BatchSink:

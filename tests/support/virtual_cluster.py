@@ -13,6 +13,8 @@ from typing import Any, ClassVar
 import msgpack
 import pytest
 
+from simulator.cluster import ClusterBase
+from simulator.peer import SimulatedPeer
 from zmqraft.api import SnapshotBase, SnapshotContext, StateMachineBase
 from zmqraft.constants import (
     CAPABILITIES,
@@ -35,8 +37,6 @@ from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.server.runtime.compaction import configuration_at
 from zmqraft.storage import MemoryLog, MemoryPersistence
 from zmqraft.testing.entries import to_append_entries
-from zmqraft.testing.simulator.cluster import ClusterBase
-from zmqraft.testing.simulator.peer import SimulatedPeer
 
 SECRET = b"secret"
 WALL_START = 1_800_000_000.0

@@ -1,4 +1,4 @@
-"""Test tools for state machines, and for custom log, snapshot and persistence backends.
+"""Tests for custom storage backends. The test peer for objects is in `zmqraft.testing.replicas`.
 
 A contract is a test suite for one of the base classes in `zmqraft.api`. Subclass it, and implement its abstract
 method::
@@ -8,11 +8,6 @@ method::
             return MyLog(self.directory / name, snapshot)
 
 pytest collects the subclass like any other test class. Without pytest, call `run_contract`.
-
-To test a state machine, use `zmqraft.testing.simulator`, which runs whole clusters in virtual time with fault
-injection, and `zmqraft.testing.determinism`, which compares replicas in separate processes. `zmqraft.testing.fixtures`
-has pytest fixtures for both. `zmqraft.testing.histories` checks client histories for linearizability. Only the fixtures
-need pytest.
 """
 
 from __future__ import annotations

@@ -14,6 +14,9 @@ from typing import Any
 import pytest
 
 import zmqraft.asyncio
+from simulator.clients import SimulatedClient
+from simulator.cluster import SimulatedCluster
+from simulator.machine import encode_command
 from support.command import WAIT_TIMEOUT_S
 from support.local_cluster import cluster_settings, wait_for
 from zmqraft import ClosedError, PeerFailedError, RequestTimeoutError, ResultForgottenError
@@ -23,9 +26,6 @@ from zmqraft.errors import LocalProtocolError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, new_request_id
 from zmqraft.server import ZmqRaft, build_peer
 from zmqraft.server.runtime.local_updates import LocalUpdates
-from zmqraft.testing.simulator import SimulatedCluster
-from zmqraft.testing.simulator.clients import SimulatedClient
-from zmqraft.testing.simulator.machine import encode_command
 
 
 class Sum(StateMachineBase):

@@ -7,6 +7,8 @@ import statistics
 
 import pytest
 
+from simulator.cluster import SECRET
+from simulator.invariants import Fingerprint, fingerprints
 from support.session_driver import GRACE_S, Sink
 from support.simulated_client import ClusterWithClient
 from zmqraft.client.session.entries_request import EntriesRequest, item_size
@@ -15,8 +17,6 @@ from zmqraft.client.session.subscription import Subscription
 from zmqraft.errors import RequestTimeoutError
 from zmqraft.protocol import EntryBatch
 from zmqraft.protocol.entries_flow import EntriesFlow, EntriesItem
-from zmqraft.testing.simulator.cluster import SECRET
-from zmqraft.testing.simulator.invariants import Fingerprint, fingerprints
 
 RUNS = range(4)
 

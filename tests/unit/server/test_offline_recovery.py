@@ -13,6 +13,7 @@ from random import Random
 
 import pytest
 
+from simulator.disk import SimulatedDisk
 from support.crashes import Crashes, Scenario
 from support.file_systems import ProbeFileSystem
 from support.logs import batch_of, make_entry, read_all
@@ -26,7 +27,6 @@ from zmqraft.server.engine.startup import open_raft, recover_configurations
 from zmqraft.server.runtime.offline import Recovery, RecoveryPlan, recover_offline
 from zmqraft.storage import FileLog, FileSystem, RaftPersistence, SnapshotWriter, StatePersistence
 from zmqraft.storage.fs.rotation import backup_file
-from zmqraft.testing.simulator.disk import SimulatedDisk
 
 STATES = int(os.environ.get("ZMQRAFT_CRASH_STATES", "200"))
 PEERS = tuple(PeerAddress(peer_id, f"tcp://h:{peer_id}") for peer_id in "123")

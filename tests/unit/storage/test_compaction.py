@@ -9,13 +9,13 @@ from random import Random
 
 import pytest
 
+from simulator.disk import SimulatedDisk
 from support.file_systems import ProbeFileSystem
 from support.logs import batch_of, expire_request_ids, fill, make_entry, open_log, ranges, read_all
 from support.zmq_raft_files import without_segment
 from zmqraft.api import LogBase, SnapshotContext
 from zmqraft.errors import CorruptionError, StorageFailedError
 from zmqraft.storage import FileLog, MemoryLog, SnapshotFile, SnapshotWriter
-from zmqraft.testing.simulator.disk import SimulatedDisk
 
 PEERS = [("1", "tcp://127.0.0.1:8047"), ("2", "tcp://127.0.0.1:8147")]
 START = 1_700_000_000

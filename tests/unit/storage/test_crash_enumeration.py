@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 
+from simulator.disk import PowerCut, SimulatedDisk
 from support.crash_scenarios import (
     PEERS,
     change_scenario,
@@ -31,7 +32,6 @@ from support.logs import LogOracle, expire_request_ids, read_all
 from zmqraft.api import SnapshotContext
 from zmqraft.constants import INDEX_FILE_DATA_SIZE_MAX
 from zmqraft.storage import FileLog, FileSystem, RaftPersistence, SnapshotFile, StatePersistence
-from zmqraft.testing.simulator.disk import PowerCut, SimulatedDisk
 
 STATES = int(os.environ.get("ZMQRAFT_CRASH_STATES", "2000"))
 

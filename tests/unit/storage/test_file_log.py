@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from simulator.disk import SimulatedDisk
 from support.file_systems import ProbeFileSystem
 from support.local_cluster import wait_for
 from support.logs import batch_of, entries, make_entry, open_log, ranges, read_all
@@ -18,7 +19,6 @@ from zmqraft.storage import FileLog, SnapshotFile
 from zmqraft.storage.checksums import checksum_bytes
 from zmqraft.storage.fs.rotation import remove_tree
 from zmqraft.storage.log.opening import log_capacity
-from zmqraft.testing.simulator.disk import SimulatedDisk
 
 DIRECTORY = "/data/log/00000/00/00"
 

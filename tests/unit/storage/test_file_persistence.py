@@ -9,13 +9,13 @@ from typing import Any
 import msgpack
 import pytest
 
+from simulator.disk import SimulatedDisk
 from support.file_systems import ProbeFileSystem
 from zmqraft.api import PersistenceBase
 from zmqraft.constants import ROTATED_FILES_MAX
 from zmqraft.errors import ConfigurationError, CorruptionError, StorageError, StorageFailedError
 from zmqraft.storage import RaftPersistence, StatePersistence
 from zmqraft.storage.checksums import crc32c
-from zmqraft.testing.simulator.disk import SimulatedDisk
 
 PEERS = [("1", "tcp://127.0.0.1:8047"), ("2", "tcp://127.0.0.1:8147")]
 JOINT = {"old": PEERS, "new": [*PEERS, ("3", "tcp://127.0.0.1:8247")]}

@@ -7,6 +7,7 @@ from random import Random
 
 import pytest
 
+from simulator.disk import SimulatedDisk
 from support.file_systems import ProbeFileSystem
 from support.logs import batch_of, fill, make_entry, open_log, read_all, request_id_at
 from zmqraft.api import SnapshotBase, SnapshotContext
@@ -14,7 +15,6 @@ from zmqraft.errors import RemoteProtocolError, StorageError, StorageFailedError
 from zmqraft.storage import FileLog, SnapshotFile, SnapshotWriter
 from zmqraft.storage.fs.token_file import REMEDY
 from zmqraft.storage.snapshot.context import encode_context, parse_context
-from zmqraft.testing.simulator.disk import SimulatedDisk
 
 PEERS = [("1", "tcp://127.0.0.1:8047"), ("2", "tcp://127.0.0.1:8147")]
 CONTEXT = SnapshotContext(PEERS, 7, request_id_at(1_700_000_000, 1) + (9).to_bytes(8, "little"), 1_600_000_000)

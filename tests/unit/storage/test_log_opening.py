@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from simulator.disk import SimulatedDisk
 from support.file_systems import ProbeFileSystem
 from support.logs import batch_of, entries, make_entry, read_all
 from support.zmq_raft_files import (
@@ -25,7 +26,6 @@ from support.zmq_raft_files import (
 )
 from zmqraft.errors import CorruptionError
 from zmqraft.storage import FileLog, SnapshotFile
-from zmqraft.testing.simulator.disk import SimulatedDisk
 
 
 def slot(path: Path, position: int) -> int:

@@ -6,6 +6,7 @@ from random import Random
 
 import pytest
 
+from simulator.disk import SimulatedDisk
 from support.crash_scenarios import open_log, open_repaired
 from support.logs import make_entry, random_entry, read_all
 from zmqraft.api import SnapshotContext
@@ -15,7 +16,6 @@ from zmqraft.protocol import EntryBatch, EntryType, LogEntry
 from zmqraft.protocol.request_id import request_id_seconds
 from zmqraft.storage import IndexFile
 from zmqraft.storage.recovery.repair import find_corrupt_entries, repair_entries, term_on_disk
-from zmqraft.testing.simulator.disk import SimulatedDisk
 
 DIRECTORY = "/data/log/00000/00/00"
 PATHS = [f"{DIRECTORY}/{first:014x}.rlog" for first in (1, 32)]

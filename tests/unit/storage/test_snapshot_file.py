@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
+from simulator.disk import SimulatedDisk
 from support.file_systems import ProbeFileSystem
 from support.zmq_raft_files import without_segment
 from zmqraft.constants import ROTATED_FILES_MAX
 from zmqraft.errors import CorruptionError, StorageError, StorageFailedError
 from zmqraft.storage import SnapshotFile, SnapshotWriter
-from zmqraft.testing.simulator.disk import SimulatedDisk
 
 
 def test_write_and_read(tmp_path: Path) -> None:

@@ -10,6 +10,7 @@ from random import Random
 
 import pytest
 
+from simulator.disk import SimulatedDisk
 from support.crash_scenarios import open_repaired
 from support.logs import batch_of, make_entry, random_entry, read_all
 from support.zmq_raft_files import append_as_zmq_raft, truncate_as_zmq_raft, without_checksums
@@ -17,7 +18,6 @@ from zmqraft.errors import ConfigurationError, CorruptionError, StorageError
 from zmqraft.protocol import EntryBatch, LogEntry
 from zmqraft.storage import FileLog, IndexFile, RaftPersistence, SnapshotFile
 from zmqraft.storage.recovery.verification import FileReport, Severity, verify
-from zmqraft.testing.simulator.disk import SimulatedDisk
 
 COMPAT = Path(__file__).parents[2] / "compat" / "data"
 FIRST = "/data/log/00000/00/00/00000000000001.rlog"

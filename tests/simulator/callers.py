@@ -10,6 +10,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
+from simulator import app_v1, app_v2
+from simulator.cluster import SECRET
+from simulator.runner import Process, SimulatedSignal
 from zmqraft.client.arguments import ClientOptions
 from zmqraft.errors import (
     CommandError,
@@ -25,9 +28,6 @@ from zmqraft.replicated.node.node import Node, SessionDriver
 from zmqraft.replicated.node.requests import CallSession
 from zmqraft.replicated.peer import PeerBase
 from zmqraft.replicated.store.catalog import Catalog
-from zmqraft.testing.simulator import app_v1, app_v2
-from zmqraft.testing.simulator.cluster import SECRET
-from zmqraft.testing.simulator.runner import Process, SimulatedSignal
 
 #: The application's classes, by code version.
 CODE: Final[dict[int, type[app_v1.Bank]]] = {cls.CODE: cls for cls in (app_v1.Bank, app_v2.Bank, app_v2.UpgradedBank)}

@@ -13,12 +13,12 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+from simulator.environment import Violation
+from simulator.peer import SimulatedPeer
 from zmqraft import constants
 from zmqraft.constants import ABSENT
 from zmqraft.core.raft import Role
 from zmqraft.protocol import Protocols, decode_uint
-from zmqraft.testing.simulator.environment import Violation
-from zmqraft.testing.simulator.peer import SimulatedPeer
 
 __all__ = ["ProtocolInvariants", "ResponseTracker"]
 

@@ -6,9 +6,9 @@ from dataclasses import make_dataclass
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
+from simulator.runner import current_worker
 from zmqraft.replicated.store.collections import Queue, Table
 from zmqraft.replicated.store.objects import Replicated, Timer, command, query
-from zmqraft.testing.simulator.runner import current_worker
 
 ACCOUNTS: Final = "abc"
 OPENING_BALANCE: Final = 10

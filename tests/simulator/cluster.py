@@ -11,6 +11,14 @@ from functools import partial
 from random import Random
 from typing import Any, TypeVar
 
+from simulator.disk import PowerCut
+from simulator.environment import Environment, Violation
+from simulator.invariants import UNCOMMITTED_MAX, Invariants
+from simulator.machine import KeyValueMachine
+from simulator.network import Network
+from simulator.peer import SimulatedPeer
+from simulator.protocol_invariants import ResponseTracker
+from simulator.trace import Trace
 from zmqraft import constants
 from zmqraft.api import SnapshotBase, StateMachineBase
 from zmqraft.core.quorum import is_quorum
@@ -21,14 +29,6 @@ from zmqraft.protocol.packing import unpack
 from zmqraft.server.config.settings import CompactSettings, DataSettings, Limits, PeerAddress, Settings
 from zmqraft.server.engine.peers.outbound import LinkAction
 from zmqraft.testing.entries import to_append_entries
-from zmqraft.testing.simulator.disk import PowerCut
-from zmqraft.testing.simulator.environment import Environment, Violation
-from zmqraft.testing.simulator.invariants import UNCOMMITTED_MAX, Invariants
-from zmqraft.testing.simulator.machine import KeyValueMachine
-from zmqraft.testing.simulator.network import Network
-from zmqraft.testing.simulator.peer import SimulatedPeer
-from zmqraft.testing.simulator.protocol_invariants import ResponseTracker
-from zmqraft.testing.simulator.trace import Trace
 
 __all__ = ["SECRET", "ClusterBase", "SimulatedCluster"]
 

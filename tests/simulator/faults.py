@@ -14,6 +14,13 @@ from collections.abc import Callable
 from functools import partial
 from random import Random
 
+from simulator.applications import Applications
+from simulator.clients import SimulatedClient
+from simulator.cluster import SimulatedCluster
+from simulator.disk import DISK_SIZE, PowerCut, SimulatedDisk
+from simulator.environment import Violation
+from simulator.fault_plan import Fault
+from simulator.peer import SimulatedPeer
 from zmqraft.constants import ENTRY_HEADER_SIZE
 from zmqraft.core.quorum import is_quorum
 from zmqraft.errors import CorruptionError, StorageError
@@ -22,13 +29,6 @@ from zmqraft.server.runtime.repair import begin_snapshot
 from zmqraft.storage.log.directory import LogDirectory
 from zmqraft.storage.log.index_file import TABLE_OFFSET, IndexFile
 from zmqraft.storage.recovery.repair import CorruptEntries, find_corrupt_entries, repair_entries
-from zmqraft.testing.simulator.applications import Applications
-from zmqraft.testing.simulator.clients import SimulatedClient
-from zmqraft.testing.simulator.cluster import SimulatedCluster
-from zmqraft.testing.simulator.disk import DISK_SIZE, PowerCut, SimulatedDisk
-from zmqraft.testing.simulator.environment import Violation
-from zmqraft.testing.simulator.fault_plan import Fault
-from zmqraft.testing.simulator.peer import SimulatedPeer
 
 __all__ = ["Faults"]
 

@@ -14,6 +14,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from simulator.disk import SimulatedDisk
+from simulator.environment import Violation
+from simulator.peer import SimulatedPeer
+from simulator.protocol_invariants import ProtocolInvariants
 from zmqraft import constants
 from zmqraft.api import SnapshotBase
 from zmqraft.core.configuration import ClusterConfiguration
@@ -22,10 +26,6 @@ from zmqraft.core.quorum import is_quorum
 from zmqraft.core.raft import Role
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, decode_json, decode_uint
 from zmqraft.server.engine.engine import Engine
-from zmqraft.testing.simulator.disk import SimulatedDisk
-from zmqraft.testing.simulator.environment import Violation
-from zmqraft.testing.simulator.peer import SimulatedPeer
-from zmqraft.testing.simulator.protocol_invariants import ProtocolInvariants
 
 #: The maximum number of uncommitted updates that a leader accepts in its term.
 UNCOMMITTED_MAX = 8

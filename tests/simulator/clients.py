@@ -11,14 +11,14 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any
 
+from simulator.cluster import SECRET, SimulatedCluster
+from simulator.environment import Violation
+from simulator.histories import Operation
+from simulator.machine import KeyValueMachine, encode_command
 from zmqraft import constants
 from zmqraft.constants import ABSENT
 from zmqraft.protocol import EntryBatch, Protocols, decode_uint, encode_uint
 from zmqraft.protocol.packing import pack_updates
-from zmqraft.testing.histories import Operation
-from zmqraft.testing.simulator.cluster import SECRET, SimulatedCluster
-from zmqraft.testing.simulator.environment import Violation
-from zmqraft.testing.simulator.machine import KeyValueMachine, encode_command
 
 _RETRY_DELAY_S = 0.1
 _READ_MAX = 20

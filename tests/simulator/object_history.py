@@ -10,6 +10,9 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 from uuid import UUID
 
+from simulator.app_v1 import ACCOUNTS, OPENING_BALANCE, RECENT_COUNT, Audit, Event
+from simulator.app_v2 import BONUS, UpgradedBank
+from simulator.environment import Violation
 from zmqraft.constants import RECOVERY_TERM_MARGIN
 from zmqraft.errors import ReplicaFailedError
 from zmqraft.protocol import EntryBatch, EntryType
@@ -18,9 +21,6 @@ from zmqraft.replicated.store import entries
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import Store
 from zmqraft.replicated.store.view import View
-from zmqraft.testing.simulator.app_v1 import ACCOUNTS, OPENING_BALANCE, RECENT_COUNT, Audit, Event
-from zmqraft.testing.simulator.app_v2 import BONUS, UpgradedBank
-from zmqraft.testing.simulator.environment import Violation
 
 
 @dataclass(frozen=True)

@@ -14,6 +14,9 @@ from functools import partial
 from random import Random
 from typing import Any, cast
 
+from simulator.disk import PowerCut, SimulatedDisk
+from simulator.driver import ClientNetwork, SimulatedConnection, SimulatedDriver
+from simulator.environment import Environment
 from zmqraft.api import SnapshotBase, StateMachineBase
 from zmqraft.api.ready_emitter import Emitter
 from zmqraft.client.arguments import Bytes
@@ -33,9 +36,6 @@ from zmqraft.server.runtime.applier import Applier, CaptureHandler, restore_at_s
 from zmqraft.server.runtime.compaction import Compactor
 from zmqraft.server.runtime.local_updates import InternalClient, LocalUpdates
 from zmqraft.storage import FileLog, RaftPersistence
-from zmqraft.testing.simulator.disk import PowerCut, SimulatedDisk
-from zmqraft.testing.simulator.driver import ClientNetwork, SimulatedConnection, SimulatedDriver
-from zmqraft.testing.simulator.environment import Environment
 
 __all__ = ["Clock", "SimulatedLog", "SimulatedPeer"]
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from simulator import app_v1
+from simulator.app_v1 import ACCOUNTS, OPENING_BALANCE, Audit, Event
 from zmqraft.replicated.store.collections import Table
 from zmqraft.replicated.store.objects import command
-from zmqraft.testing.simulator import app_v1
-from zmqraft.testing.simulator.app_v1 import ACCOUNTS, OPENING_BALANCE, Audit, Event
 
 #: What the upgrade adds to each account.
 BONUS: Final = 5

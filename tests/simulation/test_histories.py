@@ -11,7 +11,7 @@ import random
 
 import pytest
 
-from zmqraft.testing.histories import HistoryError, Operation, check_key_values, check_log
+from simulator.histories import HistoryError, Operation, check_key_values, check_log
 
 
 def parse(text: str) -> list[Operation]:

@@ -10,11 +10,11 @@ from functools import partial
 from random import Random
 from typing import Any, Final
 
+from simulator.cluster import SimulatedCluster
+from simulator.driver import WAKE_UP_SECONDS, SimulatedDriver
+from simulator.peer import SimulatedPeer
 from zmqraft.replicated.node.requests import CallSession
 from zmqraft.replicated.node.worker import Aborted, Job, Steps
-from zmqraft.testing.simulator.cluster import SimulatedCluster
-from zmqraft.testing.simulator.driver import WAKE_UP_SECONDS, SimulatedDriver
-from zmqraft.testing.simulator.peer import SimulatedPeer
 
 #: The durations of a job, in seconds. The longest one exceeds the executor's time slice.
 _JOB_SECONDS: Final = (0.0,) * 12 + (0.0005, 0.002, 0.002, 0.006, 0.006, 0.02, 0.02, 0.06)

@@ -14,17 +14,17 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any
 
+from simulator.applications import Applications
+from simulator.clients import SimulatedClient
+from simulator.cluster import SimulatedCluster
+from simulator.environment import Violation
+from simulator.fault_plan import Fault, draw_faults
+from simulator.faults import Faults
+from simulator.histories import HistoryError, check_key_values, check_log
+from simulator.machine import KeyValueMachine
 from zmqraft import constants
 from zmqraft.api import StateMachineBase
 from zmqraft.protocol import EntryType, Protocols
-from zmqraft.testing.histories import HistoryError, check_key_values, check_log
-from zmqraft.testing.simulator.applications import Applications
-from zmqraft.testing.simulator.clients import SimulatedClient
-from zmqraft.testing.simulator.cluster import SimulatedCluster
-from zmqraft.testing.simulator.environment import Violation
-from zmqraft.testing.simulator.fault_plan import Fault, draw_faults
-from zmqraft.testing.simulator.faults import Faults
-from zmqraft.testing.simulator.machine import KeyValueMachine
 
 __all__ = ["RunResult", "Workload", "run_seed", "shrink"]
 

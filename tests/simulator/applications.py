@@ -16,6 +16,25 @@ from random import Random
 from typing import Any, Final
 from unittest import mock
 
+from simulator import app_v1
+from simulator.callers import (
+    CODE,
+    LATEST,
+    REFUSALS,
+    Application,
+    SimulatedObjectClient,
+    SimulatedObjectPeer,
+    StepwiseObjectPeer,
+    new_catalog,
+    shared_catalog,
+)
+from simulator.cluster import SECRET, SimulatedCluster
+from simulator.coordination import Coordination
+from simulator.environment import Violation
+from simulator.fault_plan import Fault
+from simulator.object_history import ObjectHistory
+from simulator.peer import SimulatedPeer
+from simulator.runner import Process
 from zmqraft import constants
 from zmqraft.core.raft import Role
 from zmqraft.errors import (
@@ -34,25 +53,6 @@ from zmqraft.replicated.node.node import Node, NodeConfig
 from zmqraft.replicated.node.replica import Replica
 from zmqraft.replicated.store.records import EMPTY, Store
 from zmqraft.server.runtime import offline
-from zmqraft.testing.simulator import app_v1
-from zmqraft.testing.simulator.callers import (
-    CODE,
-    LATEST,
-    REFUSALS,
-    Application,
-    SimulatedObjectClient,
-    SimulatedObjectPeer,
-    StepwiseObjectPeer,
-    new_catalog,
-    shared_catalog,
-)
-from zmqraft.testing.simulator.cluster import SECRET, SimulatedCluster
-from zmqraft.testing.simulator.coordination import Coordination
-from zmqraft.testing.simulator.environment import Violation
-from zmqraft.testing.simulator.fault_plan import Fault
-from zmqraft.testing.simulator.object_history import ObjectHistory
-from zmqraft.testing.simulator.peer import SimulatedPeer
-from zmqraft.testing.simulator.runner import Process
 
 #: The space that a corrupted replica gains.
 _CORRUPTION: Final = "#corruption"

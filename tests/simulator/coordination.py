@@ -7,14 +7,14 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
+from simulator.app_v1 import Event
+from simulator.callers import LATEST, REFUSALS, Application
+from simulator.cluster import SimulatedCluster
+from simulator.environment import Violation
+from simulator.object_history import ObjectHistory
 from zmqraft.errors import CommandError, HistoryLostError, LeaseLostError, LockTimeoutError, SchemaError
 from zmqraft.replicated.locks import LeaseBase, LockBase
 from zmqraft.replicated.store.locks import LOCKS
-from zmqraft.testing.simulator.app_v1 import Event
-from zmqraft.testing.simulator.callers import LATEST, REFUSALS, Application
-from zmqraft.testing.simulator.cluster import SimulatedCluster
-from zmqraft.testing.simulator.environment import Violation
-from zmqraft.testing.simulator.object_history import ObjectHistory
 
 _LOCK: Final = "lock"
 _LEASES_MAX: Final = 4

@@ -9,12 +9,12 @@ from functools import partial
 from random import Random
 from typing import Any, Final, Protocol
 
+from simulator.network import Network
 from zmqraft.client.io.driver import Command
 from zmqraft.client.session.entries_request import ReadIndexRequest
 from zmqraft.client.session.requests import Request, UpdateRequest
 from zmqraft.client.session.session import ClientSession
 from zmqraft.errors import ClosedError
-from zmqraft.testing.simulator.network import Network
 
 #: The delays until a thread wakes up, in seconds.
 WAKE_UP_SECONDS: Final = (0.0,) * 7 + (0.003,)

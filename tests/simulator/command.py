@@ -17,8 +17,8 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from simulator.run import OBJECTS, RunResult, Workload, run_seed, shrink
 from zmqraft._accel import EXTENSIONS
-from zmqraft.testing.simulator.run import OBJECTS, RunResult, Workload, run_seed, shrink
 
 #: The maximum number of trace lines shown for a failed seed.
 _LINES_MAX = 120
@@ -63,7 +63,7 @@ def main(arguments: list[str] | None = None) -> int:
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="python -m zmqraft.testing", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.simulator", description=__doc__)
     parser.add_argument("--seeds", type=int, default=100, metavar="N", help="number of seeds (default: 100)")
     parser.add_argument("--first-seed", type=int, default=1, metavar="S", help="first seed (default: 1)")
     parser.add_argument("--jobs", type=int, default=1, metavar="J", help="number of processes (default: 1)")
@@ -111,5 +111,5 @@ def _report(result: RunResult, options: argparse.Namespace) -> None:
         print("end of the trace:")
         for line in result.lines[-_LINES_MAX:]:
             print(f"  {line}")
-    command = f"python -m zmqraft.testing {'--objects ' if options.objects else ''}--first-seed {result.seed} --seeds 1"
+    command = f"python -m tests.simulator {'--objects ' if options.objects else ''}--first-seed {result.seed} --seeds 1"
     print(f"to reproduce: {command} --trace trace.txt", flush=True)
