@@ -48,9 +48,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_cmdline_main(config: pytest.Config) -> None:
-    """Run the whole suite in several processes, since many tests wait for peers. Named files run in this process."""
-    is_whole = config.args_source is pytest.Config.ArgsSource.TESTPATHS and not hasattr(config, "workerinput")
-    if is_whole and config.pluginmanager.hasplugin("xdist") and config.option.numprocesses is None:
+    """Unless paths are named, leave out the slow tests, and use several processes, since many tests wait for peers."""
+    if config.args_source is not pytest.Config.ArgsSource.TESTPATHS:
+        return
+    config.option.markexpr = config.option.markexpr or "not slow"
+    is_worker = hasattr(config, "workerinput")
+    if not is_worker and config.pluginmanager.hasplugin("xdist") and config.option.numprocesses is None:
         config.option.numprocesses = 0 if config.option.usepdb else 2 * len(os.sched_getaffinity(0))
         # The tests of a file share its clusters.
         config.option.dist = "loadfile"
@@ -59,6 +62,8 @@ def pytest_cmdline_main(config: pytest.Config) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    # The tests start hundreds of processes, and each would compile the same modules again.
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     # A shell without job control starts background processes with SIGINT ignored, and child processes would
     # inherit that.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:

@@ -11,6 +11,8 @@ from support.mutants import MUTANTS, first_seed, workload_for
 from zmqraft.core.raft import Raft
 from zmqraft.errors import ZmqRaftError
 
+pytestmark = pytest.mark.slow
+
 #: How a scenario may fail: an assertion, a Violation, an error from a peer that detected the bug, or a missing reply.
 _FAILURES = (AssertionError, LookupError, TimeoutError, ZmqRaftError, ValueError, Failed)
 
