@@ -84,8 +84,6 @@ UPDATES_MAX: Final = 512
 LOCAL_IDENTITY: Final = b"\0own"
 #: Extension: a client's request for the status of a known zmqraft peer.
 PEER_STATUS: Final = b"zmqraft.status"
-#: Extension: a client registers which entries a consumer still needs.
-CONSUMER_UPDATE: Final = b"zmqraft.consumer"
 #: Extension: a follower reports low disk space to its leader. No response. A zmq-raft peer passes it to its state
 #: machine.
 DISK_NOTICE: Final = b"zmqraft.disk"

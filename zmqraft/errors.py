@@ -130,7 +130,7 @@ class DiskFullError(RequestError):
 
 
 class ConfigUpdateRefusedError(RequestError):
-    """The leader rejected a membership change or a consumer update. Nothing was changed.
+    """The leader rejected a membership change. Nothing was changed.
 
     Attributes:
         name: The error type that the leader reported.
@@ -176,18 +176,6 @@ class ResultForgottenError(RequestError):
 
 class OutOfOrderError(RequestError):
     """An entry stream skipped entries or went backward, and was closed. Start a new stream from its ``last_index``."""
-
-
-class CompactedError(RequestError):
-    """Log compaction has removed entries that a consumer had not read yet.
-
-    Attributes:
-        first_index: The index of the first entry that is still in the log.
-    """
-
-    def __init__(self, message: str, first_index: int) -> None:
-        super().__init__(message)
-        self.first_index = first_index
 
 
 class ClosedError(RequestError):

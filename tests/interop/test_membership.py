@@ -8,14 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from support.command import run_command
-from support.local_cluster import wait_for
 from support.mixed_cluster import NODE, PYTHON, MixedCluster, other_kind
 from support.node import NodeProcess
-from support.process_cluster import SECRET
 from support.writers import Writers, wait_all
 from zmqraft.api import SnapshotContext
-from zmqraft.client import ZmqRaftSubscriber
 from zmqraft.server import FileLog
 from zmqraft.storage import SnapshotFile
 
@@ -44,19 +40,6 @@ def test_replaces_all_members_under_load(tmp_path: Path) -> None:
             cluster.stop(removed)
         assert {cluster.kinds[each] for each in cluster.running} == {NODE}
         cluster.check_logs(cluster.wait_caught_up(), writers.acknowledged)
-
-
-def test_doctor_explains_zmq_raft_failure_with_consumers(tmp_path: Path) -> None:
-    with MixedCluster(tmp_path, 3 * PYTHON) as cluster, cluster.client() as client:
-        with ZmqRaftSubscriber(cluster.endpoints, secret=SECRET, consumer="billing"):
-            wait_for(lambda: client.request_log_info().consumers, "the consumer")
-        with pytest.raises(AssertionError, match="argument parsing error"):
-            cluster.add(NODE, ["1", "2", "3"])
-        client.request_config_update(None, cluster.peers(["1", "2", "3", "4"]))
-        advice = run_command("doctor", "-u", cluster.endpoints[0], "-k", SECRET)
-    assert (
-        "If 4 runs zmq-raft, it cannot start, because the cluster has the consumer billing." in advice.stdout.decode()
-    )
 
 
 @pytest.mark.parametrize("kind", BOTH)

@@ -16,7 +16,6 @@ from zmqraft.client.session.requests import (
     ClusterInfo,
     ClusterInfoRequest,
     ConfigUpdateRequest,
-    ConsumerRequest,
     LogInfo,
     LogInfoRequest,
     MessageRequest,
@@ -201,13 +200,6 @@ class RaftRequests(AsyncioClient):
         request = ConfigUpdateRequest(self._secret, request_id or new_request_id(), list(peers))
         return cast(int, await self._send(request, timeout))
 
-    async def forget_consumer(self, name: str, *, timeout: float | None = None) -> None:
-        """Remove a durable consumer, so that it no longer blocks log compaction.
-
-        The arguments and errors are those of `zmqraft.client.ZmqRaftClient.forget_consumer`.
-        """
-        await self._send(ConsumerRequest(self._secret, name, None), timeout)
-
 
 class ZmqRaftPeerClient(RaftRequests, ZmqProtocolSocket):
     """A client for one specific peer, for monitoring and administration.
@@ -261,8 +253,6 @@ class ZmqRaftSubscriber(SubscriberBase, ZmqRaftClient):
             URL is ``host``, ``host:port`` or ``tcp://host:port``; the default port is 8047. The client discovers the
             other members.
         last_index: The index of the last entry that you already have. Iteration starts after it.
-        consumer: A durable consumer name. The cluster then retains every entry that you have not marked with `done`,
-            even while your application is not running.
         options: Client options. Defaults to ``ClientOptions()``.
         **keywords: Fields of `~zmqraft.client.ClientOptions`, such as ``secret`` and ``timeout``. They override
             ``options``.

@@ -28,7 +28,7 @@ _COLUMNS = ("id", "url", "state", "term", "first", "applied", "commit", "last", 
 def status(cluster: ClusterAddress, as_json: bool) -> int:
     """Show the role and log indexes of every peer.
 
-    Also reports consumer lag, and what blocks log compaction. Exits with 1 if a peer does not respond, if the
+    Also reports what blocks log compaction. Exits with 1 if a peer does not respond, if the
     peers belong to different clusters, or if a restore is unfinished.
     """
     responses = _query(cluster.urls, cluster)
@@ -54,8 +54,6 @@ def status(cluster: ClusterAddress, as_json: bool) -> int:
                 continue
             if log.compaction_waits_for:
                 notice(f"{peer_id} cannot compact its log yet: {log.compaction_waits_for}")
-            for name, index in log.consumers.items() if log.is_leader else ():
-                notice(f"consumer {name} has read up to entry {index}, {log.last_applied - index} entries behind")
         errors = {peer_id: response.error for peer_id, _, response in peers}
         if not members:
             notice("no peer responded; select the cluster with -c or --url, or run 'zmqraft doctor' to diagnose")

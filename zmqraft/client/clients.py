@@ -18,7 +18,6 @@ from zmqraft.client.session.requests import (
     ClusterInfo,
     ClusterInfoRequest,
     ConfigUpdateRequest,
-    ConsumerRequest,
     LogInfo,
     LogInfoRequest,
     MessageRequest,
@@ -461,20 +460,6 @@ class RaftRequests(BlockingClient):
         request = ConfigUpdateRequest(self._secret, request_id or new_request_id(), list(peers))
         return cast(int, self._call(request, timeout))
 
-    def forget_consumer(self, name: str, *, timeout: float | None = None) -> None:
-        """Remove a durable consumer, so that it no longer blocks log compaction.
-
-        Args:
-            name: The ``consumer`` name of a `ZmqRaftSubscriber` that will not run again.
-            timeout: The time limit in seconds. Defaults to the ``timeout`` option of the client.
-
-        Raises:
-            ConfigUpdateRefusedError: The leader rejected the request.
-            RequestTimeoutError: The timeout expired.
-            ClosedError: The client is closed.
-        """
-        self._call(ConsumerRequest(self._secret, name, None), timeout)
-
 
 class ZmqRaftPeerClient(RaftRequests, ZmqProtocolSocket):
     """A client for one specific peer, for monitoring and administration.
@@ -548,8 +533,6 @@ class ZmqRaftSubscriber(SubscriberBase, ZmqRaftClient):
             URL is ``host``, ``host:port`` or ``tcp://host:port``; the default port is 8047. The client discovers the
             other members.
         last_index: The index of the last entry that you already have. Iteration starts after it.
-        consumer: A durable consumer name. The cluster then retains every entry that you have not marked with `done`,
-            even while your application is not running.
         options: Client options. Defaults to ``ClientOptions()``.
         **keywords: Fields of `~zmqraft.client.ClientOptions`, such as ``secret`` and ``timeout``. They override
             ``options``.
@@ -567,7 +550,6 @@ class ZmqRaftSubscriber(SubscriberBase, ZmqRaftClient):
 
         Raises:
             RequestTimeoutError: Nothing arrived within the timeout.
-            CompactedError: This is a consumer, and entries that it has not read were compacted.
             ClosedError: The subscriber is closed.
         """
         return self._reader.next_entry() or run(self._reader.entry(timeout))
@@ -580,7 +562,6 @@ class ZmqRaftSubscriber(SubscriberBase, ZmqRaftClient):
 
         Raises:
             RequestTimeoutError: Nothing arrived within the timeout.
-            CompactedError: This is a consumer, and entries that it has not read were compacted.
             ClosedError: The subscriber is closed.
         """
         return run(self._reader.batch(timeout))

@@ -1,4 +1,4 @@
-"""Cluster configurations (members and consumers), and their history in the log (Raft paper, §6).
+"""Cluster configurations, and their history in the log (Raft paper, §6).
 
 The latest configuration in the log is active, committed or not. If its entry is truncated, the previous configuration
 becomes active again.
@@ -15,7 +15,6 @@ from zmqraft.errors import shown
 
 PeerList = tuple[tuple[str, str], ...]
 #: A serialized configuration: ``[(id, url), ...]``, or ``{"old": [...], "new": [...]}`` during a membership change.
-#: With consumers, it is ``{"peers": [...], "consumers": {name: index, ...}}``, and the joint form has that key too.
 PeersValue: TypeAlias = "Sequence[tuple[str, str]] | dict[str, Any]"
 
 
@@ -35,14 +34,6 @@ def _check_peers(value: object) -> PeerList:
     return tuple(peers)
 
 
-def _check_consumers(value: object) -> tuple[tuple[str, int], ...]:
-    if not isinstance(value, dict) or not all(
-        isinstance(name, str) and isinstance(index, int) and index >= 0 for name, index in value.items()
-    ):
-        raise ValueError(f"consumers must be a map from name to index, not {shown(value)}")
-    return tuple(sorted(value.items()))
-
-
 @dataclass(frozen=True)
 class ClusterConfiguration:
     """The membership of a cluster.
@@ -50,12 +41,10 @@ class ClusterConfiguration:
     Attributes:
         peers: The members, as (id, URL).
         old: The previous members during a change (joint consensus), and otherwise None.
-        consumers: The applications that still need the entries after an index, as (name, index).
     """
 
     peers: PeerList
     old: PeerList | None = None
-    consumers: tuple[tuple[str, int], ...] = ()
 
     @classmethod
     def from_value(cls, value: object) -> ClusterConfiguration:
@@ -71,36 +60,26 @@ class ClusterConfiguration:
             ValueError: The value is not a valid configuration.
         """
         if isinstance(value, dict):
-            keys, consumers = set(value) - {"consumers"}, _check_consumers(value.get("consumers", {}))
-            if keys == {"peers"}:
-                return cls(_check_peers(value["peers"]), None, consumers)
-            if keys != {"old", "new"}:
+            if set(value) != {"old", "new"}:
                 raise ValueError(f"a joint configuration must have the keys old and new, not {sorted(map(str, value))}")
-            return cls(_check_peers(value["old"]), None, consumers).joint_with(value["new"])
+            return cls(_check_peers(value["old"])).joint_with(value["new"])
         return cls(_check_peers(value))
 
     def to_value(self) -> PeersValue:
         """Encode in the format of CONFIG entries and state files."""
-        consumers = {"consumers": dict(self.consumers)} if self.consumers else {}
         if self.old is not None:
-            return {"old": list(self.old), "new": list(self.peers), **consumers}
-        return {"peers": list(self.peers), **consumers} if consumers else list(self.peers)
+            return {"old": list(self.old), "new": list(self.peers)}
+        return list(self.peers)
 
     def joint_with(self, peers: PeerList) -> ClusterConfiguration:
         """Return the joint configuration for a change to ``peers``. Raise ValueError if it is invalid."""
-        joint = ClusterConfiguration(_check_peers(peers), self.peers, self.consumers)
+        joint = ClusterConfiguration(_check_peers(peers), self.peers)
         old = dict(self.peers)
         for peer_id, url in joint.peers:
             # A URL may change only to add or rotate a key, which is part of it ("?key=...").
             if old.get(peer_id, url) != url and "?" not in url:
                 raise ValueError(f"peer {peer_id!r} has two URLs: {old[peer_id]} and {url}")
         return joint
-
-    def with_consumer(self, name: str, index: int | None) -> ClusterConfiguration:
-        """Return a copy with consumer ``name`` set to ``index``, or removed if ``index`` is None."""
-        others = {consumer: position for consumer, position in self.consumers if consumer != name}
-        consumers = others if index is None else {**others, name: index}
-        return replace(self, consumers=tuple(sorted(consumers.items())))
 
     @property
     def final(self) -> ClusterConfiguration:

@@ -47,8 +47,6 @@ _LINK_REMEDIES: Final = {
     "no_socket": "Check the open file limit of {source}, and that its host supports this address family.",
 }
 _LINK_REMEDY_DEFAULT: Final = "Check that {source} can reach {target} at this address, and check both peers' logs."
-#: Matches the reason for a compaction that consumers block. Consumer names can occur in other reasons too.
-_BLOCKED_BY_CONSUMERS: Final = re.compile(r" must read the entries up to (\d+) first$")
 #: The remedy for peers that disagree on the cluster ID. Either side may have acknowledged writes that the other lacks.
 OTHER_CLUSTER_REMEDY: Final = (
     "Check the addresses. If they are correct, delete nothing: first back up each cluster (zmqraft backup while the "
@@ -256,10 +254,8 @@ def run_checks(cluster: Cluster) -> list[Finding]:
         _idempotency_quota,
         _disks,
         _skipped,
-        _zmq_raft_consumers,
         _settings,
         _clocks,
-        _consumers,
         _log_size,
         _lag,
         _orphans,
@@ -562,21 +558,6 @@ def _duplicate_processes(cluster: Cluster) -> Iterator[Finding]:
         )
 
 
-def _zmq_raft_consumers(cluster: Cluster) -> Iterator[Finding]:
-    if cluster.leader is None:
-        return
-    leader, log = cluster.leader
-    others = set(leader.status.get("unknownMembers", ())) - {peer.id for peer in cluster.zmqraft_peers}
-    if log.consumers and others:
-        yield Finding(
-            "consumers and zmq-raft",
-            tuple(sorted(others)),
-            f"If {names(others)} runs zmq-raft, it cannot start, because the cluster has the consumer "
-            f"{names(log.consumers)}.",
-            "Run zmqraft there. If it must be zmq-raft, first remove the consumers, and compact the logs.",
-        )
-
-
 # --- Configuration drift ---
 
 
@@ -698,24 +679,6 @@ def _skipped(cluster: Cluster) -> Iterator[Finding]:
                 f"Some peers skip entry {index}, but not {names(not_skipping)}, so their states may diverge.",
                 f"Stop {names(not_skipping)}, run this there, and restart: zmqraft data skip DATA_DIR {index}",
             )
-
-
-def _consumers(cluster: Cluster) -> Iterator[Finding]:
-    if cluster.leader is None:
-        return
-    _, log = cluster.leader
-    waiting = _BLOCKED_BY_CONSUMERS.search(log.compaction_waits_for or "")
-    behind = {name: index for name, index in log.consumers.items() if waiting and index < int(waiting[1])}
-    if behind:
-        yield Finding(
-            "consumer behind",
-            (),
-            f"The logs cannot be compacted: the consumer {names(behind)} has read only {min(behind.values())} of "
-            f"{log.last_index} entries.",
-            f"Restart {names(behind)}. If a consumer is permanently gone, call client.forget_consumer(name).",
-            transient=True,
-            state=tuple(behind.items()),
-        )
 
 
 def _log_size(cluster: Cluster) -> Iterator[Finding]:

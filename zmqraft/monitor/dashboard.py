@@ -21,7 +21,6 @@ from zmqraft.utils import PeerResponse
 _FIELDS: Final = (
     "commitIndex",
     "compactionWaitsFor",
-    "consumers",
     "currentTerm",
     "diskFree",
     "followers",

@@ -197,13 +197,6 @@ class Protocols:
         "peers:json",
         "status:uint index_or_leader_id_or_error:json?",
     )
-    #: Extension: retain the entries after an index for a consumer, or remove the consumer. Responds like ConfigUpdate.
-    CONSUMER_UPDATE: Final = FramesProtocol(
-        "ConsumerUpdate",
-        constants.CONSUMER_UPDATE,
-        "name:string after:nuint",
-        "status:uint index_or_leader_id_or_error:json?",
-    )
     REQUEST_ENTRIES: Final = FramesProtocol(
         "RequestEntries",
         constants.REQUEST_ENTRIES,
@@ -243,13 +236,13 @@ class Protocols:
         " snapshot_size:uint prune_index:uint",
     )
     #: Extension: RequestLogInfo from a zmqraft client, with an empty ``peer_id``. zmq-raft ignores that frame, and
-    #: omits the extra response frames: the index of each consumer, and what blocks compaction, if anything.
+    #: omits the extra response frame: what blocks compaction, if anything.
     REQUEST_LOG_STATUS: Final = FramesProtocol(
         "RequestLogInfo",
         constants.REQUEST_LOG_INFO,
         "peer_id:string?",
         "is_leader:bool leader_id:json term:uint first_index:uint last_applied:uint commit_index:uint last_index:uint"
-        " snapshot_size:uint prune_index:uint consumers:json? compaction_waits_for:string?",
+        " snapshot_size:uint prune_index:uint compaction_waits_for:string?",
     )
     #: Extension: RequestLogInfo from a zmqraft peer. The extra response frames are the fields of a ``Report``.
     POLL: Final = FramesProtocol(

@@ -15,14 +15,13 @@ from pathlib import Path
 from typing import Any
 
 import zmqraft
-from support import process_cluster, totals
+from support import totals
 from support.command import WAIT_TIMEOUT_S, free_ports, printed, run_command
 from support.local_cluster import RELAXED_TIMEOUTS, SECRET, running_cluster, wait_for
 from support.process import running_peer
 from support.process_cluster import ProcessCluster
 from zmqraft.cli.doctor.probe import probe_cluster
 from zmqraft.cli.options import ClusterAddress
-from zmqraft.client import ZmqRaftSubscriber
 from zmqraft.monitor.checks import Finding, run_checks
 from zmqraft.protocol import Protocols
 from zmqraft.server.config.validation import camel_case
@@ -76,11 +75,10 @@ def problems(*arguments: str | Path, status: int = 1, except_for: Container[str]
 
 def test_successive_failures(tmp_path: Path) -> None:
     relaxed = {camel_case(name): value for name, value in RELAXED_TIMEOUTS.items()}
-    data = {"path": str(tmp_path / "data"), "appendIdToPath": True, "compact": {"afterBytes": 10_000}}
+    data = {"path": str(tmp_path / "data"), "appendIdToPath": True}
     with Reconfigurable(tmp_path, 3, data=data, **relaxed) as cluster:
         config = cluster.config
         cluster.start()
-        client = cluster.client()
 
         def put(value: str) -> str:
             result = run_command("log", "append", "-c", config, value)
@@ -91,13 +89,6 @@ def test_successive_failures(tmp_path: Path) -> None:
         assert problems("-c", config) == {}
         leader = next(peer_id for peer_id in cluster.ids if cluster.status(peer_id)["state"] == "Leader")
         faulty, other = (peer_id for peer_id in cluster.ids if peer_id != leader)
-
-        with ZmqRaftSubscriber([*cluster.urls.values()], secret=process_cluster.SECRET, consumer="billing"):
-            wait_for(lambda: client.request_log_info().consumers, "the consumer")
-        put(" " * 20_000 + "1")
-        wait_for(lambda: client.request_log_info().compaction_waits_for, "the snapshot")
-        assert problems("-c", config) == {"consumer behind": []}
-        client.forget_consumer("billing")
 
         cluster.running[faulty].send_signal(signal.SIGSTOP)
         assert problems("-c", config) == {"quorum at risk": [faulty], "frozen": [faulty]}
@@ -215,14 +206,6 @@ def test_findings_from_peer_status(tmp_path: Path) -> None:
     assert "current members as its peers" in outdated.remedy
     assert found(leader, log={"is_leader": False}) == {("no leader", ())}
     assert found(follower, log={"last_applied": -20_000}) == {("behind", (follower,))}
-    consumers = {"bill": 9, "billing": 1, "state": 1}
-    for reason, remedies in [
-        ("billing and state must read the entries up to 9 first", ["Restart billing and state."]),
-        ("the state machine must apply the entries up to 9 first", []),
-        ("the request ids up to entry 9 must expire first, because billing might be running zmq-raft", []),
-    ]:
-        behind = findings(leader, log={"consumers": consumers, "compaction_waits_for": reason})
-        assert [each.remedy.partition(" If ")[0] for each in behind if each.kind == "consumer behind"] == remedies
     hanging = [
         peer if peer.id == leader else dataclasses.replace(peer, response=PeerResponse()) for peer in healthy.peers
     ]

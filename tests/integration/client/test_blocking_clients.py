@@ -210,11 +210,6 @@ class TestOptions:
                 client.request_entries(**wrong)
         with pytest.raises(LocalProtocolError):
             ZmqRaftSubscriber("localhost", last_index=-1)
-        with (
-            ZmqRaftSubscriber("localhost") as subscriber,
-            pytest.raises(ConfigurationError, match="created with consumer=NAME"),
-        ):
-            subscriber.done(1)
         with pytest.raises(ConfigurationError, match="one URL, not 2"):
             ZmqRaftPeerClient(["a", "b"])
         with pytest.raises(ConfigurationError, match=r"socket option .*-7"):

@@ -18,7 +18,7 @@ from support.command import WAIT_TIMEOUT_S, free_ports, free_url, write_config
 from support.local_cluster import admitted, wait_for
 from support.process import Process, running_peer
 from zmqraft import Peer, Replicated, Table, command
-from zmqraft.client import ZmqRaftClient, ZmqRaftSubscriber
+from zmqraft.client import ZmqRaftClient
 from zmqraft.server.config.loading import load_settings
 
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
@@ -55,14 +55,12 @@ def test_tracks_failover_and_membership(tmp_path: Path) -> None:
         peers = {peer_id: start(peer_id) for peer_id in "abc"}
         client = stack.enter_context(ZmqRaftClient(list(urls.values()), secret="page", timeout=WAIT_TIMEOUT_S))
         client.request_update(None, b"data")
-        with ZmqRaftSubscriber(list(urls.values()), secret="page", consumer="billing"):
-            wait_for(lambda: client.request_log_info().consumers, "the consumer")
         leader = client.request_config().leader_id
         assert leader is not None
         follower = min({"a", "b", "c"} - {leader})
 
         page = stack.enter_context(open_page(www[follower], tmp_path / "browser"))
-        page.wait_for(f"{leader} is the leader", "3 of 3 peers are up", urls[follower], "entries/s", "Consumer billing")
+        page.wait_for(f"{leader} is the leader", "3 of 3 peers are up", urls[follower], "entries/s")
         take_screenshots(page, "complete")
 
         peers[leader].close()

@@ -105,7 +105,7 @@ def test_required_role_per_message_type() -> None:
             b"zmqraft.requests",
             b"zmqraft.status",
         },
-        KeyRole.WRITER: {b"=", b"zmqraft.consumer", b"zmqraft.updates"},
+        KeyRole.WRITER: {b"=", b"zmqraft.updates"},
         KeyRole.ADMIN: {b"&", b"zmqraft.bootstrap"},
         KeyRole.PEER: {
             b"?",

@@ -20,14 +20,11 @@ from support.logs import make_entry
 from support.virtual_cluster import VirtualCluster, settings_of
 from zmqraft.api import SnapshotBase, SnapshotContext, StateMachineBase
 from zmqraft.cli import main
-from zmqraft.client import SnapshotChunk, ZmqRaftClient, ZmqRaftSubscriber
-from zmqraft.client.session import subscription
+from zmqraft.client import SnapshotChunk, ZmqRaftClient
 from zmqraft.constants import REQUEST_ID_NONE
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.errors import (
     ClosedError,
-    CompactedError,
-    ConfigUpdateRefusedError,
     ConfigurationError,
     InvariantError,
     RequestExpiredError,
@@ -155,6 +152,10 @@ def test_defers_compaction_for_zmq_raft_members(settings: Settings, capsys: pyte
         wait_for(lambda: client.request_log_info().compaction_waits_for, "the reason")
         assert main(["status", "-u", peer.url, "-k", SECRET.decode()]) == 0
         assert "1 cannot compact its log yet: the request ids up to entry 11 must expire" in capsys.readouterr().err
+        external = place_snapshot(settings, 11, peer.engine.raft.current_term)
+        with pytest.raises(ValueError, match="must wait: the request ids up to entry 11 must expire"):
+            peer.install_snapshot().result(60.0)
+        external.unlink()
         update(client, 10)
         # Otherwise no snapshot would ever be old enough.
         assert peer.compact().result(60.0) == 11
@@ -185,64 +186,6 @@ def test_rejects_update_with_evicted_request_id(settings: Settings) -> None:
             with pytest.raises(RequestExpiredError, match=r"is 1\d\d s old; check whether"):
                 client.request_update(request_id, b"once")
             assert machine.lines.count(b"once") == 1
-
-
-def subscriber_of(peer: ZmqRaft, last_index: int = 0) -> ZmqRaftSubscriber:
-    options = {"last_index": last_index, "consumer": "billing", "broadcast_timeout": 0.1}
-    return ZmqRaftSubscriber(peer.url, secret=SECRET, timeout=60.0, **options)  # type: ignore[arg-type]
-
-
-def test_retains_entries_for_consumer(
-    settings: Settings, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setattr(subscription, "_REPORT_INTERVAL_S", 0.1)
-    with peer_with(settings, Lines()) as peer, client_of(peer) as client:
-        with subscriber_of(peer):
-            wait_for(lambda: client.request_log_info().consumers == {"billing": 0}, "the consumer")
-        update(client, 10)
-        last = peer.compact().result(60.0)
-        place_snapshot(settings, last, peer.engine.raft.current_term)
-        with pytest.raises(ValueError, match=f"must wait: billing must read the entries up to {last} first"):
-            peer.install_snapshot().result(60.0)
-    with peer_with(settings, Lines()) as peer, client_of(peer) as client:
-        # After the restart, the initial reason is that the state machine has not applied the entries yet.
-        wait_for(lambda: "billing" in (client.request_log_info().compaction_waits_for or ""), "the reason")
-        assert main(["status", "-u", peer.url, "-k", SECRET.decode()]) == 0
-        shown = capsys.readouterr().err
-        assert f"cannot compact its log yet: billing must read the entries up to {last} first" in shown
-        assert "consumer billing has read up to entry 0, " in shown
-        with subscriber_of(peer) as subscriber:
-            assert [subscriber.get(60.0).index for _ in range(last)] == list(range(1, last + 1))
-            assert peer.engine.log.first_index == 1
-            subscriber.done(last)
-            wait_for(lambda: peer.engine.log.first_index == last + 1, "the compaction")
-        client.forget_consumer("billing")
-        assert client.request_log_info().consumers == {}
-
-
-def test_lagging_consumer_gets_compacted_error(settings: Settings) -> None:
-    with peer_with(with_compaction(settings, consumer_bytes_max=100), Lines()) as peer, client_of(peer) as client:
-        with subscriber_of(peer):
-            wait_for(lambda: client.request_log_info().consumers == {"billing": 0}, "the consumer")
-        update(client, 10)
-        last = peer.compact().result(60.0)
-        assert peer.engine.log.first_index == last + 1
-        with subscriber_of(peer) as subscriber:
-            with pytest.raises(CompactedError, match=f"entries 1 to {last} were compacted before consumer 'billing'"):
-                subscriber.get(60.0)
-            with pytest.raises(CompactedError) as caught:
-                subscriber.get(60.0)
-        with subscriber_of(peer, caught.value.first_index - 1) as subscriber:
-            update(client, 1)
-            assert subscriber.get(60.0).index == last + 1
-
-
-@pytest.mark.usefixtures("with_zmq_raft")
-def test_rejects_consumers_with_zmq_raft_members(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(subscription, "_REJECTIONS_MAX", 1)
-    with peer_with(settings, Lines()) as peer, subscriber_of(peer) as subscriber:  # noqa: SIM117
-        with pytest.raises(ConfigUpdateRefusedError, match=r"2 might be running zmq-raft, .* support consumers"):
-            list(subscriber)
 
 
 class Persistent(Lines):

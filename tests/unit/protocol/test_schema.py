@@ -25,7 +25,6 @@ REQUESTS = {
     "INSTALL_SNAPSHOT": (b"$", b"secret", "01", 5, 1000, 4, 0, 10, b"0123456789"),
     "REQUEST_UPDATE": (b"=", b"secret", b"some data"),
     "CONFIG_UPDATE": (b"&", b"secret", [["1", "tcp://127.0.0.1:8047"]]),
-    "CONSUMER_UPDATE": (b"zmqraft.consumer", b"secret", "billing", 1234),
     "REQUEST_ENTRIES": (b"<", b"secret", 10, None, 65536),
     "REQUEST_PACKED_ENTRIES": (b"<", b"secret", 10, None, 65536, True),
     "REQUEST_CONFIG": (b"^", b"secret"),

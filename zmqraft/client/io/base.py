@@ -27,7 +27,7 @@ from zmqraft.client.session.entries_request import EntriesRequest, LinearizableE
 from zmqraft.client.session.requests import Request, SessionCounters, UpdateRequest
 from zmqraft.client.session.session import ClientSession
 from zmqraft.client.session.subscription import Broadcast, Feed, PeerBroadcast, Subscription, broadcast_size
-from zmqraft.errors import ClosedError, ConfigurationError, LocalProtocolError
+from zmqraft.errors import ClosedError, LocalProtocolError
 from zmqraft.protocol.entries_flow import EntriesFlow, EntriesItem
 from zmqraft.protocol.frames import encode_request_id
 
@@ -342,7 +342,6 @@ class SubscriberBase(_Subscriber):
         options: ClientOptions | None = None,
         *,
         last_index: int = 0,
-        consumer: str | None = None,
         **keywords: Unpack[ClientKeywords],
     ) -> None:
         check_integer("last_index", last_index, 0)
@@ -357,25 +356,8 @@ class SubscriberBase(_Subscriber):
             idle_timeout_s=options.broadcast_timeout,
             retry_delay_s=options.election_grace_delay,
             buffer_size_max=options.buffer_size_max,
-            consumer=consumer,
         )
         self._attach(queue, feed)
-
-    def done(self, index: int) -> None:
-        """Mark entries as processed by this consumer, which allows the cluster to compact them.
-
-        This does not block. Progress is reported to the cluster in the background, at most every 10 seconds.
-
-        Args:
-            index: The index of the last processed entry.
-
-        Raises:
-            ConfigurationError: The subscriber was created without ``consumer``.
-        """
-        check_integer("index", index, 0)
-        if self._feed.consumer is None:
-            raise ConfigurationError("done() requires a subscriber created with consumer=NAME")
-        self._feed.done_index = index
 
     @property
     def last_index(self) -> int:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import enum
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Final, Protocol
 
 from zmqraft.constants import (
@@ -20,7 +20,6 @@ from zmqraft.constants import (
     CONFIG_IN_PROGRESS,
     CONFIG_NOT_LEADER,
     CONFIG_UPDATE,
-    CONSUMER_UPDATE,
     REQUEST_UPDATE,
     UPDATE_REFUSED,
     UPDATES,
@@ -43,7 +42,7 @@ from zmqraft.protocol.url import NO_KEY, with_key
 #: Maximum age of a fresh request id, in seconds. If the leader rejects a fresh id as expired, the clocks are skewed.
 _FRESH_ID_AGE_S: Final = 60.0
 #: Message types that peers ignore unless the message id is a valid request id.
-_WITH_REQUEST_ID: Final = (REQUEST_UPDATE, UPDATES, CONFIG_UPDATE, CONSUMER_UPDATE)
+_WITH_REQUEST_ID: Final = (REQUEST_UPDATE, UPDATES, CONFIG_UPDATE)
 
 
 # --- results --------------------------------------------------------------------------------------------------------
@@ -81,7 +80,6 @@ class LogInfo:
         snapshot_size: The size of the snapshot, in bytes.
         prune_index: The index up to which request ids have expired. Compacting up to the smaller of this and
             ``commit_index`` loses no request id that is still needed for deduplication.
-        consumers: The last processed index of each named consumer; see `ZmqRaftSubscriber`.
         compaction_waits_for: What blocks log compaction, as human-readable text. None if nothing does, or if the peer
             runs zmq-raft.
     """
@@ -95,7 +93,6 @@ class LogInfo:
     last_index: int
     snapshot_size: int
     prune_index: int
-    consumers: dict[str, int] = field(default_factory=dict)
     compaction_waits_for: str | None = None
 
 
@@ -375,8 +372,7 @@ class ConfigUpdateRequest(Request):
             session.await_reply(self, now)  # accepted, but not committed yet
         elif status == CONFIG_ACCEPTED:
             index = _decode_index(value)
-            if self.peers:
-                session.learn(self.peers)
+            session.learn(self.peers)
             session.on_commit(self, index, now)
         elif status == CONFIG_BAD:
             session.fail(self, _refused_error(value))
@@ -392,16 +388,6 @@ class ConfigUpdateRequest(Request):
             f"the membership change with request id {self.id.hex()} timed out, and may or may not take effect."
             " Retry it with the same request id."
         )
-
-
-class ConsumerRequest(ConfigUpdateRequest):
-    """ConsumerUpdate: retain the entries after ``index`` for a consumer, or remove the consumer if it is None."""
-
-    __slots__ = ()
-
-    def __init__(self, secret: bytes, name: str, index: int | None, sink: ResultSink = NO_SINK) -> None:
-        super().__init__(secret, new_request_id(), (), sink)
-        self.frames[1:] = Protocols.CONSUMER_UPDATE.encode_request(CONSUMER_UPDATE, secret, name, index)
 
 
 class _Query(Request):
@@ -448,8 +434,6 @@ class LogInfoRequest(_Query):
 
     def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
         is_leader, leader_id, *values = Protocols.REQUEST_LOG_STATUS.decode_response(frames)
-        if not isinstance(values[-2], dict):
-            values[-2] = {}  # a zmq-raft peer
         info = LogInfo(is_leader, decode_leader_id(leader_id), *values)
         if session.follows_leader and not info.is_leader:
             session.on_not_leader(self, info.leader_id, now)

@@ -14,18 +14,12 @@ from typing import Any, Protocol, TypeAlias
 
 from zmqraft.api.ready_emitter import Emitter
 from zmqraft.client.session.entries_request import ITEM_OVERHEAD, EntriesRequest, item_size
-from zmqraft.client.session.requests import BroadcastUrlRequest, ConsumerRequest, LogInfo, LogInfoRequest
+from zmqraft.client.session.requests import BroadcastUrlRequest, LogInfo, LogInfoRequest
 from zmqraft.client.session.session import ClientSession
 from zmqraft.client.session.splicer import Splicer
-from zmqraft.errors import (
-    AccessDeniedError,
-    CompactedError,
-    ConfigUpdateRefusedError,
-    ConfigurationError,
-    RemoteProtocolError,
-)
+from zmqraft.errors import ConfigurationError, RemoteProtocolError
 from zmqraft.protocol import EntryBatch
-from zmqraft.protocol.entries_flow import EntriesFlow, EntriesItem, SnapshotChunk
+from zmqraft.protocol.entries_flow import EntriesFlow, EntriesItem
 from zmqraft.protocol.schema import Protocols
 from zmqraft.protocol.url import parse_url, split_key
 
@@ -34,11 +28,6 @@ _log = logging.getLogger("zmqraft.client")
 #: Timeout of the publisher URL query, as a multiple of the idle timeout. It expires without a leader, or if the
 #: state machine does not publish. The subscriber then fetches entries once, and retries after one idle timeout.
 _QUERY_TIMEOUT_FACTOR = 5
-
-#: Interval between a consumer's progress reports, in seconds. Each report costs a log entry and a few disk writes.
-_REPORT_INTERVAL_S = 10.0
-#: Number of consecutive rejected reports after which the subscriber fails.
-_REJECTIONS_MAX = 30
 
 #: Term, last applied index, and the entries up to it. A heartbeat has no entries.
 Broadcast: TypeAlias = "tuple[int, int, EntryBatch]"
@@ -183,7 +172,6 @@ class Subscription(Feed):
         idle_timeout_s: Time without a message after which the session searches for the leader again.
         retry_delay_s: Delay before a failed request is retried.
         buffer_size_max: Approximate limit on unconsumed bytes. The same amount may be buffered beyond a gap.
-        consumer: The name under which the cluster retains the entries after ``done_index``.
     """
 
     def __init__(
@@ -195,7 +183,6 @@ class Subscription(Feed):
         idle_timeout_s: float,
         retry_delay_s: float,
         buffer_size_max: int,
-        consumer: str | None = None,
     ) -> None:
         super().__init__(session, sink, idle_timeout_s=idle_timeout_s, buffer_size_max=buffer_size_max)
         self._retry_delay_s = retry_delay_s
@@ -207,15 +194,6 @@ class Subscription(Feed):
         self._fetch: _Fetch | None = None
         self._fetch_requested = True
         self._fetch_at: float | None = None
-        self.consumer = consumer
-        #: The index up to which the consumer has processed the log.
-        self.done_index = last_index
-        # The consumer's progress as stored by the cluster, and as sent in the pending report.
-        self._stored_index = self._reported_index = -1
-        self._report: _Outcome | None = None
-        self._report_at = -math.inf
-        self._rejections = 0
-        self._has_ended = False
         # Whether the cluster's last applied index is known.
         self._has_last_index = False
         #: Whether every entry that the cluster has applied has been delivered to the sink.
@@ -237,10 +215,8 @@ class Subscription(Feed):
             self._splicer.add_published(batch)
 
     def tick(self, now: float) -> None:
-        if self._session.closed or self._has_ended:
+        if self._session.closed:
             return
-        if self.consumer is not None:
-            self._tick_consumer(self.consumer, now)
         self._tick_fetch(now)
         while self._has_capacity and (batch := self._splicer.take()) is not None:
             self._deliver(batch, item_size(batch))
@@ -258,8 +234,6 @@ class Subscription(Feed):
         times = [self._fetch_at] if self._fetch is None and self._fetch_needed else []
         if self._url_query is None and self._received_at is not None:
             times.append(self._received_at + self._idle_timeout_s)
-        if self._report is None and self.done_index != self._stored_index and self.consumer is not None:
-            times.append(self._report_at)
         return min((t for t in times if t is not None), default=None)
 
     # --- publisher --------------------------------------------------------------------------------------------------
@@ -303,40 +277,6 @@ class Subscription(Feed):
             self.generation += 1
             self.url = url
 
-    # --- consumer progress ------------------------------------------------------------------------------------------
-
-    def _tick_consumer(self, name: str, now: float) -> None:
-        """Periodically report the consumer's progress to the cluster."""
-        report = self._report
-        if report is not None and report.done:
-            self._report = None
-            if report.error is None:
-                self._stored_index, self._rejections = self._reported_index, 0
-            else:
-                # A new leader rejects reports until it has verified that no member runs zmq-raft, so retry.
-                self._rejections += isinstance(report.error, (AccessDeniedError, ConfigUpdateRefusedError))
-                self._report_at = now + self._retry_delay_s
-                if self._rejections > _REJECTIONS_MAX:
-                    self._end(report.error)
-        if self._report is None and self.done_index != self._stored_index and now >= self._report_at:
-            self._report, self._reported_index = _Outcome(), self.done_index
-            request = ConsumerRequest(self._session.secret, name, self.done_index, self._report)
-            request.deadline = self._report_at = now + _REPORT_INTERVAL_S
-            self._session.start(request, now)
-
-    def _end(self, error: BaseException) -> None:
-        self._has_ended = True
-        self._sink.set_exception(error)
-        if self._fetch is not None:
-            self._session.cancel(self._fetch.request)
-
-    def _compacted_error(self, chunk: SnapshotChunk) -> CompactedError:
-        return CompactedError(
-            f"entries {self.position + 1} to {chunk.index} were compacted before consumer {self.consumer!r} read them; "
-            f"subscribe with last_index={chunk.index} to skip them, or without a consumer to receive the snapshot",
-            chunk.index + 1,
-        )
-
     # --- catching up ------------------------------------------------------------------------------------------------
 
     @property
@@ -356,10 +296,6 @@ class Subscription(Feed):
         if fetch is None:
             return
         while fetch.items and self._has_capacity:
-            chunk = fetch.items[0]
-            if self.consumer is not None and isinstance(chunk, SnapshotChunk) and chunk.index > self.position:
-                self._end(self._compacted_error(chunk))
-                return
             item = self._splicer.add_fetched(fetch.items.popleft())
             if item is not None:
                 self._deliver(item, item_size(item))

@@ -110,7 +110,6 @@ class CompactSettings(Section):
         after_entries: The number of new entries that triggers a snapshot. None means no limit.
         after_bytes: The size of new entries that triggers a snapshot, in bytes. None means no limit.
         keep_files: The number of index files to keep after their entries and request ids are obsolete. None keeps all.
-        consumer_bytes_max: The maximum size of entries retained for lagging consumers, in bytes.
         keep_snapshots: The number of old snapshots to keep under timestamped names. Also limits the log backups made
             when a leader's snapshot is installed.
     """
@@ -123,7 +122,6 @@ class CompactSettings(Section):
     after_entries: int | None = setting(None, _count)
     after_bytes: int | None = setting(None, _count)
     keep_files: int | None = setting(None, integer(0))
-    consumer_bytes_max: int = setting(1 << 30, integer(0))
     keep_snapshots: int = setting(constants.ROTATED_FILES_MAX, integer(0))
 
 

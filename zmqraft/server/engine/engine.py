@@ -285,7 +285,6 @@ class Engine:
             "dropped": dict(self.dropped),
             "compactionWaitsFor": clients.compaction_waits_for,
             "diskShortage": self._disk.shortage,
-            "unknownMembers": self.zmq_raft_members(),
             "copies": self._identities.duplicate_ids,
             "clusterId": self.cluster_id,
             "admission": None if self.raft.is_admitted else self.admission.status(now),

@@ -144,7 +144,6 @@ def raft_status(raft: Raft, peers: Mapping[str, RemotePeer], now: float) -> dict
         "id": raft.id,
         "peers": [list(peer) for peer in raft.configuration.urls.items()],
         "removed": sorted(raft.removed - raft.configuration.urls.keys()),
-        "consumers": dict(raft.configuration.consumers),
         "leaderId": raft.known_leader_id,
         "contactSeconds": None if contact_at == -math.inf else now - contact_at,
         "followers": {

@@ -4,11 +4,10 @@ The peer keeps serving clients during all steps:
 
 1. The state machine captures its state between two batches.
 2. A background thread writes the captured state to a snapshot, with the configuration and the request ids at its index.
-For an external snapshot, it copies the file instead. 3. Unless forced, the compaction is deferred while a consumer
-needs the entries and the log is within its size limit. If
-   a member may be a zmq-raft peer, it is also deferred, even across restarts, until all request ids up to its index
-   have expired (the prune index). A zmq-raft peer does not receive the ids with a snapshot, and could apply a retried
-   update twice.
+   For an external snapshot, it copies the file instead.
+3. If a member may be a zmq-raft peer, the compaction is deferred unless forced, even across restarts, until all request
+   ids up to its index have expired (the prune index). A zmq-raft peer does not receive the ids with a snapshot, and
+   could apply a retried update twice.
 4. The snapshot is renamed into place in the background, and then the first index of the log advances.
 5. Obsolete files are deleted in the background, according to the retention settings.
 
@@ -267,19 +266,10 @@ class Compactor:
         """Return why compaction up to ``index`` must be deferred, or None."""
         if index > self._engine.last_applied:
             return f"the state machine must apply the entries up to {index} first"
-        if lagging := self._lagging_consumers(index):
-            return f"{' and '.join(lagging)} must read the entries up to {index} first"
         if index > self._log.prune_index and (legacy := self._engine.zmq_raft_members()):
             names = " and ".join(legacy)
             return f"the request ids up to entry {index} must expire first, because {names} might be running zmq-raft"
         return None if self._exclusive is None else self._exclusive.retention_reason(index)
-
-    def _lagging_consumers(self, index: int) -> list[str]:
-        """Return the consumers that need entries up to ``index``, or [] if the retention limit is exceeded."""
-        lagging = [name for name, read_index in self._engine.raft.configuration.consumers if read_index < index]
-        if lagging and self._log.size_between(self._log.first_index, index) >= self._compact.consumer_bytes_max:
-            return []
-        return lagging
 
     def _is_due(self, now: float) -> bool:
         compact, log, applied = self._compact, self._log, self._engine.last_applied
@@ -350,15 +340,6 @@ class Compactor:
         except ValueError as error:
             self._deferred = None
             self._reject(job, ValueError(f"the snapshot up to entry {snapshot.index} cannot be used: {error}"))
-        for name, read_index in self._engine.raft.configuration.consumers:
-            if read_index < snapshot.index:
-                logger.warning(
-                    "%s: deleting the entries %d to %d, which the consumer %s has not read",
-                    self._id,
-                    max(read_index + 1, self._log.first_index),
-                    snapshot.index,
-                    name,
-                )
         job.is_critical = True
         yield commit
         replaced = [self._log.snapshot]
@@ -476,6 +457,6 @@ def configuration_at(
     if base[1] == 0 and (config_indexes := log.config_indexes()):
         # If the peer started without data, the base is its ``peers`` setting, which may have been edited.
         change, _ = configuration_at(config_indexes[0], log, base)
-        if change.is_joint or change.consumers:  # Otherwise, `zmqraft data recover` may have written it.
-            return ClusterConfiguration(change.old or change.peers), 0
+        if change.old is not None:  # Otherwise, `zmqraft data recover` may have written it.
+            return ClusterConfiguration(change.old), 0
     return base

@@ -400,7 +400,7 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
         """Compact the log with the snapshot file at ``data.compact.install``, and delete that file.
 
         Args:
-            force: Compact even if a consumer or a zmq-raft peer still needs the entries.
+            force: Compact even if a zmq-raft peer still needs the entries.
 
         Returns:
             A future for the index of the snapshot. In addition to the errors of `compact`, it fails with

@@ -63,7 +63,7 @@ def role_for(message_type: bytes, frame_count: int) -> KeyRole:
         return KeyRole.READER
     if message_type in (constants.CONFIG_UPDATE, constants.BOOTSTRAP):
         return KeyRole.ADMIN
-    if message_type in (constants.OBJECT_CALL, constants.CONSUMER_UPDATE, constants.UPDATES):
+    if message_type in (constants.OBJECT_CALL, constants.UPDATES):
         return KeyRole.WRITER
     # All remaining extensions are peer-to-peer messages.
     is_extension = message_type.startswith(constants.CAPABILITIES)

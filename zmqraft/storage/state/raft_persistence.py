@@ -52,20 +52,12 @@ def _peer_list(value: object) -> list[tuple[str, str]]:
     return peers
 
 
-def _indexes(value: object) -> dict[str, int]:
-    if not isinstance(value, Mapping):
-        raise ValueError(f"{value!r} is not a map of consumers")
-    return {_text(name): decode_integer(index) for name, index in value.items()}
-
-
 def check_peers(value: object) -> PeersValue:
     """Return a configuration in canonical form, or raise ValueError if it is invalid."""
     if isinstance(value, Mapping):
-        keys, consumers = set(value) - {"consumers"}, value.get("consumers")
-        if keys not in ({"old", "new"}, {"peers"}):
+        if set(value) != {"old", "new"}:
             raise ValueError(f"{value!r} is not a configuration, {{old, new}}")
-        lists = {key: _peer_list(value[key]) for key in sorted(keys, reverse=True)}
-        return lists if consumers is None else {**lists, "consumers": _indexes(consumers)}
+        return {"old": _peer_list(value["old"]), "new": _peer_list(value["new"])}
     return _peer_list(value)
 
 

@@ -1,7 +1,5 @@
 """Handles ConfigUpdate requests, which change the cluster membership one change at a time.
 
-ConsumerUpdate requests, which pin the entries that a consumer still needs, modify the same configuration.
-
 A change is acknowledged only after the final configuration is committed and applied. See docs/protocol.md, "Membership
 change", and the Raft paper, §6.
 """
@@ -21,11 +19,6 @@ from zmqraft.protocol.url import NO_KEY, parse_url, split_key
 
 #: Seconds between "accepted" replies to waiting clients, which otherwise fail over after 500 ms.
 _ACCEPT_INTERVAL = 0.2
-
-#: Maximum number of consumers.
-_CONSUMERS_MAX = 100
-#: Maximum length of a consumer name, in characters.
-_NAME_SIZE_MAX = 100
 
 _Route = tuple[bytes, bytes]
 
@@ -92,24 +85,6 @@ def _has_keys(peers: Iterable[tuple[str, str]]) -> bool:
     return any(split_key(url)[1] for _, url in peers)
 
 
-def build_consumer_config(current: ClusterConfiguration, name: str, index: int | None) -> ClusterConfiguration:
-    """Return the configuration in which a consumer pins the entries after ``index``.
-
-    If ``index`` is None, the consumer is removed.
-
-    Raises:
-        ChangeRejectedError: The name is invalid, or there are too many consumers.
-    """
-    if not 0 < len(name) <= _NAME_SIZE_MAX:
-        raise ChangeRejectedError("Error", f"a consumer name must have 1 to {_NAME_SIZE_MAX} characters")
-    changed = current.with_consumer(name, index)
-    if len(changed.consumers) > _CONSUMERS_MAX:
-        raise ChangeRejectedError(
-            "Error", f"the limit of {_CONSUMERS_MAX} consumers is reached; remove unused consumers"
-        )
-    return changed
-
-
 def _parse_peer(item: object) -> tuple[str, str]:
     if not (isinstance(item, (list, tuple)) and len(item) == 2 and all(isinstance(part, str) for part in item)):
         raise ChangeRejectedError("TypeError", "a peer must be an array of two strings: id and url")
@@ -163,33 +138,6 @@ class ConfigUpdates:
     def request(self, identity: bytes, request_id: bytes, frames: Sequence[bytes], now: float) -> None:
         """Handle a ConfigUpdate whose ``frames`` start with the type. Raises `RemoteProtocolError` if malformed."""
         _, _, value = Protocols.CONFIG_UPDATE.decode_request(frames)
-
-        def change() -> ClusterConfiguration:
-            current = self._raft.configuration
-            configuration = build_joint_config(current, value)
-            if _has_keys(configuration.peers) and not _has_keys(current.peers):
-                self._require_extension("keys")
-            return configuration
-
-        self._request(identity, request_id, change, now)
-
-    def _require_extension(self, feature: str) -> None:
-        if names := " and ".join(self._zmq_raft_members()):
-            raise ChangeRejectedError("Error", f"{names} might be running zmq-raft, which does not support {feature}")
-
-    def request_consumer(self, identity: bytes, request_id: bytes, frames: Sequence[bytes], now: float) -> None:
-        """Handle a ConsumerUpdate. Raises `RemoteProtocolError` if malformed."""
-        _, _, name, index = Protocols.CONSUMER_UPDATE.decode_request(frames)
-
-        def change() -> ClusterConfiguration:
-            self._require_extension("consumers")
-            return build_consumer_config(self._raft.configuration, name, index)
-
-        self._request(identity, request_id, change, now)
-
-    def _request(
-        self, identity: bytes, request_id: bytes, make_change: Callable[[], ClusterConfiguration], now: float
-    ) -> None:
         check_request_id(request_id)
         raft = self._raft
         if not raft.is_leader:
@@ -200,7 +148,7 @@ class ConfigUpdates:
             self._respond((identity, request_id), constants.CONFIG_EXPIRED)
         else:
             try:
-                change = make_change()
+                change = self._build_change(value)
             except ChangeRejectedError as error:
                 self._reject((identity, request_id), error)
                 return
@@ -209,6 +157,15 @@ class ConfigUpdates:
                 return
             self._pending = ConfigChange(change, request_id)
             self._wait((identity, request_id), now)
+
+    def _build_change(self, value: object) -> ClusterConfiguration:
+        current = self._raft.configuration
+        joint = build_joint_config(current, value)
+        if _has_keys(joint.peers) and not _has_keys(current.peers) and (names := self._zmq_raft_members()):
+            raise ChangeRejectedError(
+                "Error", f"{' and '.join(names)} might be running zmq-raft, which does not support keys"
+            )
+        return joint
 
     def _is_pending(self, request_id: bytes) -> bool:
         return self._pending is not None and self._pending.request_id == request_id
@@ -251,8 +208,7 @@ class ConfigUpdates:
     def _completed_index(self, request_id: bytes) -> int | None:
         """Return the index of the entry with this request id if the request is complete, otherwise None.
 
-        A membership change is complete once its final configuration is committed and applied. Any other request, such
-        as a consumer update, is complete once its entry is applied.
+        A membership change is complete once its final configuration is committed and applied.
         """
         index = None if self._is_pending(request_id) else self._find_request(request_id)
         if index is None:

@@ -70,7 +70,6 @@ _LEADER_TYPES = (
     constants.REQUEST_UPDATE,
     constants.UPDATES,
     constants.CONFIG_UPDATE,
-    constants.CONSUMER_UPDATE,
     constants.REQUEST_ENTRIES,
 )
 #: Maximum number of held requests. Further requests are dropped, and their clients retry.
@@ -149,7 +148,6 @@ class ClientRequests:
             constants.REQUEST_UPDATE: self._refuse_updates if is_exclusive else self._request_update,
             constants.UPDATES: self._refuse_updates if is_exclusive else self._request_updates,
             constants.CONFIG_UPDATE: self.config_updates.request,
-            constants.CONSUMER_UPDATE: self.config_updates.request_consumer,
             constants.REQUEST_ENTRIES: self._request_entries,
             constants.REQUEST_CONFIG: self._request_config,
             constants.REQUEST_LOG_INFO: self._request_log_info,
@@ -565,7 +563,7 @@ class ClientRequests:
     def _request_log_info(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> None:
         _, _, peer_id = Protocols.REQUEST_LOG_STATUS.decode_request(frames)
         raft = self._raft
-        status = (dict(raft.configuration.consumers), self.compaction_waits_for) if peer_id == "" else ()
+        status = (self.compaction_waits_for,) if peer_id == "" else ()
         reply = (Protocols.POLL if peer_id else Protocols.REQUEST_LOG_STATUS).encode_response(
             raft.is_leader,
             raft.known_leader_id,
