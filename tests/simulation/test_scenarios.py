@@ -215,6 +215,23 @@ def test_power_cut_during_membership_change(who: str) -> None:
     assert cut >= 24
 
 
+def test_power_cut_between_joint_commit_and_final_configuration() -> None:
+    """The leader commits the joint configuration and writes the final one in one iteration, which never ends.
+
+    The checker must still learn of that commit. Found by seed 9413086119.
+    """
+    scenario = Scenario(1)
+    cluster, leader = scenario.cluster, scenario.leader()
+    cluster.add("2", ["1"])
+    cluster.start("2")
+    cluster.crash_handler = lambda peer, failure: None
+    scenario.client.change_members(["1", "2"])
+    cluster.run_until(lambda: leader.running.raft.configuration.is_joint)
+    joint_index, leader.disk.cut_after = leader.log.last_index, 0
+    cluster.run_until(lambda: leader.engine is None)
+    assert len(cluster.invariants.committed) == joint_index
+
+
 def test_compaction_preserves_unknown_configuration() -> None:
     """A peer misses a membership change, and installs a snapshot without a configuration.
 

@@ -262,6 +262,9 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
 
         peer.call_soon(report)
 
+    def before_crash(self, peer: SimulatedPeer) -> None:
+        self.invariants.before_crash(peer)
+
     def on_crash(self, peer: SimulatedPeer, failure: BaseException) -> None:
         self.trace.note(self.now, f"{peer.id} crashes: {failure!r}" if str(failure) else f"{peer.id} loses power")
         self.invariants.before_stop(peer)

@@ -109,6 +109,9 @@ class Environment(Generic[_Peer]):
     def after_iteration(self, peer: _Peer) -> None:
         """Called after each step of the peer's thread, when its invariants must hold."""
 
+    def before_crash(self, peer: _Peer) -> None:
+        """Called when a fatal error or a power cut has interrupted a step, while the peer's state is still there."""
+
     def on_crash(self, peer: _Peer, failure: BaseException) -> None:
         """Called after a fatal error or a power cut has stopped the peer."""
 

@@ -419,6 +419,11 @@ class Invariants(Agreement):
             model.durable.add(target)
         return is_durable
 
+    def before_crash(self, peer: SimulatedPeer) -> None:
+        """Check what a leader has committed in an interrupted iteration, since its disk may already depend on that."""
+        if peer.running.raft.is_leader:
+            self._check_commit(peer, len(self.committed), peer.running.raft.commit_index)
+
     def before_stop(self, peer: SimulatedPeer) -> None:
         """Record which entries are durable before a process exits."""
         model = self._models[peer.id]

@@ -431,6 +431,7 @@ class SimulatedPeer:
         try:
             self._run_in_peer_thread(step)
         except (PowerCut, ZmqRaftError) as failure:
+            self._cluster.before_crash(self)
             self.failure = None if isinstance(failure, PowerCut) else failure
             self.stop()
             self._cluster.on_crash(self, failure)
