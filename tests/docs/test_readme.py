@@ -147,7 +147,6 @@ def test_operations_commands(pages: Pages) -> None:
     pages.close()
     (pages.directory / "words.py").write_text(programs[0])
     pages.run(line("zmqraft data compact"))
-    pages.run(line("zmqraft data skip"))
     for peer_id in "ab":
         pages.run(line(f"zmqraft data recover -c cluster.yaml {peer_id}"), input="y\n")
     assert pages.start(run_a[:-1] + "b").readline().startswith("tcp://")

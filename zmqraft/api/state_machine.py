@@ -73,8 +73,7 @@ class StateMachineBase(ABC):
         """Apply a batch of committed entries.
 
         An exception stops the peer, because its state would have a gap. Clients can append arbitrary data, so handle
-        invalid entries without raising. The peer logs the entry that failed. If that entry fails at every start, fix
-        the state machine or run ``zmqraft data skip``, which substitutes an empty CHECKPOINT entry at that index.
+        invalid entries without raising. An entry that fails at every start stops the peer until the code is fixed.
 
         Args:
             entries: Consecutive entries of all types. Batch boundaries differ between peers and across restarts.

@@ -253,7 +253,6 @@ def run_checks(cluster: Cluster) -> list[Finding]:
         _timers,
         _idempotency_quota,
         _disks,
-        _skipped,
         _settings,
         _clocks,
         _log_size,
@@ -660,24 +659,6 @@ def _lost_data(cluster: Cluster) -> Iterator[Finding]:
                 (peer_id,),
                 f"{peer_id} has lost entries that it had acknowledged, so it no longer counts toward the quorum.",
                 f"Its disk may have been rolled back. Stop {peer_id}, delete its data directory, and restart it.",
-            )
-
-
-def _skipped(cluster: Cluster) -> Iterator[Finding]:
-    skipped = {index for peer in cluster.zmqraft_peers for index in peer.status["skippedEntries"]}
-    for index in sorted(skipped):
-        # Peers that have compacted the entry will not apply it again.
-        not_skipping = [
-            peer.id
-            for peer in cluster.zmqraft_peers
-            if index not in peer.status["skippedEntries"] and peer.status["firstIndex"] <= index
-        ]
-        if not_skipping:
-            yield Finding(
-                "inconsistent skip",
-                tuple(not_skipping),
-                f"Some peers skip entry {index}, but not {names(not_skipping)}, so their states may diverge.",
-                f"Stop {names(not_skipping)}, run this there, and restart: zmqraft data skip DATA_DIR {index}",
             )
 
 

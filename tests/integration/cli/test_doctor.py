@@ -100,13 +100,11 @@ def test_successive_failures(tmp_path: Path) -> None:
         cluster.restart(faulty)
         wait_for(lambda: cluster.status(faulty)["lastApplied"] >= int(index), "the last entry")
         cluster.kill(faulty)
-        assert run_command("data", "skip", tmp_path / "data" / faulty, index).returncode == 0
         (tmp_path / "data" / faulty).chmod(0o755)
         (tmp_path / "sitecustomize.py").write_text(_FAULTY_SITECUSTOMIZE)
         path = f"{tmp_path}:{Path(zmqraft.__file__).parents[1]}"
         cluster.restart(faulty, {"PYTHONPATH": path}, electionTimeoutMax=5000)
         assert problems("-c", config) == {
-            "inconsistent skip": sorted([leader, other]),
             "different settings": [faulty],
             "clock": [faulty],
             "old version": [faulty],

@@ -21,9 +21,8 @@ from zmqraft.protocol import EntryBatch
 from zmqraft.protocol.keys import Keys
 from zmqraft.server import build_peer
 from zmqraft.server.config.settings import Settings
-from zmqraft.server.runtime.offline import compact_offline, recover_offline, skip_entries
+from zmqraft.server.runtime.offline import compact_offline, recover_offline
 from zmqraft.server.runtime.peer import ZmqRaft
-from zmqraft.server.runtime.skipped_entries import SkippedEntries
 
 
 @contextlib.contextmanager
@@ -170,15 +169,3 @@ def test_check_log_precedes_restore(stopped: Settings) -> None:
     with pytest.raises(ConfigurationError, match="refused 3 entries"):
         build_peer(stopped, state_machine=lambda _: machine)
     assert machine.data == []
-
-
-def test_never_skips_entries(stopped: Settings) -> None:
-    with pytest.raises(ConfigurationError, match="cannot be skipped without losing"):
-        skip_entries(stopped.data, [3])
-    skipped = SkippedEntries.load(stopped.data.directory)
-    skipped.terms[3] = 1
-    skipped.store()
-    machine = Appender()
-    with running(stopped, machine) as peer:
-        assert peer.engine.raft.log.term_at(3) == 1
-    assert machine.data == [b"a", b"b"]

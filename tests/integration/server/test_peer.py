@@ -293,8 +293,19 @@ def test_custom_message_round_trip(settings: Settings) -> None:
 
 class Failing(Recorder):
     def apply_entries(self, entries: EntryBatch, term: int) -> None:
-        if any(entry.data == b"poison" for entry in entries):
-            raise RuntimeError("invalid entry")
+        for entry in entries:
+            if entry.data == b"poison":
+                raise RuntimeError("invalid entry")
+
+
+def test_error_names_the_failing_entry_of_a_batch(settings: Settings) -> None:
+    with build_peer(settings) as peer, client_of(peer) as client:
+        indexes = [client.request_update(None, data) for data in (b"good", b"poison", b"good")]
+    peer = build_peer(settings, state_machine=lambda _: Failing())
+    with contextlib.closing(peer):
+        peer.start()
+        assert peer.wait_closed(60.0)
+    assert f"probably on entry {indexes[1]} (type STATE, request id " in str(peer.error)
 
 
 @pytest.mark.parametrize("inline", [False, True])

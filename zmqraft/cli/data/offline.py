@@ -1,4 +1,4 @@
-"""``zmqraft data compact``, ``recover`` and ``skip``: modify the data of a stopped peer.
+"""``zmqraft data compact`` and ``recover``: modify the data of a stopped peer.
 
 The server runtime is imported lazily, so that the read-only commands of the group start fast.
 """
@@ -12,9 +12,9 @@ import click
 
 from zmqraft.cli.member.changes import describe_peers, parse_peers
 from zmqraft.cli.options import json_option, peer_options
-from zmqraft.cli.output import Output, configure_logging, notice
+from zmqraft.cli.output import Output, notice
 from zmqraft.errors import ConfigurationError, RequestError
-from zmqraft.server.config.settings import DataSettings, Settings
+from zmqraft.server.config.settings import Settings
 
 if TYPE_CHECKING:
     from zmqraft.server.runtime.offline import RecoveryPlan
@@ -144,26 +144,3 @@ def _warning(plan: RecoveryPlan) -> str:
         )
     lines.append("The new members:")
     return "\n".join([*lines, *(f"   {peer_id}  {url}" for peer_id, url in plan.new.peers)])
-
-
-@click.command()
-@click.argument("data_dir", type=click.Path(exists=True))
-@click.argument("indexes", metavar="INDEX...", nargs=-1, required=True, type=click.IntRange(min=1))
-def skip(data_dir: str, indexes: tuple[int, ...]) -> None:
-    """Make the state machine of a stopped peer skip entries.
-
-    Use this if an entry crashes the state machine on every peer; the peers log its index. Stop all peers, run this for
-    each data directory, and restart them. A peer that does not skip the entry diverges from the cluster. This includes
-    a peer that is added later and receives the entry from the log instead of a snapshot.
-
-    The state machine restarts from the last snapshot and receives an empty entry instead. The entry stays in the log,
-    visible to clients. To undo this before the restart, delete skipped.json in DATA_DIR.
-
-    The entries of replicated objects cannot be skipped, because they hold committed data instead of commands.
-    """
-    from zmqraft.server.runtime.offline import skip_entries
-    from zmqraft.server.runtime.skipped_entries import describe_entry
-
-    configure_logging()
-    for entry in skip_entries(DataSettings(data_dir), indexes):
-        notice(f"{data_dir}: the state machine will skip {describe_entry(entry)}")

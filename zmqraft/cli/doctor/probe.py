@@ -14,7 +14,6 @@ from zmqraft.monitor.checks import CONNECTION_FAILURES, Cluster, Finding, Peer, 
 from zmqraft.protocol.endpoints import ENCRYPTED, PLAIN, read_mechanism
 from zmqraft.protocol.url import NO_KEY, host_and_port, split_key, with_key
 from zmqraft.server.config.loading import load_settings
-from zmqraft.server.runtime.skipped_entries import SkippedEntries
 from zmqraft.storage import OS_FILE_SYSTEM, DiskSpace
 from zmqraft.utils import PeerResponse, query_peers
 
@@ -84,15 +83,6 @@ def _explain_stop(peer_id: str, address: ClusterAddress) -> Finding | None:
     path, namespace = address.config
     with contextlib.suppress(ZmqRaftError, OSError):
         directory = load_settings(path, namespace=namespace, id=peer_id).data.directory
-        skipped = SkippedEntries.load(directory)
-        first, last = skipped.suspects
-        if first < last:
-            message = f"{peer_id} has stopped because its state machine fails on one of the entries {first} to {last}."
-            return Finding("failed entry", (peer_id,), message, f"Restart {peer_id} to identify the entry.")
-        if first and first not in skipped.terms:
-            message = f"{peer_id} has stopped because its state machine fails on entry {first}."
-            remedy = "Fix the state machine, or stop all peers and run this for each: zmqraft data skip"
-            return Finding("failed entry", (peer_id,), message, f"{remedy} {shlex.quote(str(directory))} {first}")
         if (shortage := DiskSpace(OS_FILE_SYSTEM, str(directory)).shortage()) is not None:
             message = f"{peer_id} is not running, and its disk is nearly full: {shortage}."
             return Finding(

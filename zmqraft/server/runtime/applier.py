@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import logging
 import time
+import traceback
 from collections.abc import Callable, Iterable
 from typing import Any
 
 from zmqraft.api import LogBase, SnapshotBase, StateMachineBase
-from zmqraft.errors import StorageError
-from zmqraft.protocol import EntryBatch
+from zmqraft.errors import PeerFailedError, StorageError, shown
+from zmqraft.protocol import EntryBatch, LogEntry
+from zmqraft.protocol.request_id import request_id_to_base64
 from zmqraft.server.engine.exclusive import ExclusiveStateMachine
 from zmqraft.server.engine.status import SECONDS, Histogram
 from zmqraft.server.runtime.background_thread import BackgroundThread
@@ -57,6 +59,22 @@ def restore_at_startup(machine: StateMachineBase, log: LogBase) -> SnapshotBase:
             logger.warning("replaying the log, because its newest snapshot is unreadable: %s", error)
     restore_state(machine, log.snapshot)
     return log.snapshot
+
+
+def explain_failure(error: Exception, first_index: int, last_index: int) -> PeerFailedError:
+    """Return the error for a state machine that has raised ``error`` on a range of entries.
+
+    The traceback usually shows which entry the state machine was handling.
+    """
+    where = f"entry {first_index}" if first_index == last_index else f"the entries {first_index} to {last_index}"
+    for frame, _ in reversed([*traceback.walk_tb(error.__traceback__)]):
+        entries = [value for value in frame.f_locals.values() if type(value) is LogEntry]
+        if entries := [entry for entry in entries if first_index <= entry.index <= last_index]:
+            entry = max(entries, key=lambda each: each.index)
+            where += "" if first_index == last_index else f", probably on entry {entry.index}"
+            where += f" (type {entry.type.name}, request id {request_id_to_base64(entry.request_id)})"
+            break
+    return PeerFailedError(f"the state machine failed on {where}: {shown(error)}. If this recurs, fix its code")
 
 
 class Applier:
@@ -134,7 +152,12 @@ class Applier:
 
     def _apply(self, batch: EntryBatch, term: int) -> None:
         started_at = time.perf_counter()
-        results = self._state_machine.apply_entries(batch, term)
+        try:
+            results = self._state_machine.apply_entries(batch, term)
+        except StorageError:
+            raise
+        except Exception as error:
+            raise explain_failure(error, batch.first_index, batch.last_index) from error
         self.seconds.add(time.perf_counter() - started_at)
         if results is not None and len(results) != len(batch):
             raise ValueError(f"the state machine returned {len(results)} results for {len(batch)} entries")

@@ -1,4 +1,4 @@
-"""Operations on a stopped peer's data: compaction, skipping entries, forcing a new membership, and restoring.
+"""Operations on a stopped peer's data: compaction, forcing a new membership, and restoring.
 
 Forcing a new membership is the last resort after the permanent loss of a quorum. It voids Raft's safety guarantees:
 
@@ -26,24 +26,22 @@ from typing import Any, TypeVar
 from zmqraft.api import SnapshotContext, StateMachineBase
 from zmqraft.constants import RECOVERY_TERM_MARGIN
 from zmqraft.core.configuration import ClusterConfiguration
-from zmqraft.errors import ConfigurationError, CorruptionError, StorageError
+from zmqraft.errors import ConfigurationError, CorruptionError, StorageError, ZmqRaftError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, encode_json, new_request_id
 from zmqraft.protocol.url import parse_url
 from zmqraft.server.config.settings import DataSettings, PeerAddress, Settings
 from zmqraft.server.engine.exclusive import check_data
 from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.server.engine.startup import recover_configurations
+from zmqraft.server.runtime.applier import explain_failure
 from zmqraft.server.runtime.builder import RESTORING, open_log, open_persistence
 from zmqraft.server.runtime.compaction import configuration_at, rechunk
-from zmqraft.server.runtime.skipped_entries import GuardedStateMachine, SkippedEntries, describe_entry
 from zmqraft.storage import OS_FILE_SYSTEM, FileLog, FileSystem, SnapshotFile, StatePersistence, lock_directory
 from zmqraft.storage.fs.failure import wrap_os_errors
 from zmqraft.storage.fs.overlay import OverlayFileSystem
 from zmqraft.storage.fs.rotation import backup_file
 from zmqraft.storage.log.directory import LogDirectory
 from zmqraft.storage.log.snapshots import NEXT_SUFFIX
-from zmqraft.storage.state.raft_persistence import read_state_file
-from zmqraft.storage.state.records import StateRecord
 
 _T = TypeVar("_T")
 
@@ -191,7 +189,13 @@ def _compact(settings: Settings, log: FileLog, machine: StateMachineBase, index:
         check_data(settings, machine, log, persistence)
         term = persistence.current_term
         config_index, configuration = recover_configurations(settings, log, persistence).base
-    log.feed_state_machine(GuardedStateMachine(machine, settings.data.directory), index, term)
+    first_index = max(machine.last_applied, log.snapshot.index) + 1
+    try:
+        log.feed_state_machine(machine, index, term)
+    except ZmqRaftError:
+        raise
+    except Exception as error:
+        raise explain_failure(error, first_index, index) from error
     state = machine.snapshot()
     if state is None:
         raise ConfigurationError(f"{type(machine).__name__} does not implement snapshot()")
@@ -201,65 +205,6 @@ def _compact(settings: Settings, log: FileLog, machine: StateMachineBase, index:
     log.sync()
     log.begin_compaction(snapshot)()
     log.compact(snapshot)
-
-
-# --- skipped entries ------------------------------------------------------------------------------------------------
-
-
-def skip_entries(data: DataSettings, indexes: Iterable[int]) -> list[LogEntry]:
-    """Mark entries to be skipped by the state machine.
-
-    Returns:
-        The entries at ``indexes``.
-
-    Raises:
-        ConfigurationError: The data directory is in use, has no log or holds replicated objects, or an entry cannot be
-            skipped. Nothing was changed.
-        CorruptionError: The data is corrupt.
-        StorageError: The data cannot be read or written.
-    """
-    _check_log(data)
-    with lock_directory(data.directory):
-        if _is_exclusive(data):
-            raise ConfigurationError(
-                f"{data.directory} holds replicated objects, whose entries cannot be skipped without losing committed "
-                "data; if only this peer fails, delete its data directory to resync from the other peers"
-            )
-        skipped = SkippedEntries.load(data.directory)
-        # The overlay keeps the log unmodified, even by the crash recovery that opening it performs.
-        log = FileLog.open(data.log_path, data.snapshot_path, allocation_size=0, fs=OverlayFileSystem(OS_FILE_SYSTEM))
-        with contextlib.closing(log):
-            entries = [_find_entry(log, index) for index in indexes]
-        skipped.terms.update((entry.index, entry.term) for entry in entries)
-        skipped.store()
-        return entries
-
-
-def _is_exclusive(data: DataSettings) -> bool:
-    """Return whether the log belongs to an exclusive state machine. Opening the state file would need the secret."""
-    if not data.raft_path.is_file():
-        return False
-    with wrap_os_errors(f"read {data.raft_path}"):
-        _, items = read_state_file(OS_FILE_SYSTEM, str(data.raft_path))
-    values = {key: value for item in items if isinstance(item, StateRecord) for key, value in item.values.items()}
-    return AdmissionRecord.decode(values.get("admission")).is_exclusive
-
-
-def _find_entry(log: FileLog, index: int) -> LogEntry:
-    if index > log.last_index:
-        raise ConfigurationError(
-            f"entry {index} is beyond the last index {log.last_index} of {log.path}; retry after this peer has "
-            "received the entry (see docs/troubleshooting.md)"
-        )
-    if index <= log.snapshot.index:
-        raise ConfigurationError(
-            f"entry {index} is already in the snapshot at index {log.snapshot.index} and cannot be skipped; if other "
-            "peers fail on the entry, delete this peer's data"
-        )
-    entry = log.read(index, index, 1).entry(0)
-    if entry.type is not EntryType.STATE:
-        raise ConfigurationError(f"{describe_entry(entry)} cannot be skipped: it is not a client update")
-    return entry
 
 
 # --- forced membership ----------------------------------------------------------------------------------------------

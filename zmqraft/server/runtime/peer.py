@@ -41,7 +41,6 @@ from zmqraft.server.runtime.applier import Applier, CapturedState, CaptureHandle
 from zmqraft.server.runtime.background_thread import BackgroundThread
 from zmqraft.server.runtime.compaction import Compactor
 from zmqraft.server.runtime.local_updates import LocalUpdates
-from zmqraft.server.runtime.skipped_entries import GuardedStateMachine
 from zmqraft.server.transport.auth import Access, exposed_files
 from zmqraft.server.transport.broadcast import BroadcastStateMachine
 from zmqraft.server.transport.connection_limits import raise_descriptor_limit
@@ -547,7 +546,6 @@ class _PeerThread:
         # Unsent replies from the state machine.
         self._messages: list[list[bytes]] = []
         self._applier: Applier
-        self._guarded: GuardedStateMachine
         #: Publishes entries once they are applied, unless the state machine is itself the publisher.
         self._publisher: BroadcastStateMachine | None = None
         if settings.broadcast.url is not None and not isinstance(machine, BroadcastStateMachine):
@@ -600,9 +598,8 @@ class _PeerThread:
         machine, name = self._state_machine, f"zmqraft {self._settings.id}"
         with contextlib.ExitStack() as stack:
             self._sockets.open(stack, lambda: self.is_closing)
-            self._guarded = GuardedStateMachine(machine, self._settings.data.directory)
             self._applier = Applier(
-                self._guarded,
+                machine,
                 self.local_updates,
                 self.engine.last_applied,
                 self._on_applied if machine.inline else self._on_applied_in_thread,
@@ -712,7 +709,7 @@ class _PeerThread:
             "exposed": exposed_files(self._settings),
             **self._sockets.status(now),
             "applySeconds": self._applier.seconds.to_value(),
-            **self._guarded.status(),
+            **self._state_machine.status(),
         }
 
     # --- entries ----------------------------------------------------------------------------------------------------
