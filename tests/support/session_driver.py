@@ -102,7 +102,8 @@ class Driver:
             assert secret == SECRET
             message = Sent(self.session.url, message_id, message_type, tuple(arguments))
             self.session.mark_sent()
-            if self.auto_reply_probes and self.session.ready and message_id in self.session._probes:
+            probe = self.session._probe
+            if self.auto_reply_probes and self.session.ready and probe is not None and probe.id == message_id:
                 self.probe_count += 1
                 self.cluster_info(message, "1", is_leader=True)
             else:

@@ -46,7 +46,7 @@ async def _lose_leader(cluster: ProcessCluster, peer: ZmqRaft, number: signal.Si
             await asyncio.wrap_future(peer.update(b"before"))
             embedded = peer._host.local_updates._client
             assert embedded is not None
-            embedded._session._base_timeout_s = TIMEOUT_S
+            embedded._session.detector.base_timeout_s = TIMEOUT_S
             _transfer_leadership_away(peer)
             for update in (blocking.submit_update(b"before"), peer.update(b"before")):
                 await asyncio.wrap_future(update)

@@ -9,5 +9,5 @@ from zmqraft.protocol.outgoing import Problem
 def test_only_problem_keeps_its_kind() -> None:
     """The CLI needs it to suggest a missing secret."""
     search = LeaderSearch([(None, url := "tcp://127.0.0.1:8047")])
-    search.on_timeout(url, problem := Problem("no response"))
+    search.on_failure(url, problem := Problem("no response"), is_timeout=True)
     assert search.explain() is problem

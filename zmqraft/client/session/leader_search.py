@@ -16,6 +16,8 @@ from zmqraft.protocol.url import parse_url, split_key
 PEERS_MAX = 1000
 #: Maximum number of peers described in an error message.
 _PROBLEMS_MAX = 5
+#: Maximum factor of the probe timeout.
+_BACKOFF_MAX = 4
 
 
 class LeaderSearch:
@@ -28,6 +30,8 @@ class LeaderSearch:
         self._seeds = list(seeds)
         #: A client with keys uses only URLs with a public key, and a client without keys only those without.
         self.has_keys = any(split_key(url)[1] for _, url in seeds)
+        #: The factor of the probe timeout, and whether a probe of this pass has used up that time.
+        self.backoff, self._has_timed_out = 1, False
         self._url_by_id: dict[str, str] = {}
         self._order: list[str] = []
         self._probed: set[str] = set()
@@ -94,19 +98,26 @@ class LeaderSearch:
         for url in self._order:
             if url not in self._probed and url not in self._skipped:
                 return self._take(url)
+        # If every peer times out, the link may just be slow. If one responds, the rest are probably down.
+        if self._has_timed_out and not self._has_responses:
+            self.backoff = min(2 * self.backoff, _BACKOFF_MAX)
+        self._has_timed_out = False
         return None
 
-    def on_response(self, url: str) -> None:
-        """Record that a peer has responded."""
+    def on_response(self, url: str, *, is_prompt: bool) -> None:
+        """Record that a peer has responded. ``is_prompt`` is whether it has needed no backoff."""
         self._responded[url] = True
+        if is_prompt:
+            self.backoff = 1
 
-    def on_timeout(self, url: str, problem: str | None = None) -> None:
+    def on_failure(self, url: str, problem: str | None, *, is_timeout: bool) -> None:
         """Record that a peer did not respond.
 
         The next pass probes it only if another peer reports it as the leader, so that the client does not wait for a
         dead peer during an election. The pass after that includes it again.
         """
         self._unresponsive.add(url)
+        self._has_timed_out |= is_timeout
         self._responded[url] = False
         if problem is not None:
             self._problems[url] = problem
@@ -118,13 +129,13 @@ class LeaderSearch:
         self._unresponsive = set()
 
     @property
-    def has_responses(self) -> bool:
+    def _has_responses(self) -> bool:
         """Whether any peer responded to its latest probe in this search."""
         return any(self._responded.values())
 
     def explain(self) -> str | None:
         """Describe why the search has not succeeded: no leader, or the connection problems, if known."""
-        if not self.has_responses:
+        if not self._has_responses:
             problems = [*self._problems.values()][:_PROBLEMS_MAX]
             # Joining would turn a `Problem` into a plain string, without its kind of failure.
             return problems[0] if len(problems) == 1 else "; ".join(problems) or None

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import enum
 import math
+import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Final, Protocol
@@ -39,6 +40,8 @@ from zmqraft.protocol.request_id import new_request_id, request_id_age_s
 from zmqraft.protocol.schema import FramesProtocol, Protocols
 from zmqraft.protocol.url import NO_KEY, with_key
 
+#: The `Request.sequence` until it is sent on the current connection, so that nothing can have overtaken it.
+UNSENT: Final = sys.maxsize
 #: Maximum age of a fresh request id, in seconds. If the leader rejects a fresh id as expired, the clocks are skewed.
 _FRESH_ID_AGE_S: Final = 60.0
 #: Message types that peers ignore unless the message id is a valid request id.
@@ -165,6 +168,8 @@ class Liveness(enum.Enum):
     REPLIES = enum.auto()
     #: Like REPLIES, but without retransmission, because the request may not be idempotent.
     REPLIES_ONCE = enum.auto()
+    #: Like REPLIES_ONCE, but the leader holds back the reply on purpose, so the wait is no reason for an early probe.
+    LONG_POLL = enum.auto()
 
 
 class RequestContext(Protocol):
@@ -174,10 +179,11 @@ class RequestContext(Protocol):
     url: str | None
     secret: bytes
     follows_leader: bool
-    has_keys: bool
     is_zmqraft: bool
     read_index_link: int
 
+    @property
+    def has_keys(self) -> bool: ...
     def finish(self, request: Request, result: object) -> None: ...
     def on_commit(self, request: Request, index: int, now: float) -> None: ...
     def fail(self, request: Request, error: Exception) -> None: ...
@@ -200,13 +206,14 @@ class Request:
         sink: Receives the outcome.
         deadline: The time at which the request times out, on the session's clock.
         live: Whether the request is pending. The session maintains this and the following attributes.
-        touched_at: The time at which the request was last sent or accepted.
+        sent_at: The time at which the request was last sent.
+        touched_at: The time at which its RPC timeout was last restarted.
         number: The request's position among all requests of the session.
         sequence: The request's position among all messages sent on the current connection.
         duplicates: Other requests with the same id, which share its outcome.
     """
 
-    __slots__ = ("deadline", "duplicates", "frames", "live", "number", "sequence", "sink", "touched_at")
+    __slots__ = ("deadline", "duplicates", "frames", "live", "number", "sent_at", "sequence", "sink", "touched_at")
 
     liveness: Liveness = Liveness.REPLIES
 
@@ -215,7 +222,7 @@ class Request:
         self.sink = sink
         self.deadline = deadline
         self.live = False
-        self.touched_at = 0.0
+        self.sent_at = self.touched_at = 0.0
         self.number = 0
         self.sequence = 0
         self.duplicates: list[Request] | None = None
@@ -224,10 +231,6 @@ class Request:
     def id(self) -> bytes:
         """The message id, or empty bytes if none is assigned yet."""
         return self.frames[0]
-
-    def may_retransmit(self, now: float) -> bool:
-        """Return whether to send the overdue request again, although the leader replies to others."""
-        return True
 
     def prepare(self, session: RequestContext, now: float) -> bool:
         """Prepare for each transmission. Return False if the request must not be sent now."""

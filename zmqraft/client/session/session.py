@@ -16,21 +16,8 @@ on any monotonic clock. Sinks are called from within these methods.
 Leader discovery: the session is IDLE until it has a request. It then probes one peer at a time (PROBING). If no peer
 is the leader, it waits for the grace delay and starts over (PAUSED). Once it has found the leader, it sends all
 requests there (READY), until the leader times out or rejects them. A single-peer session is READY from its first
-request on, and reconnects to the same peer instead of searching.
-
-An overdue reply does not always mean that the leader has failed; `Liveness` defines what else proves it alive. An
-update that is merely queued at the leader is not retransmitted unless a later update has already committed.
-
-A cluster elects a new leader in about half the RPC timeout, so the session reacts before that timeout expires. If the
-leader is slower than usual, the session probes it. A healthy leader replies at once, even while an update is slow.
-Without a reply, the session polls the other peers over separate connections until one reports a new leader. It keeps
-the leader connection meanwhile, because the old leader may only be slow. If the leader refuses connections, its
-followers elect a successor within milliseconds, so the session polls at once, and more often.
-
-Timeouts adapt to the link. They grow by the duration of the handshake, and do not run while a partial message is being
-transferred. Before abandoning a leader, the session also allows for the size of its requests, and backs off if the same
-leader has timed out before. It polls the other peers meanwhile, so failover is not delayed. Timeouts also grow with the
-latency that `on_latency` reports. Otherwise, the clients of an overloaded leader would add probes, polls and retries.
+request on, and reconnects to the same peer instead of searching. `FailureDetector` decides on probes, polls,
+retransmissions and timeouts.
 """
 
 from __future__ import annotations
@@ -39,17 +26,17 @@ import enum
 import heapq
 import logging
 import math
-import sys
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Callable, Sequence
 from typing import cast
 
+from zmqraft.client.session.failure_detector import Action, FailureDetector
 from zmqraft.client.session.leader_search import LeaderSearch
 from zmqraft.client.session.requests import (
+    UNSENT,
     ClusterInfo,
     ClusterInfoRequest,
     IdleDeadline,
-    Liveness,
     Request,
     RequestContext,
     SessionCounters,
@@ -71,17 +58,6 @@ from zmqraft.protocol.schema import Protocols
 
 _log = logging.getLogger("zmqraft.client")
 
-
-#: Sequence number of a request that has not been sent on the current connection, so nothing can have overtaken it.
-_UNSENT = sys.maxsize
-#: Poll interval while the leader is unresponsive, as a fraction of the RPC timeout.
-_POLL_INTERVAL_RATIO = 0.1
-#: Maximum delay before a probe, in the same unit. A leader that is only slow must respond to it before the timeout.
-_POLL_DELAY_RATIO_MAX = 0.8
-#: Delay between a poll's reply and the next poll after the leader has refused a connection: the minimum in seconds, and
-#: the fraction of the time since the refusal. Waiting for the reply keeps many clients from delaying the election.
-_REPOLL_DELAY_MIN_S = 0.005
-_REPOLL_DELAY_RATIO = 0.25
 #: Minimum size of the deadline heap at which finished requests are swept.
 _SWEEP_MIN = 64
 #: Maximum number of other clusters to log a warning about.
@@ -92,16 +68,6 @@ _POLLED_PEERS_MAX = 5
 _POLL_ID = b"\x01"
 #: Frames in an "access denied" reply: id, marker, reason.
 _DENIED_FRAMES = 3
-#: Minimum size of a request that is allowed extra transfer time, in bytes.
-_LARGE_SIZE = 64 * 1024
-#: Transfer rate assumed for large requests, in bytes per second.
-_TRANSFER_RATE_MIN = 500_000
-#: Maximum request backoff, as a multiple of the RPC timeout.
-_BACKOFF_MAX = 16
-#: Maximum allowance for the latency of a busy leader, as a multiple of the RPC timeout.
-_QUEUE_DELAY_RATIO_MAX = 4
-#: Maximum probe backoff, as a multiple of the RPC timeout.
-_PROBE_BACKOFF_MAX = 4
 
 
 class _Phase(enum.Enum):
@@ -192,53 +158,22 @@ class ClientSession:
         self.diagnose: Callable[[], str | None] = lambda: None
         #: Whether the peer has responded on the current connection.
         self.has_response = False
-        self._base_timeout_s = timeout
-        #: What the timeout allows for the handshake of this connection, and for the queue of a busy leader.
-        self._setup_s = self._queue_delay_s = 0.0
-        self._backoff = self._probe_backoff = 1
-        self._has_probe_timed_out = False
-        #: The peer that ``_backoff`` applies to.
-        self._timed_out_url: str | None = None
-        #: Time of the last partial transfer or handshake on the connection.
-        self._progress_at = -math.inf
-        #: Extended deadline for overdue requests.
-        self._extended_until = -math.inf
-        #: Like ``_progress_at``, but without reconnect handshakes, which a hung peer also completes.
-        self._transfer_at = -math.inf
-        self._connected_at = math.inf
+        self.detector = FailureDetector(timeout, heartbeat_s or members_interval_s, can_poll=follows_leader)
         self._grace_delay_s = grace_delay_s
-        self._heartbeat_s = heartbeat_s
-        self._members_interval_s = heartbeat_s if heartbeat_s > 0 else members_interval_s
+        self._has_heartbeats = heartbeat_s > 0
         self._peers = LeaderSearch(peers)
-        #: Whether the peer URLs include public keys.
-        self.has_keys = self._peers.has_keys
         self._phase = _Phase.IDLE
         self._phase_deadline = math.inf
         self._next_id = self._started_count = 0
         #: The callers' requests by message id, in start order.
         self._requests: dict[bytes, Request] = {}
-        #: Pending probes by message id.
-        self._probes: dict[bytes, Request] = {}
-        #: Requests that await a reply, ordered by ``touched_at``.
-        self._waiting: OrderedDict[bytes, Request] = OrderedDict()
+        #: The probe that awaits a reply, if any.
+        self._probe: Request | None = None
         self._deadlines = _Deadlines()
         #: Messages to send. A message is skipped if its request has finished.
         self._outbox: deque[tuple[Request | None, list[bytes]]] = deque()
         self._sequence = 0
-        self._overtaken_below = 0
-        self._responded_at = -math.inf
-        #: Whether a request was abandoned, and the peer has not responded since it was sent.
-        self._needs_probe = False
-        self._committed_at = -math.inf
-        self._heartbeat_at = math.inf
-        self._poll_interval_s = timeout * _POLL_INTERVAL_RATIO if follows_leader else math.inf
-        #: Delay before an unresponsive leader is probed, in seconds.
-        self._poll_delay_s = self._poll_interval_s
-        #: Time of the next probe or poll, if a reply is still outstanding by then.
-        self._poll_at = math.inf
         self._poll: list[bytes] | None = None
-        #: When the leader first refused to restore the current connection.
-        self._refused_at: float | None = None
 
     # --- driver interface -------------------------------------------------------------------------------------------
 
@@ -253,8 +188,9 @@ class ClientSession:
         return len(self._requests)
 
     @property
-    def _timeout_s(self) -> float:
-        return self._base_timeout_s + self._setup_s + self._queue_delay_s
+    def has_keys(self) -> bool:
+        """Whether the peer URLs include public keys."""
+        return self._peers.has_keys
 
     def start(self, request: Request, now: float) -> None:
         """Start a request. Its sink may be called from within this method."""
@@ -285,8 +221,8 @@ class ClientSession:
         """
         if not request.live:
             return False
-        self._record_missing_reply(request)
-        self._remove(request)
+        self.detector.on_abandon(request)
+        self.remove(request)
         return True
 
     def check_seeds(self, peers: Sequence[tuple[str | None, str]]) -> None:
@@ -299,7 +235,6 @@ class ClientSession:
     def set_seeds(self, peers: Sequence[tuple[str | None, str]], now: float) -> None:
         """Replace all known peers, and disconnect from the current peer if it is not among the new seeds."""
         self._peers = LeaderSearch(peers)
-        self.has_keys = self._peers.has_keys
         if self._phase is not _Phase.IDLE and self.url not in self._peers.urls:
             self._search(None, None, now)
 
@@ -309,8 +244,7 @@ class ClientSession:
 
     def rediscover_leader(self, now: float) -> None:
         """Restart leader discovery, unless a large reply is still arriving."""
-        is_receiving = self._waiting and self._progress_at > max(self._responded_at, now - self._timeout_s)
-        if self._phase is _Phase.READY and not is_receiving:
+        if self._phase is _Phase.READY and not self.detector.is_receiving(now):
             self._rediscover(now)
 
     def follow(self, leader_id: str | None, peers: Sequence[tuple[str, str]], now: float) -> None:
@@ -322,33 +256,28 @@ class ClientSession:
 
     def receive(self, frames: Sequence[bytes], now: float) -> None:
         """Handle a message from the current connection. Malformed and unknown replies are dropped and counted."""
-        request = (self._requests.get(frames[0]) or self._probes.get(frames[0])) if frames else None
+        message_id = frames[0] if frames else b""
+        is_probe = self._probe is not None and self._probe.id == message_id
+        request = self._probe if is_probe else self._requests.get(message_id)
         if request is None:
             self.counters.unknown_replies += 1
             return
         if len(frames) == _DENIED_FRAMES and frames[1] == DENIED:
             reason = frames[2].decode(errors="replace")
-            if request.id in self._requests:
-                self.fail(request, AccessDeniedError(reason))
-            else:
+            if is_probe:
                 self.problem = reason
+            else:
+                self.fail(request, AccessDeniedError(reason))
             return
-        self.problem = self._refused_at = None
-        self.has_response = True
-        # Allow twice the latency of this reply, so that probes do not add load to a busy leader.
-        delay_s = min(2 * (now - request.touched_at), self._timeout_s * _POLL_DELAY_RATIO_MAX)
-        self._poll_delay_s = max(delay_s, self._poll_interval_s, self._queue_delay_s)
-        self._poll_at = now + self._poll_delay_s
-        self.poll_urls = ()
-        is_prompt = self._backoff > 1 and request.id in self._requests and now < request.touched_at + self._timeout_s
+        self.problem, self.has_response, self.poll_urls = None, True, ()
+        latency_s = now - request.touched_at
+        self.detector.on_message(latency_s, now)
         try:
             request.receive(frames[1:], self, now)
         except RemoteProtocolError:
             self.counters.malformed_replies += 1
         else:
-            self._responded_at = now
-            if is_prompt and request.id not in self._waiting:
-                self._backoff = 1
+            self.detector.on_reply(None if is_probe else request, latency_s, now)
 
     def on_connect(self, setup_s: float, now: float, *, is_reconnect: bool = False) -> None:
         """Record that the connection to ``url`` is established.
@@ -362,21 +291,17 @@ class ClientSession:
             self._connect(self.url)
             if self.follows_leader:
                 self._peers.begin(None)
-                self._probe(now)
+                self._begin_probing(now)
             else:
                 self._become_ready(now)
-        self._setup_s = setup_s
-        self._connected_at = now
+        self.detector.on_connect(setup_s, now)
         self.on_progress(now)
 
     def on_progress(self, progress_at: float) -> None:
         """Record that part of a handshake or message was transferred at ``progress_at``, which restarts timeouts."""
-        if progress_at > self._progress_at:
-            self._progress_at = progress_at
-            if self.link == 1 or progress_at > self._connected_at:
-                self._transfer_at = progress_at
-            if self._phase is _Phase.PROBING:
-                self._phase_deadline = max(self._phase_deadline, progress_at + self._timeout_s)
+        self.detector.on_progress(progress_at, is_first_connection=self.link == 1)
+        if self._phase is _Phase.PROBING:
+            self._phase_deadline = max(self._phase_deadline, progress_at + self.detector.timeout_s)
 
     def on_connection_failure(self, now: float, *, is_refused: bool = False) -> None:
         """Record that the current connection has failed. During discovery, move on to the next peer.
@@ -386,9 +311,8 @@ class ClientSession:
         """
         if self._phase is _Phase.PROBING:
             self._end_phase(now)
-        elif is_refused and self.ready and self.follows_leader and self._refused_at is None:
-            self._refused_at = self._poll_at = now
-            self._poll_delay_s = 0.0
+        elif is_refused and self.ready and self.follows_leader:
+            self.detector.on_refused(now)
 
     def receive_poll_reply(self, frames: Sequence[bytes], now: float) -> None:
         """Handle another peer's reply to a poll."""
@@ -397,11 +321,9 @@ class ClientSession:
         except RemoteProtocolError:
             self.counters.malformed_replies += 1
             return
-        if not self._is_other_cluster(info):
+        if not self.is_other_cluster(info):
             self.follow(info.leader_id, info.peers, now)
-        if self._refused_at is not None:
-            delay_s = max(_REPOLL_DELAY_RATIO * (now - self._refused_at), _REPOLL_DELAY_MIN_S)
-            self._poll_at = min(self._poll_at, now + delay_s)
+        self.detector.on_poll_reply(now)
 
     def take_poll(self) -> list[bytes] | None:
         """Remove and return the poll to send to one of ``poll_urls``, if any."""
@@ -427,15 +349,9 @@ class ClientSession:
 
     def next_time(self) -> float | None:
         """Return the latest time at which `tick` must be called, or None if no timer is pending."""
-        times = [self._phase_deadline]
-        if self._phase is _Phase.READY:
-            times.append(self._heartbeat_at if not self._needs_probe else -math.inf)
-            if self._waiting:
-                times.append(max(next(iter(self._waiting.values())).touched_at + self._timeout_s, self._extended_until))
-                times.append(self._poll_at)
-        elif self._phase is _Phase.IDLE and self._needs_leader:
+        if self._phase is _Phase.IDLE and self._needs_leader:
             return -math.inf
-        earliest = min(*times, self._deadlines.next_time())
+        earliest = min(self.detector.next_time() if self.ready else self._phase_deadline, self._deadlines.next_time())
         return earliest if earliest < math.inf else None
 
     def tick(self, now: float) -> None:
@@ -444,22 +360,22 @@ class ClientSession:
             if (deadline := self._extended_deadline(request)) > now:
                 self._deadlines.add(request, deadline)
                 continue
-            self._record_missing_reply(request)
+            self.detector.on_abandon(request)
             problem = self.explain()
             reason = "" if problem is None else f" ({problem})"
-            self._remove(request)
+            self.remove(request)
             for single in request.unbatch():
                 error = RequestTimeoutError(single.timeout_message() + reason)
                 error.problem = problem
                 single.sink.set_exception(error)
-        if self._phase is _Phase.IDLE:
+        if self.ready:
+            while action := self.detector.next_action(now, is_probing=self._probe is not None):
+                self._act(action, now)
+        elif self._phase is _Phase.IDLE:
             if self._needs_leader and not self.closed:
                 self._search(None, None, now)
-        elif self._phase is _Phase.READY:
-            self._tick_ready(now)
         elif now >= self._phase_deadline:
-            self._has_probe_timed_out |= self._phase is _Phase.PROBING
-            self._end_phase(now)
+            self._end_phase(now, is_timeout=True)
 
     def explain(self) -> str | None:
         """Return the likely reason why requests get no response, if known."""
@@ -471,7 +387,7 @@ class ClientSession:
         deadline = request.deadline
         if not isinstance(deadline, IdleDeadline):
             return deadline
-        return max(deadline, self._transfer_at + deadline.timeout) + self._setup_s + transfer_time_s(request)
+        return self.detector.idle_deadline(request, deadline.timeout)
 
     def close(self, error: Exception | None = None) -> None:
         """Fail all pending requests with ``error`` or ClosedError. Idempotent."""
@@ -493,17 +409,10 @@ class ClientSession:
         if self.follows_leader:
             self._peers.learn((peer_id, self.local_urls.get(peer_id, url)) for peer_id, url in peers)
 
-    def on_latency(self, latency_s: float) -> None:
-        """Allow twice this latency before the next probe, and add it to the RPC timeout."""
-        self._queue_delay_s = min(2 * latency_s, _QUEUE_DELAY_RATIO_MAX * self._base_timeout_s)
-        self._poll_delay_s = max(self._poll_interval_s, self._queue_delay_s)
-
     def on_commit(self, request: Request, index: int, now: float) -> None:
         """Complete a request whose success proves that the leader can commit."""
-        self._committed_at = now
+        self.detector.on_commit(request, now)
         self.last_update_index = max(self.last_update_index, index)
-        if request.sequence < _UNSENT:
-            self._overtaken_below = max(self._overtaken_below, request.sequence)
         self.finish(request, index)
 
     def fail(self, request: Request, error: Exception) -> None:
@@ -525,13 +434,13 @@ class ClientSession:
         while True:
             self._next_id = self._next_id % CLIENT_MESSAGE_ID_MAX + 1
             message_id = encode_uint(self._next_id)
-            if message_id not in self._requests and message_id not in self._probes:
+            if message_id not in self._requests and (self._probe is None or message_id != self._probe.id):
                 return message_id
 
     def change_id(self, request: Request, frames: list[bytes]) -> None:
         """Replace the frames of a request and assign a new id. Replies to the old id are dropped from now on."""
         del self._requests[request.id]
-        self._waiting.pop(request.id, None)
+        self.detector.stop_waiting(request)
         request.frames = [self.new_id(), *frames]
         self._requests[request.id] = request
 
@@ -542,7 +451,7 @@ class ClientSession:
 
     def replace(self, request: Request, replacements: Sequence[Request], now: float) -> None:
         """Remove a request without calling its sink, and start ``replacements`` in its position."""
-        self._remove(request)
+        self.remove(request)
         for replacement in replacements:
             replacement.number = request.number
             self.start(replacement, now)
@@ -554,16 +463,11 @@ class ClientSession:
 
     def await_reply(self, request: Request, now: float) -> None:
         """Restart the RPC timeout of a request."""
-        poll_at = now + self._poll_delay_s
-        if poll_at < self._poll_at or not self._waiting:
-            self._poll_at = poll_at
-        request.touched_at = now
-        self._waiting[request.id] = request
-        self._waiting.move_to_end(request.id)
+        self.detector.await_reply(request, now)
 
     def stop_waiting(self, request: Request) -> None:
         """Suspend the RPC timeout of a request."""
-        self._waiting.pop(request.id, None)
+        self.detector.stop_waiting(request)
 
     # --- request table ----------------------------------------------------------------------------------------------
 
@@ -576,25 +480,25 @@ class ClientSession:
 
     def _send_request(self, request: Request, now: float) -> None:
         if request.prepare(self, now):
-            request.sequence = _UNSENT
+            request.sequence, request.sent_at = UNSENT, now
             self._outbox.append((request, request.frames))
-            self.await_reply(request, now)
+            self.detector.await_reply(request, now)
 
     def _fail_one(self, request: Request, error: Exception) -> None:
-        self._remove(request)
+        self.remove(request)
         request.sink.set_exception(error)
 
     def _end(self, request: Request) -> list[Request]:
         """Remove a request and its duplicates, and return all of them."""
         duplicates = request.duplicates or []
         request.duplicates = None
-        self._remove(request)
+        self.remove(request)
         for duplicate in duplicates:
             duplicate.live = False
         return [request, *duplicates]
 
-    def _remove(self, request: Request) -> None:
-        """Remove a request. If it has duplicates, the first one takes its place."""
+    def remove(self, request: Request) -> None:
+        """Remove a request without calling its sink. If it has duplicates, the first one takes its place."""
         if not request.live:
             return
         request.live = False
@@ -607,49 +511,33 @@ class ClientSession:
             self._promote_duplicate(request, request.duplicates)
             return
         del self._requests[request.id]
-        self._waiting.pop(request.id, None)
+        self.detector.stop_waiting(request)
         request.on_remove(self)
-
-    def _record_missing_reply(self, request: Request) -> None:
-        """Schedule a probe if a request is abandoned while its reply is outstanding.
-
-        If every request were abandoned before the RPC timeout, the session would otherwise never detect a dead peer.
-        """
-        if self._waiting.get(request.id) is request and self._responded_at < request.touched_at:
-            self._needs_probe = True
 
     def _promote_duplicate(self, request: Request, duplicates: list[Request]) -> None:
         successor = duplicates[0]
         request.duplicates = None
         successor.duplicates = duplicates[1:]
-        successor.touched_at = request.touched_at
-        successor.sequence = request.sequence
+        successor.sequence, successor.sent_at = request.sequence, request.sent_at
         self._requests[request.id] = successor
-        if request.id in self._waiting:
-            self._waiting[request.id] = successor
+        self.detector.replace(request, successor)
         self._outbox = deque((successor if item is request else item, frames) for item, frames in self._outbox)
 
     # --- leader discovery -------------------------------------------------------------------------------------------
 
     @property
     def _needs_leader(self) -> bool:
-        return bool(self._requests) or (self._heartbeat_s > 0 and not self.closed)
+        return bool(self._requests) or (self._has_heartbeats and not self.closed)
 
     def _connect(self, url: str | None) -> None:
         """Request a new connection, and reset all per-connection state."""
         self.link += 1
         self.url = url
         self.is_zmqraft = self.has_response = False
-        self._setup_s = 0.0
-        self._progress_at = self._extended_until = -math.inf
-        self._connected_at = math.inf
+        self.detector.reset()
         self._outbox.clear()
-        self._waiting.clear()
-        self._probes.clear()
-        self._sequence = self._overtaken_below = 0
-        self._needs_probe = False
-        self._poll_delay_s = self._poll_interval_s
-        self._refused_at = None
+        self._probe = None
+        self._sequence = 0
         self.poll_urls = ()
         self._phase_deadline = math.inf
 
@@ -676,44 +564,40 @@ class ClientSession:
         if url is None:
             self._phase = _Phase.PAUSED
             self._phase_deadline = now + self._grace_delay_s
-            # If every peer times out, the link may just be slow. If one responds, the rest are probably down.
-            if self._has_probe_timed_out and not self._peers.has_responses:
-                self._probe_backoff = min(2 * self._probe_backoff, _PROBE_BACKOFF_MAX)
-            self._has_probe_timed_out = False
         else:
-            self._probe(now)
+            self._begin_probing(now)
 
-    def _probe(self, now: float) -> None:
+    def _begin_probing(self, now: float) -> None:
         self._phase = _Phase.PROBING
-        self._phase_deadline = now + self._timeout_s * self._probe_backoff
+        self._phase_deadline = now + self.detector.timeout_s * self._peers.backoff
         self._send_probe(now)
 
     def _send_probe(self, now: float) -> Request:
         probe = _Probe(self.secret)
         probe.live = True
-        probe.touched_at = now
+        probe.touched_at = probe.sent_at = now
         probe.frames[0] = self.new_id()
-        self._probes[probe.id] = probe
+        self._probe = probe
         self._outbox.append((probe, probe.frames))
         return probe
 
-    def _end_phase(self, now: float) -> None:
+    def _end_phase(self, now: float, *, is_timeout: bool = False) -> None:
         if not self._needs_leader:
             self._disconnect()
         elif self._phase is _Phase.PAUSED:
             self._peers.next_pass()
             self._probe_next(None, now)
         elif self.url is not None:
-            self._peers.on_timeout(self.url, self.diagnose())
+            self._peers.on_failure(self.url, self.diagnose(), is_timeout=is_timeout)
             self._probe_next(None, now)
 
     def on_probe_reply(self, probe: Request, frames: Sequence[bytes], now: float) -> None:
         """Handle the reply to a probe. Raises RemoteProtocolError if it is malformed."""
         fields = Protocols.REQUEST_CONFIGURATION.decode_response(frames)
         info = cluster_info(fields)
-        del self._probes[probe.id]
+        self._probe = None
         self.stop_waiting(probe)
-        if self._phase is _Phase.PROBING and self._is_other_cluster(info):
+        if self._phase is _Phase.PROBING and self.is_other_cluster(info):
             self._end_phase(now)
             return
         self.learn(info.peers)
@@ -723,9 +607,7 @@ class ClientSession:
             self.cluster_id = self.cluster_id or info.cluster_id
         if self._phase is _Phase.PROBING:
             if self.url is not None:
-                self._peers.on_response(self.url)
-            if now < probe.touched_at + self._base_timeout_s:
-                self._probe_backoff = 1
+                self._peers.on_response(self.url, is_prompt=now < probe.touched_at + self.detector.base_timeout_s)
             if info.is_leader:
                 self._become_ready(now)
             else:
@@ -733,10 +615,9 @@ class ClientSession:
         elif not info.is_leader and self.follows_leader:
             self._search(self.url, info.leader_id, now)
         else:
-            # The leader is healthy; the outstanding requests are just slow.
-            self._poll_at = max(self._poll_at, now + self._timeout_s)
+            self.detector.on_healthy(now)
 
-    def _is_other_cluster(self, info: ClusterInfo) -> bool:
+    def is_other_cluster(self, info: ClusterInfo) -> bool:
         """Return whether the peer belongs to a different cluster than this client, and log that once."""
         if None in (info.cluster_id, self.cluster_id) or info.cluster_id == self.cluster_id:
             return False
@@ -755,91 +636,25 @@ class ClientSession:
     def _become_ready(self, now: float) -> None:
         self._phase = _Phase.READY
         self._phase_deadline = math.inf
-        self._heartbeat_at = now + self._members_interval_s
-        if self.url != self._timed_out_url:
-            self._backoff = 1
+        self.detector.start(self.url, now)
         self.counters.leaders += self.follows_leader
         for request in sorted(self._requests.values(), key=lambda request: request.number):
             self._send_request(request, now)
 
-    # --- overdue replies --------------------------------------------------------------------------------------------
-
-    def _tick_ready(self, now: float) -> None:
-        while self._waiting and self._phase is _Phase.READY:
-            request = next(iter(self._waiting.values()))
-            if request.touched_at + self._timeout_s > now:
-                break
-            self._extended_until = max(self._extended_until, self._progress_at + self._timeout_s)
-            if self._extended_until > now:
-                break
-            self._handle_overdue(request, now)
-        if self._phase is _Phase.READY and self._needs_probe:
-            self._needs_probe = False
-            self._check_leader(now)
-        if self._phase is _Phase.READY and now >= self._heartbeat_at:
-            self._heartbeat_at = now + self._members_interval_s
-            self._check_leader(now)
-        if self._phase is _Phase.READY and self._waiting and now >= self._poll_at:
-            self._poll_for_leader(now)
-
-    def _handle_overdue(self, request: Request, now: float) -> None:
-        if request.liveness is Liveness.COMMITS:
-            if self._committed_at + self._timeout_s <= now:
-                self._time_out(request, now)
-            elif request.sequence < self._overtaken_below:
-                self._retransmit(request, now)
-            else:
-                self.await_reply(request, now)
-        elif self._responded_at + self._timeout_s > now:
-            if request.liveness is Liveness.REPLIES and request.may_retransmit(now):
-                self._retransmit(request, now)
-            else:
-                self.await_reply(request, now)
-        elif request.liveness is Liveness.REPLIES or self._probes:
-            self._time_out(request, now)
-        else:
-            self._check_leader(now)
-            self.await_reply(request, now)
-
-    def _time_out(self, request: Request, now: float) -> None:
-        """Abandon the connection, unless the backoff or a large request allows more time."""
-        allowed_s = self._timeout_s * self._backoff + max(map(transfer_time_s, self._waiting.values()))
-        deadline = max(request.touched_at, self._progress_at) + allowed_s
-        if deadline > now:
-            self._extended_until = min(deadline, now + self._timeout_s)
-            self._poll_at = min(self._poll_at, now + self._poll_interval_s)
-            return
-        self._timed_out_url, self._backoff = self.url, min(2 * self._backoff, _BACKOFF_MAX)
-        if not self.follows_leader:
-            self.problem = self.diagnose()
-        self._rediscover(now)
-
-    def _poll_for_leader(self, now: float) -> None:
-        """Probe the leader. If a probe is already outstanding, poll the next of the other peers."""
-        delay_s = self._poll_interval_s
-        if self._probes or now < self._extended_until or self._refused_at is not None:
+    def _act(self, action: Action, now: float) -> None:
+        if action is Action.PROBE:
+            if self._probe is None:
+                self.detector.await_reply(self._send_probe(now), now)
+        elif action is Action.POLL:
             self.poll_urls = tuple(url for url in self._peers.urls if url != self.url)[:_POLLED_PEERS_MAX]
             self._poll = [_POLL_ID, *_Probe(self.secret).frames[1:]]
+        elif action is Action.RETRANSMIT:
+            self.counters.retransmits += 1
+            self._send_request(self.detector.oldest, now)
         else:
-            self._check_leader(now)
-            # The probe waits in the same queue as the requests.
-            delay_s = max(delay_s, self._poll_delay_s / 2)
-        self._poll_at = now + delay_s
-
-    def _retransmit(self, request: Request, now: float) -> None:
-        self.counters.retransmits += 1
-        self._send_request(request, now)
-
-    def _check_leader(self, now: float) -> None:
-        """Probe the leader, unless a probe is already outstanding."""
-        if not self._probes:
-            self.await_reply(self._send_probe(now), now)
-
-
-def transfer_time_s(request: Request) -> float:
-    """Return the extra time allowed for a request because of its size."""
-    size = sum(map(len, request.frames))
-    return size / _TRANSFER_RATE_MIN if size >= _LARGE_SIZE else 0.0
+            if not self.follows_leader:
+                self.problem = self.diagnose()
+            self._rediscover(now)
 
 
 class _Probe(ClusterInfoRequest):

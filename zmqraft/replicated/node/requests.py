@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar
 
 from zmqraft.client.session.requests import ClusterInfo, Liveness, Request, RequestContext
-from zmqraft.client.session.session import ClientSession, transfer_time_s
+from zmqraft.client.session.session import ClientSession
 from zmqraft.errors import ClosedError, LeaseLostError, RemoteProtocolError
 from zmqraft.replicated.node.call_queue import COMMAND, QUERY, Call, CallQueue, Kind
 from zmqraft.replicated.node.member import Route
@@ -55,7 +55,6 @@ _LATENCY_TTL: Final = 2.0
 #: The maximum latency to allow for, as a fraction of the timeout of an urgent call. A renewal that waits for a frozen
 #: leader then looks for the next one after three times this fraction, well before its holder gives up.
 _URGENT_LATENCY_RATIO: Final = 1 / 8
-_WATCH_PROBE_DELAY: Final = 0.4
 _GRACE_DELAY: Final = 0.1
 _MEMBERS_INTERVAL: Final = 10.0
 
@@ -124,8 +123,8 @@ class _TaskSink:
 
 
 @dataclass(slots=True)
-class _Lane:
-    """An open client session."""
+class _SessionState:
+    """An open client session (Raft thesis, §6.3), which has at most one batch in flight."""
 
     id: bytes
     number: int
@@ -137,17 +136,16 @@ class _Rpc(Request):
 
     __slots__ = (
         "_link",
-        "_retransmit_at",
         "_session",
         "attempts",
         "calls",
         "is_local",
-        "lane",
         "link_sent_at",
         "liveness",
         "operation",
         "queue",
-        "sent_at",
+        "session_state",
+        "started_at",
     )
 
     def __init__(
@@ -159,28 +157,22 @@ class _Rpc(Request):
         self.calls = calls
         self.queue = queue
         #: When it was first sent at all, and over the current connection. The latter excludes a failover.
-        self.sent_at = self.link_sent_at = now
+        self.started_at = self.link_sent_at = now
         self._link = session.link
-        self.lane: _Lane | None = None
+        self.session_state: _SessionState | None = None
         #: The number of transmissions that a leader may have run.
         self.attempts = 0
         self.is_local = False
-        self._retransmit_at = -math.inf
 
     def prepare(self, session: RequestContext, now: float) -> bool:
         message_type, frames = encode_request(operation := self.operation())
         # A watch may wait for longer than the RPC timeout. If its response is lost, the caller sends a new one.
-        self.liveness = Liveness.REPLIES_ONCE if isinstance(operation, Watch) and operation.wait else Liveness.REPLIES
+        self.liveness = Liveness.LONG_POLL if isinstance(operation, Watch) and operation.wait else Liveness.REPLIES
         self.frames = [self.id, message_type, session.secret, *frames]
         self.attempts += 1
         if self._link != self._session.link:
             self._link, self.link_sent_at = self._session.link, now
-        # The leader must also send the effects to its followers. Another copy would compete with them for the link.
-        self._retransmit_at = now + transfer_time_s(self)
         return True
-
-    def may_retransmit(self, now: float) -> bool:
-        return now >= self._retransmit_at
 
     def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
         self._session.on_response(self, decode_response(frames), now)
@@ -226,8 +218,8 @@ class CallSession(ClientSession):
         self._queues = {kind: CallQueue() for kind in Kind}
         self._postponed: deque[tuple[float, Call]] = deque()
         self._rpcs: dict[_Rpc, None] = {}
-        # The lanes without a batch in flight, and the request for another one.
-        self._idle_lanes: list[_Lane] = []
+        # The client sessions without a batch in flight, and the request for another one.
+        self._idle_sessions: list[_SessionState] = []
         self._opening: _Rpc | None = None
         self._has_work = False
         # When the latency that the timeouts allow for was measured.
@@ -278,7 +270,7 @@ class CallSession(ClientSession):
             self.follow(route.leader_id, [*route.urls.items()], now)
             return
         for rpc in [rpc for rpc in self._rpcs if not rpc.is_local]:
-            self._remove(rpc)
+            self.remove(rpc)
             self._send(rpc, now)
 
     def on_applied(self) -> None:
@@ -332,7 +324,7 @@ class CallSession(ClientSession):
         # A peer never dials itself.
         super().learn([peer for peer in peers if self._route is None or peer[0] != self._member_id])
 
-    def _is_other_cluster(self, info: ClusterInfo) -> bool:
+    def is_other_cluster(self, info: ClusterInfo) -> bool:
         """Switch to a cluster that has replaced the known one, where a restarted process would go too.
 
         Nothing carries over: the new leader knows neither the sessions nor the positions of watches.
@@ -345,24 +337,24 @@ class CallSession(ClientSession):
         if is_new and info.leader_id is not None and 2 * len(self._members & {*info.peers}) > len(self._members):
             logger.warning("the cluster was replaced by %s; sessions, watches and leases end", info.cluster_id)
             self.cluster_id = info.cluster_id
-            self._idle_lanes.clear()
+            self._idle_sessions.clear()
             for callback in [*self.on_close]:
                 callback(LeaseLostError("the cluster was restored from a backup, or created anew"))
-        return super()._is_other_cluster(info)
+        return super().is_other_cluster(info)
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
     def _flush(self, now: float) -> None:
         commands, queries, singles = self._queues.values()
-        while self._idle_lanes and commands.is_ready:
-            if now >= self._idle_lanes[-1].used_at + _SESSION_IDLE_MAX:
-                self._idle_lanes.pop()
+        while self._idle_sessions and commands.is_ready:
+            if now >= self._idle_sessions[-1].used_at + _SESSION_IDLE_MAX:
+                self._idle_sessions.pop()
             elif calls := self._take(commands, now):
-                lane = self._idle_lanes.pop()
-                lane.number += 1
+                state = self._idle_sessions.pop()
+                state.number += 1
                 member_id = None if self._route is None else self._member_id
-                batch = partial(Commands, lane.id, lane.number, member_id, *_batch(calls, now))
-                self._start(batch, calls, now).lane = lane
+                batch = partial(Commands, state.id, state.number, member_id, *_batch(calls, now))
+                self._start(batch, calls, now).session_state = state
         if commands.is_ready and self._opening is None:
             self._opening = self._start(OpenSession, [], now)
         while queries.is_ready:
@@ -392,13 +384,11 @@ class CallSession(ClientSession):
 
     def _limit_latency(self, calls: list[Call], now: float) -> None:
         """Keep an earlier slow call from delaying the failover of these."""
-        limit_s, queues = math.inf, self._queues
+        queues = self._queues
         if now > self._measured_at + _LATENCY_TTL and not (queues[COMMAND].batch_count or queues[QUERY].batch_count):
-            limit_s = 0.0
+            self.detector.limit_latency(0.0)
         elif calls and calls[0].is_urgent:
-            limit_s = max(calls[0].deadline - now, 0.0) * _URGENT_LATENCY_RATIO
-        if 2 * limit_s < self._queue_delay_s:
-            self.on_latency(limit_s)
+            self.detector.limit_latency(max(calls[0].deadline - now, 0.0) * _URGENT_LATENCY_RATIO)
 
     def _send(self, rpc: _Rpc, now: float) -> None:
         route = self._route
@@ -411,12 +401,6 @@ class CallSession(ClientSession):
         self.start(rpc, now)
         if was_idle and route is not None:
             self.follow(route.leader_id, [*route.urls.items()], now)
-
-    def await_reply(self, request: Request, now: float) -> None:
-        super().await_reply(request, now)
-        # A watch is expected to wait, so it is no reason for an early probe, unless the leader refuses connections.
-        if request.liveness is Liveness.REPLIES_ONCE and len(self._waiting) == 1 and self._refused_at is None:
-            self._poll_at = max(self._poll_at, now + _WATCH_PROBE_DELAY)
 
     # --- responses ----------------------------------------------------------------------------------------------------
 
@@ -436,14 +420,14 @@ class CallSession(ClientSession):
         elif status is Status.REFUSED:
             self.on_refusal(rpc, decode_refusal(value))
         elif status is Status.POSTPONED:
-            if rpc.lane is not None or not isinstance(value, str):
+            if rpc.session_state is not None or not isinstance(value, str):
                 raise RemoteProtocolError("only a request without a session can be postponed, and only with a reason")
             for call in self._withdraw(rpc):
                 self._postpone(call, value, now)
         elif status is Status.SESSION_EXPIRED:
-            if rpc.lane is None:
+            if rpc.session_state is None:
                 raise RemoteProtocolError("a request without a session cannot find it expired")
-            rpc.lane = None
+            rpc.session_state = None
             if rpc.attempts > 1:
                 self.on_refusal(rpc, ClosedError("the client session expired during a retry"))
             else:
@@ -458,7 +442,7 @@ class CallSession(ClientSession):
         elif rpc is self._opening:
             if not isinstance(value, bytes):
                 raise RemoteProtocolError("the response does not have a session id")
-            rpc.lane = _Lane(value, 0, now)
+            rpc.session_state = _SessionState(value, 0, now)
             self._retire(rpc)
         elif rpc.calls[0].kind is Kind.OPERATION:
             self._retire(rpc)
@@ -469,12 +453,12 @@ class CallSession(ClientSession):
     def _on_results(self, rpc: _Rpc, results: Sequence[bytes], position: Position, now: float) -> None:
         if not isinstance(results, tuple) or len(results) != len(rpc.calls) or {*map(type, results)} != {bytes}:
             raise RemoteProtocolError("the response does not have one result per call")
-        if rpc.lane is not None:
-            rpc.lane.used_at = now
-        rpc.queue.round_trip = now - rpc.sent_at
+        if rpc.session_state is not None:
+            rpc.session_state.used_at = now
+        rpc.queue.round_trip = now - rpc.started_at
         if not rpc.is_local:
             self._measured_at = now
-            self.on_latency(now - rpc.link_sent_at)
+            self.detector.allow_latency(now - rpc.link_sent_at)
         self._retire(rpc)
         calls = rpc.calls
         # The results of calls that were not run sort last.
@@ -527,15 +511,15 @@ class CallSession(ClientSession):
         return calls
 
     def _retire(self, rpc: _Rpc) -> None:
-        self._remove(rpc)
+        self.remove(rpc)
         # As its own sink, the request would keep its calls in memory until the next garbage collection.
         del self._rpcs[rpc], rpc.sink
         rpc.queue.batch_count -= 1
         self._has_work = True
         if rpc is self._opening:
             self._opening = None
-        if rpc.lane is not None:
-            self._idle_lanes.append(rpc.lane)
+        if rpc.session_state is not None:
+            self._idle_sessions.append(rpc.session_state)
 
     # --- deadlines ----------------------------------------------------------------------------------------------------
 
