@@ -5,6 +5,7 @@ An id takes at most 64 bytes: 20 for its record, plus 8 per slot of a hash table
 Import it through `zmqraft.storage.request_index`.
 """
 
+import math
 import os
 import sys
 import time
@@ -108,7 +109,7 @@ cdef class RequestIndex:
     """An index from 12-byte request ids to log indexes, covering STATE and CONFIG entries with a nonzero id.
 
     Args:
-        ttl_ms: An id expires when ids that are this many milliseconds newer are added. None disables expiry.
+        ttl_s: An id expires when ids that are this many seconds newer are added. None disables expiry.
         count_max: Above this many ids, the oldest are evicted early. None means no limit.
         clock: Returns seconds since the epoch. Timestamps ahead of it do not age other ids.
     """
@@ -117,12 +118,14 @@ cdef class RequestIndex:
         # Start near the limit, so that every test exercises tag wraparound.
         self.head = self.tail = TAG_COUNT - 700
 
-    def __init__(self, ttl_ms=None, count_max=None, clock=None):
+    def __init__(self, ttl_s=None, count_max=None, clock=None):
         self.clock = clock or time.time
-        self.ttl_ms = checked_limit(ttl_ms, "the time to live of request ids")
+        # In whole seconds, like the times in the ids.
+        ttl_s = math.ceil(ttl_s) if isinstance(ttl_s, float) and math.isfinite(ttl_s) else ttl_s
+        self.ttl_s = checked_limit(ttl_s, "the time to live of request ids")
         self.count_max = checked_limit(count_max, "the number of request ids")
         # Both are clamped far beyond any realistic value.
-        self.ttl = 0 if ttl_ms is None else min(-(-ttl_ms // 1000), TAG_COUNT)
+        self.ttl = 0 if ttl_s is None else min(ttl_s, TAG_COUNT)
         self.bound = TAG_COUNT if count_max is None else min(count_max, TAG_COUNT)
 
     def __dealloc__(self):

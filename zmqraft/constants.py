@@ -1,4 +1,4 @@
-"""Wire and file format constants, and default settings."""
+"""Wire and file format constants, and default settings. Durations are in seconds."""
 
 from __future__ import annotations
 
@@ -123,17 +123,17 @@ CLIENT_MESSAGE_ID_MAX: Final = 2**32 - 1
 
 PORT_DEFAULT: Final = 8047
 
-ELECTION_TIMEOUT_MIN_MS: Final = 200
-ELECTION_TIMEOUT_MAX_MS: Final = 300
+ELECTION_TIMEOUT_MIN: Final = 0.2
+ELECTION_TIMEOUT_MAX: Final = 0.3
 #: Added to the first election timeout, so that a restarted peer has time to discover the leader.
-ELECTION_TIMEOUT_START_EXTRA_MS: Final = 300
+ELECTION_TIMEOUT_START_EXTRA: Final = 0.3
 #: The retransmission timeout of RequestVote.
-RPC_TIMEOUT_MS: Final = 50
+RPC_TIMEOUT: Final = 0.05
 #: The delay between a follower's last response and an idle leader's next heartbeat.
-APPEND_ENTRIES_HEARTBEAT_INTERVAL_MS: Final = 70
+APPEND_ENTRIES_HEARTBEAT_INTERVAL: Final = 0.07
 #: The retransmission timeout of AppendEntries: MIN for heartbeats, and MAX for entries and snapshots.
-APPEND_ENTRIES_RPC_TIMEOUT_MIN_MS: Final = 70
-APPEND_ENTRIES_RPC_TIMEOUT_MAX_MS: Final = 140
+APPEND_ENTRIES_RPC_TIMEOUT_MIN: Final = 0.07
+APPEND_ENTRIES_RPC_TIMEOUT_MAX: Final = 0.14
 
 MAX_LOG_ENTRY_DATA_SIZE: Final = 10 * 1024 * 1024
 #: The target payload size of AppendEntries, snapshot chunks and RequestEntries responses, in bytes.
@@ -143,13 +143,13 @@ PACKED_APPEND_SIZE_MAX: Final = 4 * 1024 * 1024
 #: The maximum number of entries in one reply to RequestEntries.
 REQUEST_ENTRIES_COUNT_MAX: Final = 4096
 
-REQUEST_ID_TTL_MS: Final = 8 * 3600 * 1000
-REQUEST_ID_TTL_ACCEPT_MARGIN_MS: Final = 15 * 60 * 1000
+REQUEST_ID_TTL: Final = 8 * 3600.0
+REQUEST_ID_TTL_ACCEPT_MARGIN: Final = 15 * 60.0
 #: The maximum number of cached request ids. Beyond it, the oldest ids are evicted early. A full cache takes about 40
 #: MB, or 20 MB in a snapshot.
 REQUEST_ID_CACHE_MAX: Final = 1_000_000
 REQUEST_ENTRIES_HIGH_WATERMARK: Final = 8000
-REQUEST_ENTRIES_TTL_MS: Final = 5000
+REQUEST_ENTRIES_TTL: Final = 5.0
 REQUEST_ENTRIES_PIPELINES: Final = 5
 REQUEST_ENTRIES_SNAPSHOT_PIPELINES: Final = 2
 
@@ -162,6 +162,6 @@ INDEX_FILE_DATA_SIZE_MAX: Final = 2**30 - 1
 #: large as the data itself.
 ROTATED_FILES_MAX: Final = 2
 
-BROADCAST_HEARTBEAT_INTERVAL_MS: Final = 500
+BROADCAST_HEARTBEAT_INTERVAL: Final = 0.5
 #: The frames of a broadcast before its entries: secret, term, last applied index.
 BROADCAST_HEAD_FRAMES: Final = 3

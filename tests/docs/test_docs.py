@@ -105,6 +105,8 @@ def defaults(settings: type, prefix: str = "") -> Iterator[tuple[str, object]]:
             yield from defaults(DataSettings, "data.")
         elif is_dataclass(default):
             yield from defaults(type(default), f"{name}.")
+        elif "duration" in field.metadata:
+            yield name, default * 1000  # type: ignore[operator]
         elif field.name not in ("peer_id", "moved_urls"):
             yield name, default.decode() if isinstance(default, bytes) else [] if default == () else default
 

@@ -47,11 +47,11 @@ from zmqraft.errors import (
 from zmqraft.protocol import EntryBatch, Protocols
 from zmqraft.replicated.node import manifests, watches
 from zmqraft.replicated.node.clock import REPORT_INTERVAL
-from zmqraft.replicated.node.limits import ObjectLimits
 from zmqraft.replicated.node.member import Member
 from zmqraft.replicated.node.node import Node, NodeConfig
 from zmqraft.replicated.node.replica import Replica
 from zmqraft.replicated.store.records import EMPTY, Store
+from zmqraft.server.config.settings import ObjectLimits
 from zmqraft.server.runtime import offline
 
 #: The space that a corrupted replica gains.

@@ -447,7 +447,7 @@ class Invariants(Agreement):
         raft = peer.running.raft
         term = raft.current_term
         start, sync_term = peer.sync_start
-        deadline = start + peer.settings.election_timeout_max / 1000 + raft.timeout_extension
+        deadline = start + peer.settings.election_timeout_max + raft.timeout_extension
         is_late = peer.log.is_syncing and sync_term == term and peer.iteration_start >= deadline
         # Stepping down only helps if the followers have already stored these entries.
         if is_late and peer.iteration_commit >= peer.sync_index:

@@ -74,7 +74,7 @@ class ProtocolInvariants:
         is_waiting = raft.role is role is Role.FOLLOWER and incarnation == peer.incarnation and not has_campaigned
         # After a stall, a peer waits for another election timeout.
         was_paused = (
-            peer.iteration_start - self._last_iteration_at.get(peer.id, 0.0) > peer.settings.election_timeout_max / 1000
+            peer.iteration_start - self._last_iteration_at.get(peer.id, 0.0) > peer.settings.election_timeout_max
         )
         self._last_iteration_at[peer.id] = peer.iteration_start
         if not (is_waiting and raft.is_configuration_known) or has_grace or was_paused:
@@ -87,8 +87,8 @@ class ProtocolInvariants:
     @staticmethod
     def _campaign_timeout(peer: SimulatedPeer) -> float:
         # A stall shorter than a timeout, just before the peer would campaign, adds another timeout.
-        longest = 3 * peer.settings.election_timeout_max + constants.ELECTION_TIMEOUT_START_EXTRA_MS
-        return longest / 1000 + 3 * peer.timeout_extension + _EPSILON_S
+        longest = 3 * peer.settings.election_timeout_max + constants.ELECTION_TIMEOUT_START_EXTRA
+        return longest + 3 * peer.timeout_extension + _EPSILON_S
 
     def _reset_timer(self, peer: SimulatedPeer) -> None:
         self._timer_resets[peer.id] = (peer.iteration_start, peer.running.raft.role, peer.incarnation)
@@ -99,7 +99,7 @@ class ProtocolInvariants:
             raise Violation("stale term", f"{peer.id} responds with term {term}, but was in term {peer.iteration_term}")
         contact_at, incarnation, contact_term = self._leader_contact.get(peer.id, (0.0, 0, 0))
         elapsed = peer.iteration_start - contact_at
-        is_recent = 0 < elapsed < peer.settings.election_timeout_min / 1000 - _EPSILON_S
+        is_recent = 0 < elapsed < peer.settings.election_timeout_min - _EPSILON_S
         has_new_term = max(contact_term, peer.iteration_term) < term
         if incarnation == peer.incarnation and has_new_term and is_recent:
             raise Violation(

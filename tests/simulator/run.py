@@ -40,7 +40,7 @@ _LIVENESS_TIMEOUTS = 20
 _START_EXTRA_S = 0.6
 #: Election timeout ranges. Short timeouts cause frequent elections. Wide ranges let a stale leader overlap with its
 #: successor.
-_ELECTION_TIMEOUTS_MS = ((100, 150), (200, 300), (200, 300), (200, 600), (200, 1000))
+_ELECTION_TIMEOUTS = ((0.1, 0.15), (0.2, 0.3), (0.2, 0.3), (0.2, 0.6), (0.2, 1.0))
 #: The choices for message size limits, in bytes.
 _MESSAGE_SIZES = (64, 512, 65536)
 #: An entry size limit at which many transactions are split into fragments, in bytes.
@@ -146,7 +146,7 @@ def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None,
     # With objects, five peers and the smallest messages take much more time, and find little that plain runs miss.
     size = random.choice((1, 1, *7 * (3,), 5) if workload.has_applications else (1, 3, 3, 3, 3, 5))
     sizes = _MESSAGE_SIZES[1:] if workload.has_applications else _MESSAGE_SIZES
-    timeouts = random.choice(_ELECTION_TIMEOUTS_MS)
+    timeouts = random.choice(_ELECTION_TIMEOUTS)
     settings: dict[str, Any] = {}
     if workload.has_applications and random.random() < 0.2:
         settings["max_log_entry_data_size"] = _FRAGMENT_SIZE
@@ -162,7 +162,7 @@ def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None,
         election_timeout_min=timeouts[0],
         election_timeout_max=timeouts[1],
         # Clocks jump by up to 9 hours, which is between these two TTLs.
-        request_id_ttl=random.choice((20 * 60_000, 24 * 3600_000)),
+        request_id_ttl=random.choice((20 * 60.0, 24 * 3600.0)),
         **settings,
     )
     if not workload.uses_fast_path:
@@ -287,7 +287,7 @@ class _Run:
         set in every peer's latest configuration.
         """
         cluster = self.cluster
-        longest = max(peer.settings.election_timeout_max for peer in cluster.peers.values()) / 1000
+        longest = max(peer.settings.election_timeout_max for peer in cluster.peers.values())
         end = cluster.now + _LIVENESS_TIMEOUTS * longest + _START_EXTRA_S
         cluster.run_until(cluster.leader, end - cluster.now, "a leader with a quorum")
         before = len(cluster.invariants.committed)

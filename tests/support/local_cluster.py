@@ -20,7 +20,7 @@ from zmqraft.server.runtime.peer import ZmqRaft
 
 SECRET = b"sekret"
 #: Election timeouts for tests in which the leader must not change, not even on a slow disk.
-RELAXED_TIMEOUTS = {"election_timeout_min": 3000, "election_timeout_max": 4000}
+RELAXED_TIMEOUTS = {"election_timeout_min": 3.0, "election_timeout_max": 4.0}
 
 
 def wait_for(condition: Callable[[], object], what: str) -> None:

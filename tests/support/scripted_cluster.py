@@ -60,7 +60,7 @@ class ScriptedCluster(VirtualCluster):
 
     def __init__(self, size: int, *, extended: bool = False, **settings: object) -> None:
         # The high maximum timeout prevents unscripted elections. Pre-vote is off unless a test enables it.
-        super().__init__(size, **{"election_timeout_max": 1000, "prevent_spiral_elections": False, **settings})
+        super().__init__(size, **{"election_timeout_max": 1.0, "prevent_spiral_elections": False, **settings})
         self.extended = extended
         self.clocks = dict.fromkeys(self.ids, self.now)
         self.links: dict[tuple[str, str], list[Held]] = {}

@@ -71,7 +71,7 @@ def settings() -> Settings:
 
 
 def broadcast() -> StateMachineBase:
-    return BroadcastStateMachine("tcp://127.0.0.1:8048", heartbeat_interval_ms=500)
+    return BroadcastStateMachine("tcp://127.0.0.1:8048", heartbeat_interval=0.5)
 
 
 def update(client: ZmqRaftClient | ZmqRaftPeerClient) -> None:

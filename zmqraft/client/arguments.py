@@ -77,12 +77,13 @@ class ClientOptions:
         if self.keys is not None and not isinstance(self.keys, Keys):
             object.__setattr__(self, "keys", Keys(self.keys))
         deadline_after(self.timeout, 0.0)
-        for name, value in vars(self).items():
-            is_duration = name.endswith(("_timeout", "_delay")) or (name == "heartbeat_interval" and value != 0)
-            if is_duration and not (isinstance(value, (int, float)) and 0 < value < math.inf):
+        for name in ("rpc_timeout", "election_grace_delay", "broadcast_timeout", "heartbeat_interval"):
+            value = getattr(self, name)
+            is_disabled = name == "heartbeat_interval" and value == 0
+            if not is_disabled and not (isinstance(value, (int, float)) and 0 < value < math.inf):
                 raise ConfigurationError(f"{name} must be a positive number of seconds, not {value!r}")
-            if name.endswith("_max"):
-                check_count(name, value)
+        for name in ("in_flight_max", "in_flight_size_max", "data_size_max", "frame_size_max", "buffer_size_max"):
+            check_count(name, getattr(self, name))
 
     @property
     def secret_bytes(self) -> bytes:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from zmqraft.replicated.client import Client
 from zmqraft.replicated.locks import Lease, Lock
-from zmqraft.replicated.node.limits import ObjectLimits
 from zmqraft.replicated.peer import Observer, Peer
 from zmqraft.replicated.recipes.key_value import KeyValue
 from zmqraft.replicated.store.collections import Queue, Table
@@ -16,6 +15,7 @@ from zmqraft.replicated.store.locks import LockInfo, LockRequest
 from zmqraft.replicated.store.objects import Replicated, Timer, command, query
 from zmqraft.replicated.store.view import unknown_fields
 from zmqraft.replicated.watch import Change, Watch
+from zmqraft.server.config.settings import ObjectLimits
 
 __all__ = [
     "Change",

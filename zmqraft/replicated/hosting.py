@@ -17,7 +17,6 @@ from zmqraft.monitor import web_monitor
 from zmqraft.replicated.calls import (
     value_types,
 )
-from zmqraft.replicated.node.limits import ObjectLimits
 from zmqraft.replicated.node.member import Member
 from zmqraft.replicated.node.node import Node, NodeConfig, SessionDriver
 from zmqraft.replicated.node.requests import CallSession
@@ -25,6 +24,7 @@ from zmqraft.replicated.node.worker import ThreadWorker
 from zmqraft.replicated.store.catalog import Catalog, Objects, named
 from zmqraft.replicated.store.locks import LOCKS, Locks
 from zmqraft.server.config.settings import (
+    ObjectLimits,
     Settings,
 )
 from zmqraft.server.runtime.builder import build_peer, open_log
@@ -85,7 +85,7 @@ def member_node(settings: Settings, catalog: Catalog, limits: ObjectLimits | Non
 
     monitor()  # Report a missing package now, and in every worker.
     urls = settings.link_urls(dict(settings.peer_urls))
-    limits = limits or ObjectLimits(**settings.object_limits.as_arguments())
+    limits = limits or settings.object_limits
     config = NodeConfig(settings.id, urls, settings.secret, open_peer, settings.local_urls, limits)
     options = ClientOptions(secret=settings.secret, keys=settings.keys)
     node = Node(config, catalog, RealPlatform(options))

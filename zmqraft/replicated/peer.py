@@ -26,7 +26,6 @@ from zmqraft.replicated.calls import (
 from zmqraft.replicated.hosting import RealPlatform, catalog_of, member_node
 from zmqraft.replicated.locks import Locking
 from zmqraft.replicated.node.call_queue import COMMAND, QUERY
-from zmqraft.replicated.node.limits import ObjectLimits
 from zmqraft.replicated.node.messages import DROP, RETURNED, decode_refusal
 from zmqraft.replicated.node.node import Node, NodeConfig
 from zmqraft.replicated.replica_channel import ReplicaChannel
@@ -48,6 +47,7 @@ from zmqraft.server.config.settings import (
     BroadcastSettings,
     CompactSettings,
     DataSettings,
+    ObjectLimits,
     PeerAddress,
     Settings,
     WebMonitorSettings,

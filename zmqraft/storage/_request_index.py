@@ -12,6 +12,7 @@ An id takes about 170 bytes here, and at most 64 in the compiled module.
 
 from __future__ import annotations
 
+import math
 import sys
 import time
 from collections import deque
@@ -54,21 +55,21 @@ class RequestIndex:
     """An index from 12-byte request ids to log indexes, covering STATE and CONFIG entries with a nonzero id.
 
     Args:
-        ttl_ms: An id expires when ids that are this many milliseconds newer are added. None disables expiry.
+        ttl_s: An id expires when ids that are this many seconds newer are added. None disables expiry.
         count_max: Above this many ids, the oldest are evicted early. None means no limit.
         clock: Returns seconds since the epoch. Timestamps ahead of it do not age other ids.
     """
 
-    __slots__ = ("_ahead", "_expired_until", "_indexes", "_order", "_ttl", "clock", "count_max", "ttl_ms")
+    __slots__ = ("_ahead", "_expired_until", "_indexes", "_order", "clock", "count_max", "ttl_s")
 
     def __init__(
-        self, ttl_ms: int | None = None, count_max: int | None = None, clock: Callable[[], float] | None = None
+        self, ttl_s: float | None = None, count_max: int | None = None, clock: Callable[[], float] | None = None
     ) -> None:
         self.clock = clock or time.time
-        self.ttl_ms = _checked_limit(ttl_ms, "the time to live of request ids")
+        # In whole seconds, like the times in the ids.
+        ttl_s = math.ceil(ttl_s) if isinstance(ttl_s, float) and math.isfinite(ttl_s) else ttl_s
+        self.ttl_s = _checked_limit(ttl_s, "the time to live of request ids")
         self.count_max = _checked_limit(count_max, "the number of request ids")
-        # In whole seconds, rounded up, like the times in the ids.
-        self._ttl = None if ttl_ms is None else -(-ttl_ms // 1000)
         self._indexes: dict[bytes, int] = {}
         # The keys of _indexes in log order.
         self._order: deque[bytes] = deque()
@@ -129,7 +130,7 @@ class RequestIndex:
     def _expire(self) -> None:
         """Expire old ids."""
         order = self._order
-        if self._ttl is None or len(order) < _RECENT_COUNT:
+        if self.ttl_s is None or len(order) < _RECENT_COUNT:
             return
         earliest, latest = self._recent_seconds()
         earliest = min(earliest, int(self.clock()))
@@ -137,11 +138,11 @@ class RequestIndex:
             oldest = order[0]
             seconds = request_id_seconds(oldest)
             is_full = self.count_max is not None and len(order) > self.count_max
-            if seconds + self._ttl < earliest or (is_full and seconds + _WINDOW_MIN < earliest):
+            if seconds + self.ttl_s < earliest or (is_full and seconds + _WINDOW_MIN < earliest):
                 # At least 1, because 0 means that nothing has expired.
                 self._expired_until = max(self._expired_until, seconds, 1)
                 del self._indexes[order.popleft()]
-            elif seconds > latest + self._ttl:
+            elif seconds > latest + self.ttl_s:
                 if self._ahead is None:
                     self._ahead = RequestIndex()
                 self._ahead._insert(order.popleft(), self._indexes.pop(oldest))
@@ -153,7 +154,7 @@ class RequestIndex:
         last_index = to_index(last_index)
         if not self._order:
             return 0
-        end = self._recent_seconds()[1] + (_SECONDS_MAX if self._ttl is None else self._ttl)
+        end = self._recent_seconds()[1] + (_SECONDS_MAX if self.ttl_s is None else self.ttl_s)
         known = takewhile(lambda request_id: self._indexes[request_id] <= last_index, self._order)
         return max((seconds for seconds in map(request_id_seconds, known) if seconds <= end), default=0)
 

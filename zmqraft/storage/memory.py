@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 
 from zmqraft.api.persistence import PeersValue, PersistenceBase
 from zmqraft.api.snapshot import SnapshotBase, SnapshotContext
-from zmqraft.constants import REQUEST_ID_CACHE_MAX, REQUEST_ID_TTL_MS
+from zmqraft.constants import REQUEST_ID_CACHE_MAX, REQUEST_ID_TTL
 from zmqraft.errors import StorageError, StorageFailedError
 from zmqraft.protocol import EntryBatch
 from zmqraft.storage.fs.failure import FailStop
@@ -84,7 +84,7 @@ class MemoryLog(IndexedLog):
 
     Args:
         snapshot: The snapshot that precedes the first entry. Defaults to the empty snapshot.
-        request_id_ttl: Retention of request ids in milliseconds, or None to keep them forever.
+        request_id_ttl: Retention of request ids in seconds, or None to keep them forever.
         request_id_cache_max: Maximum number of cached request ids. The oldest are evicted first. None means no limit.
         clock: Returns seconds since the epoch, for expiring request ids. Defaults to `time.time`.
     """
@@ -93,7 +93,7 @@ class MemoryLog(IndexedLog):
         self,
         *,
         snapshot: SnapshotBase | None = None,
-        request_id_ttl: int | None = REQUEST_ID_TTL_MS,
+        request_id_ttl: float | None = REQUEST_ID_TTL,
         request_id_cache_max: int | None = REQUEST_ID_CACHE_MAX,
         clock: Callable[[], float] | None = None,
     ) -> None:
@@ -208,7 +208,7 @@ class MemoryLog(IndexedLog):
         requests = self.request_index
         return MemoryLog(
             snapshot=snapshot,
-            request_id_ttl=requests.ttl_ms,
+            request_id_ttl=requests.ttl_s,
             request_id_cache_max=requests.count_max,
             clock=requests.clock,
         )
@@ -222,7 +222,7 @@ class MemoryLog(IndexedLog):
         log = self._empty(self._durable_snapshot)
         # Request ids below the snapshot survive, as they do on disk.
         old = self.request_index
-        requests = log._indexes.requests = RequestIndex(old.ttl_ms, old.count_max, old.clock)
+        requests = log._indexes.requests = RequestIndex(old.ttl_s, old.count_max, old.clock)
         requests.expire_until(old.expired_until)
         requests.add_packed(old.packed(log.last_index), log.last_index)
         frames = self._durable_frames[log.last_index - self._snapshot.index :]

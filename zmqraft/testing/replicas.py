@@ -23,7 +23,6 @@ from zmqraft.replicated.node import compatibility, manifests
 from zmqraft.replicated.node.clock import LeaderClock
 from zmqraft.replicated.node.executor import Executor, Proposal, Request, Services
 from zmqraft.replicated.node.invoker import Invoker
-from zmqraft.replicated.node.limits import ObjectLimits
 from zmqraft.replicated.node.messages import Commands, Invocation, OpenSession, Operation, Status, decode_result
 from zmqraft.replicated.node.worker import Job
 from zmqraft.replicated.store import entries, timers
@@ -33,6 +32,7 @@ from zmqraft.replicated.store.locks import LOCKS, check_ttl
 from zmqraft.replicated.store.objects import BoundCommand, path_of, source_of
 from zmqraft.replicated.store.records import Store
 from zmqraft.replicated.store.view import View
+from zmqraft.server.config.settings import ObjectLimits
 
 __all__ = ["Replicas", "SimulatedLease", "SimulatedPeer"]
 

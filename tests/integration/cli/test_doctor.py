@@ -74,7 +74,7 @@ def problems(*arguments: str | Path, status: int = 1, except_for: Container[str]
 
 
 def test_successive_failures(tmp_path: Path) -> None:
-    relaxed = {camel_case(name): value for name, value in RELAXED_TIMEOUTS.items()}
+    relaxed = {camel_case(name): round(value * 1000) for name, value in RELAXED_TIMEOUTS.items()}
     data = {"path": str(tmp_path / "data"), "appendIdToPath": True}
     with Reconfigurable(tmp_path, 3, data=data, **relaxed) as cluster:
         config = cluster.config

@@ -25,7 +25,7 @@ LONG_S = 60.0
 def peers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[ZmqRaft]]:
     """Three peers with long election timeouts, so the leader does not change."""
     directory = tmp_path_factory.mktemp("peers")
-    with running_cluster(directory, 3, election_timeout_min=3000, election_timeout_max=4000) as running:
+    with running_cluster(directory, 3, election_timeout_min=3.0, election_timeout_max=4.0) as running:
         yield running
 
 

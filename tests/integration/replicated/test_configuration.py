@@ -8,7 +8,6 @@ import logging
 import os
 import socket
 import sys
-from dataclasses import asdict, fields
 from pathlib import Path
 
 import pytest
@@ -19,7 +18,6 @@ from support.local_cluster import wait_for
 from support.process import Process
 from zmqraft import Client, CommandError, ConfigurationError, KeyValue, ObjectLimits, Observer, Peer
 from zmqraft.server.config.loading import load_settings
-from zmqraft.server.config.settings import ObjectLimitSettings
 
 
 @pytest.fixture(autouse=True)
@@ -103,12 +101,11 @@ def test_rejects_invalid_environment(monkeypatch: pytest.MonkeyPatch, changes: d
 
 
 def test_file_sets_timeouts_and_limits(tmp_path: Path) -> None:
-    assert [item.name for item in fields(ObjectLimitSettings)] == [*asdict(ObjectLimits())]
     limits = {"commandTimeout": 1500, "historySize": 4096, "sessionCount": 7}
     config = write_config(tmp_path, [["a", free_url()]], electionTimeoutMax=450, objectLimits=limits)
     with Peer.from_config(config, [], id="a") as peer:
         assert peer._node.config.limits == ObjectLimits(command_timeout=1.5, history_size=4096, session_count=7)
-        assert peer._node.peer.settings.election_timeout_max == 450
+        assert peer._node.peer.settings.election_timeout_max == 0.45
 
 
 @pytest.mark.parametrize(("module", "extra"), [("yaml", "cli"), ("uvicorn", "monitor")])

@@ -30,7 +30,7 @@ def secret() -> bytes:
 @pytest.fixture
 def publisher(secret: bytes) -> Iterator[BroadcastStateMachine]:
     (port,) = free_ports(1)
-    machine = BroadcastStateMachine(f"tcp://127.0.0.1:{port}", heartbeat_interval_ms=500)
+    machine = BroadcastStateMachine(f"tcp://127.0.0.1:{port}", heartbeat_interval=0.5)
     machine.start(cast(Any, SimpleNamespace(secret=secret)))
     machine.on_role_change("leader", 1)
     yield machine
@@ -127,7 +127,7 @@ class Slow(StateMachineBase):
 
 def test_publishes_entries_applied_by_custom_state_machine(tmp_path: Path) -> None:
     (settings,) = cluster_settings(tmp_path, 1)
-    broadcast = BroadcastSettings(url=f"tcp://127.0.0.1:{free_ports(1)[0]}", broadcast_heartbeat_interval=50)
+    broadcast = BroadcastSettings(url=f"tcp://127.0.0.1:{free_ports(1)[0]}", broadcast_heartbeat_interval=0.05)
     settings = dataclasses.replace(settings, broadcast=broadcast)
     applied: list[int] = []
     published: list[tuple[int, bool]] = []

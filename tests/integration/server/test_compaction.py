@@ -160,7 +160,7 @@ def test_defers_compaction_for_zmq_raft_members(settings: Settings, capsys: pyte
         # Otherwise no snapshot would ever be old enough.
         assert peer.compact().result(60.0) == 11
     # An id expires once later entries are newer by its TTL.
-    short = dataclasses.replace(settings, request_id_ttl=2, request_id_ttl_accept_margin=1)
+    short = dataclasses.replace(settings, request_id_ttl=0.002, request_id_ttl_accept_margin=0.001)
     machine = Lines()
     with peer_with(short, machine) as peer, client_of(peer) as client:
         wait_for(lambda: [update(client, 16), peer.engine.log.first_index == 12][1], "the compaction to take place")

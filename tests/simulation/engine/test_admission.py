@@ -175,7 +175,7 @@ class TestRecovery:
 
     def test_waits_for_uncommitted_entries(self) -> None:
         """The leader still counts the acknowledgment from before the wipe."""
-        cluster, (leader, wiped, *others) = running(5, election_timeout_min=5000, election_timeout_max=6000)
+        cluster, (leader, wiped, *others) = running(5, election_timeout_min=5.0, election_timeout_max=6.0)
         cluster.cut = {(leader.id, other.id) for other in others}
         cluster.update(leader.id, b"pending")
         cluster.run(0.1)

@@ -146,7 +146,7 @@ def test_no_vote_reply_after_failed_write() -> None:
 def test_candidate_retries_rejected_vote_request() -> None:
     """A voter rejects requests while it has a leader. The candidate retries, in case that leader has failed."""
     # With this seed the election timeout is long, so the retry wins and not a new election.
-    cluster = VirtualCluster(2, seed=4, election_timeout_max=900)
+    cluster = VirtualCluster(2, seed=4, election_timeout_max=0.9)
     cluster.start("1")
     cluster.peers["2"].set_log(1, 1)
     cluster.run(0.0)

@@ -87,7 +87,7 @@ class TestPipelining:
 
         See docs/faults.md, rows 13 and 16.
         """
-        cluster, leader, other = self.cluster(election_timeout_min=2000, election_timeout_max=3000)
+        cluster, leader, other = self.cluster(election_timeout_min=2.0, election_timeout_max=3.0)
         deliver, seen = cluster.deliver, 0
 
         def lossy(source: str, target: str, frames: list[bytes]) -> None:
@@ -114,7 +114,7 @@ class TestPipelining:
         assert [peer.id for peer in cluster.leaders] == [leader]
 
     def test_ignores_replies_to_abandoned_appends(self) -> None:
-        cluster, leader, other = self.cluster(election_timeout_min=2000, election_timeout_max=3000)
+        cluster, leader, other = self.cluster(election_timeout_min=2.0, election_timeout_max=3.0)
         raft = cluster.peers[leader].running.raft
         cluster.update(leader, b"second")
         cluster.run(0.001)

@@ -116,7 +116,7 @@ def test_peer_added_again_before_transfer_starts() -> None:
 @pytest.mark.parametrize("seconds", [0.3, 5.0])
 def test_transfer_completes_after_lost_replies(seconds: float) -> None:
     """Also if replies are lost for so long that the leader restarts the transfer. Found by seed 8091."""
-    timeouts = {"election_timeout_min": 10_000, "election_timeout_max": 20_000}
+    timeouts = {"election_timeout_min": 10.0, "election_timeout_max": 20.0}
     cluster = with_small_chunks(**timeouts)
     leader, _, behind = fallen_behind(cluster)
     cluster.start(behind.id)

@@ -102,7 +102,7 @@ def test_step_down_rejects_pending_reads() -> None:
 
 def test_replicates_update_while_abandoning_read_heartbeats() -> None:
     """Two heartbeats to each follower time out while the leader has an update that is not in its log yet."""
-    reads = Reads(election_timeout_min=2000, election_timeout_max=3000)
+    reads = Reads(election_timeout_min=2.0, election_timeout_max=3.0)
     reads.cluster.partition()
     for _ in range(2):
         reads.send()
@@ -119,7 +119,7 @@ def test_replicates_update_while_abandoning_read_heartbeats() -> None:
 
 
 def test_stale_term_reply_does_not_confirm_read() -> None:
-    reads = Reads(election_timeout_min=2000, election_timeout_max=3000)
+    reads = Reads(election_timeout_min=2.0, election_timeout_max=3.0)
     reads.cluster.change_reply = lambda _, frames: [frames[0], b"\0", *frames[2:]] if len(frames) == 3 else frames
     message_id = reads.send()
     reads.cluster.run(0.5)

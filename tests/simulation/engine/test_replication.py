@@ -123,7 +123,7 @@ def test_capabilities_backoff_resets_for_added_member() -> None:
 
 def test_silence_resets_capabilities() -> None:
     """zmq-raft may have been started under the same id."""
-    cluster, (leader, other) = started(2, election_timeout_min=5000, election_timeout_max=6000)
+    cluster, (leader, other) = started(2, election_timeout_min=5.0, election_timeout_max=6.0)
     cluster.run(1.0)
     assert leader.running._outbound.peers[other.id].append_size_max == PACKED_APPEND_SIZE_MAX
     cluster.partition()

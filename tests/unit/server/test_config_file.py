@@ -79,7 +79,7 @@ def write_file(directory: Path, name: str, source: str | bytes) -> Path:
 def test_formats_are_equivalent(tmp_path: Path, name: str, source: str, byte_order_mark: bytes) -> None:
     loaded = load_settings(write_file(tmp_path, name, byte_order_mark + source.encode()), id="b")
     assert isinstance(loaded, Settings)
-    assert (loaded.id, loaded.secret, loaded.label, loaded.election_timeout_max) == ("b", b"hush", "ünï", 400)
+    assert (loaded.id, loaded.secret, loaded.label, loaded.election_timeout_max) == ("b", b"hush", "ünï", 0.4)
     assert loaded.peer_urls == [("a", "tcp://127.0.0.1:9001"), ("b", "tcp://127.0.0.1:9002")]
     assert loaded.broadcast.url == "tcp://127.0.0.1:9102"
     assert loaded.data.log_path == Path("/data/b/log")
@@ -142,7 +142,8 @@ def test_invalid_setting_error_names_path_and_key(tmp_path: Path) -> None:
     path = write_file(tmp_path, "x.yaml", YAML.replace("electionTimeoutMax: 400", "electionTimeoutMax: 100"))
     with pytest.raises(ConfigurationError) as caught:
         load_settings(path, id="a")
-    assert str(caught.value) == f"{path}: raft.electionTimeoutMin: must be less than electionTimeoutMax (100), not 200"
+    reason = "must be less than electionTimeoutMax (100 ms), not 200 ms"
+    assert str(caught.value) == f"{path}: raft.electionTimeoutMin: {reason}"
 
 
 @pytest.mark.parametrize("name", ["missing.yaml", "."])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 from pathlib import Path
 from typing import Any
 
@@ -37,16 +38,16 @@ def test_defaults_match_specification() -> None:
     assert (result.data.append_id_to_path, result.data.compact.watch) == (False, False)
     compact = result.data.compact
     assert (compact.after_entries, compact.after_bytes, compact.keep_files) == (None, None, None)
-    assert result.broadcast == BroadcastSettings(None, None, 500)
+    assert result.broadcast == BroadcastSettings(None, None, 0.5)
     assert result.broadcast.bind_url is None
     assert (result.webmonitor.enable, result.webmonitor.url) == (False, "http://localhost:8050")
-    assert (result.election_timeout_min, result.election_timeout_max) == (200, 300)
-    assert (result.rpc_timeout, result.append_entries_heartbeat_interval) == (50, 70)
-    assert (result.append_entries_rpc_timeout_min, result.append_entries_rpc_timeout_max) == (70, 140)
+    assert (result.election_timeout_min, result.election_timeout_max) == (0.2, 0.3)
+    assert (result.rpc_timeout, result.append_entries_heartbeat_interval) == (0.05, 0.07)
+    assert (result.append_entries_rpc_timeout_min, result.append_entries_rpc_timeout_max) == (0.07, 0.14)
     assert (result.max_log_entry_data_size, result.peer_msg_data_size) == (10485760, 65536)
-    assert (result.request_id_ttl, result.request_id_ttl_accept_margin) == (8 * 3600 * 1000, 15 * 60 * 1000)
+    assert (result.request_id_ttl, result.request_id_ttl_accept_margin) == (8 * 3600, 15 * 60)
     assert result.request_id_cache_max == 1_000_000
-    assert (result.request_entries_high_watermak, result.request_entries_ttl) == (8000, 5000)
+    assert (result.request_entries_high_watermak, result.request_entries_ttl) == (8000, 5)
     assert (result.request_entries_pipelines, result.request_entries_snapshot_pipelines) == (5, 2)
     assert result.request_entries_entry_size_limit_pipeline == 65536
     assert result.index_file_capacity == 65536
@@ -85,7 +86,8 @@ def test_reads_camel_case_names() -> None:
     result = settings(secret="sésame", **values)
     assert result.secret == "sésame".encode()
     snake = {"".join("_" + c.lower() if c.isupper() else c for c in name): value for name, value in values.items()}
-    assert {name: getattr(result, name) for name in snake} == snake
+    assert {name: result.file_value(name) for name in snake} == snake
+    assert (result.election_timeout_min, result.rpc_timeout, result.request_entries_pipelines) == (1, 0.051, 7)
 
 
 def test_reads_nested_tables() -> None:
@@ -113,7 +115,7 @@ def test_reads_nested_tables() -> None:
     assert result.data.compact.state.options == {"size": 1}
     assert result.data.compact.after_entries == 9
     assert (result.url, result.bind_url) == ("tcp://127.0.0.1:9002", "tcp://*:9002")
-    assert result.broadcast == BroadcastSettings("tcp://node-b:9102", "tcp://*:9102", 100)
+    assert result.broadcast == BroadcastSettings("tcp://node-b:9102", "tcp://*:9102", 0.1)
     assert result.broadcast.bind_url == "tcp://*:9102"
     assert (result.webmonitor.enable, result.webmonitor.url) == (True, "http://localhost:80")
     assert (result.webmonitor.bind.port, result.webmonitor.bind.proto, result.webmonitor.bind.key) == (
@@ -172,9 +174,15 @@ def test_replace_revalidates() -> None:
     result = dataclasses.replace(settings(), data=DataSettings(Path("/data"), append_id_to_path=True))
     assert dataclasses.replace(result, id="c").data.log_path == Path("/data/c/log")
     with pytest.raises(
-        ConfigurationError, match=r"electionTimeoutMin: must be less than electionTimeoutMax \(300\), not 300"
+        ConfigurationError, match=r"electionTimeoutMin: must be less than electionTimeoutMax \(300 ms\), not 300 ms"
     ):
-        dataclasses.replace(result, election_timeout_min=300)
+        dataclasses.replace(result, election_timeout_min=0.3)
+
+
+@pytest.mark.parametrize("value", [0, -1, True, "1", None, math.nan, math.inf])
+def test_duration_in_python_is_reported_in_seconds(value: Any) -> None:
+    with pytest.raises(ConfigurationError, match=r"^rpc_timeout: must be .* seconds, not "):
+        dataclasses.replace(settings(), rpc_timeout=value)
 
 
 def test_rounds_index_file_capacity_up() -> None:
@@ -298,30 +306,30 @@ INVALID_SETTINGS: list[tuple[str, dict[str, Any], str]] = [
     ("duration as string", {"rpcTimeout": "50ms"}, "rpcTimeout: must be an integer, not '50ms' (str)"),
     ("duration a float", {"rpcTimeout": 1.5}, "rpcTimeout: must be an integer, not 1.5 (float)"),
     ("duration a bool", {"rpcTimeout": True}, "rpcTimeout: must be an integer, not True (bool)"),
-    ("duration zero", {"rpcTimeout": 0}, "rpcTimeout: must be between 1 and 2147483647, not 0 (int)"),
+    ("duration zero", {"rpcTimeout": 0}, "rpcTimeout: must be between 1 and 2147483647 ms, not 0 (int)"),
     ("duration negative", {"requestEntriesTtl": -1}, "requestEntriesTtl: must be between 1 and"),
     ("duration huge", {"electionTimeoutMax": 2**31}, "electionTimeoutMax: must be between 1 and 2147483647"),
     (
         "elections",
         {"electionTimeoutMin": 300},
-        "electionTimeoutMin: must be less than electionTimeoutMax (300), not 300",
+        "electionTimeoutMin: must be less than electionTimeoutMax (300 ms), not 300 ms",
     ),
     (
         "append times",
         {"appendEntriesRpcTimeoutMax": 69},
-        "appendEntriesRpcTimeoutMin: must be at most appendEntriesRpcTimeoutMax (69), not 70",
+        "appendEntriesRpcTimeoutMin: must be at most appendEntriesRpcTimeoutMax (69 ms), not 70 ms",
     ),
     (
         "heartbeats",
         {"appendEntriesHeartbeatInterval": 200},
-        "appendEntriesHeartbeatInterval: must be less than electionTimeoutMin (200), not 200",
+        "appendEntriesHeartbeatInterval: must be less than electionTimeoutMin (200 ms), not 200 ms",
     ),
     ("ttl", {"requestIdTtl": 0}, "requestIdTtl: must be between 1 and"),
     ("margin", {"requestIdTtlAcceptMargin": -1}, "requestIdTtlAcceptMargin: must be between 0 and"),
     (
         "margin above ttl",
         {"requestIdTtl": 900000},
-        "requestIdTtlAcceptMargin: must be less than requestIdTtl (900000), not 900000",
+        "requestIdTtlAcceptMargin: must be less than requestIdTtl (900000 ms), not 900000 ms",
     ),
     ("cache", {"requestIdCacheMax": 0}, "requestIdCacheMax: must be between 1 and"),
     ("entry size", {"maxLogEntryDataSize": 2**30}, "maxLogEntryDataSize: must be between 1 and"),

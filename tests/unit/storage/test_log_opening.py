@@ -352,7 +352,7 @@ def test_rejects_term_below_snapshot(tmp_path: Path) -> None:
 def test_open_expires_same_ids_as_append(tmp_path: Path) -> None:
     make_plain_log(tmp_path, 50)
     for _ in range(2):
-        log = FileLog.open(tmp_path / "log", tmp_path / "snap", request_id_ttl=9500)
+        log = FileLog.open(tmp_path / "log", tmp_path / "snap", request_id_ttl=9.5)
         # The times of entries 33 to 48 decide at entry 48.
         assert (log.prune_index, log.requests_expired_until) == (22, 1_700_000_022)
         assert log.find_request(make_entry(22).request_id) is None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from random import Random
 from typing import Any
 
@@ -38,7 +39,7 @@ NOW = 1_700_000_000
 def test_id_is_indexed_or_below_expiry_watermark(impl: Implementation, seed: int, count_max: int | None) -> None:
     """Holds for arbitrary timestamps and truncations."""
     random = Random(seed)
-    index = impl.RequestIndex(TTL_S * 1000, count_max)
+    index = impl.RequestIndex(TTL_S, count_max)
     added: list[tuple[bytes, int]] = []
     now, last, expired_until = NOW, 0, 0
     for _ in range(300):
@@ -96,7 +97,7 @@ def add(impl: Implementation, index: Any, *seconds: int) -> None:
 
 
 def test_expiry_requires_sixteen_newer_ids(impl: Implementation) -> None:
-    index = impl.RequestIndex(TTL_S * 1000)
+    index = impl.RequestIndex(TTL_S)
     add(impl, index, *range(16))
     assert (len(index), index.prune_index(16), index.expired_until, index.newest_seconds) == (16, 0, 0, NOW + 15)
     # Some of these timestamps are outliers.
@@ -110,7 +111,7 @@ def test_expiry_requires_sixteen_newer_ids(impl: Implementation) -> None:
 
 
 def test_ttl_rounds_up_to_seconds(impl: Implementation) -> None:
-    index = impl.RequestIndex(1001)
+    index = impl.RequestIndex(1.001)
     add(impl, index, *[0] * 16, *[2] * 16)
     assert (len(index), index.expired_until) == (32, 0)
     add(impl, index, *[3] * 16)
@@ -118,8 +119,8 @@ def test_ttl_rounds_up_to_seconds(impl: Implementation) -> None:
 
 
 def test_count_limit_keeps_at_least_one_minute(impl: Implementation) -> None:
-    index = impl.RequestIndex(TTL_S * 1000, 20)
-    assert (index.ttl_ms, index.count_max) == (TTL_S * 1000, 20)
+    index = impl.RequestIndex(TTL_S, 20)
+    assert (index.ttl_s, index.count_max) == (TTL_S, 20)
     add(impl, index, *[0] * 64, *[60] * 64)
     assert (len(index), index.expired_until) == (128, 0)
     add(impl, index, *[61] * 16)
@@ -130,7 +131,7 @@ def test_count_limit_keeps_at_least_one_minute(impl: Implementation) -> None:
 
 def test_far_future_id_does_not_block_expiry(impl: Implementation) -> None:
     """Such an id never expires, because that would reject all writes until its timestamp."""
-    index = impl.RequestIndex(TTL_S * 1000)
+    index = impl.RequestIndex(TTL_S)
     index.add(impl.batch_of(entry(1, request_id_at(NOW, 1)), entry(2, request_id_at(NOW + 10**8, 2))))
     ids = [request_id_at(NOW + 10 * number, number) for number in range(3, 1009)]
     index.add(impl.batch_of(*(entry(number, request_id) for number, request_id in enumerate(ids, 3))))
@@ -140,7 +141,7 @@ def test_far_future_id_does_not_block_expiry(impl: Implementation) -> None:
     assert index.latest_seconds(1008) == index.newest_seconds == NOW + 10080
     assert index.latest_seconds(950) == NOW + 9500
     assert index.packed(900, NOW + 8990) == _pack([(request_id_at(NOW + 10**8, 2), 2), (ids[897], 900)])
-    other = impl.RequestIndex(TTL_S * 1000)
+    other = impl.RequestIndex(TTL_S)
     other.add_packed(index.packed(1008), 1008)
     assert (len(other), other.prune_index(1008), other.latest_seconds(1008)) == (117, 1, NOW + 10080)
     index.add(impl.batch_of(entry(1009, request_id_at(NOW + 10**8, 2))))
@@ -155,7 +156,7 @@ def test_no_expiry_without_ttl(impl: Implementation) -> None:
     assert (len(index), index.expired_until) == (100, 0)
 
 
-@pytest.mark.parametrize("limit", [0, -1, True, 1.0, "3"])
+@pytest.mark.parametrize("limit", [0, -1, True, math.inf, "3"])
 def test_rejects_invalid_limits(impl: Implementation, limit: Any) -> None:
     with pytest.raises(ValueError, match="the time to live of request ids must be 1 or more, or None"):
         impl.RequestIndex(limit)
@@ -176,7 +177,7 @@ def test_find_with_invalid_id(impl: Implementation) -> None:
 @pytest.mark.parametrize("build", [COMPILED])
 def test_uses_at_most_64_bytes_per_id(impl: Implementation, build: str) -> None:
     """The limit holds while the index grows and while it shrinks at either end. Expired ids take no memory."""
-    index = impl.RequestIndex(1_000_000)
+    index = impl.RequestIndex(1000)
     empty = 20_000
     last = 0
     while last < 200_000:
@@ -208,7 +209,7 @@ HOSTILE: list[Any] = [
 def test_compiled_matches_fallback(build: str, seed: int) -> None:
     random = Random(seed)
     both = [Implementation(PURE), Implementation(build)]
-    indexes = [impl.RequestIndex(100_000, 500) for impl in both]
+    indexes = [impl.RequestIndex(100, 500) for impl in both]
     last = added = 0
     now = 1000
     for operation in range(OPERATIONS):
@@ -248,9 +249,9 @@ def test_compiled_matches_fallback(build: str, seed: int) -> None:
         elif kind < 0.999:
             calls = [(index.prune_index, (last,)) for index in indexes]
         else:
-            ttl_ms = random.choice((None, 20_000, 100_000, 100_000, 10**7, random.choice(HOSTILE)))
+            ttl_s = random.choice((None, 20, 99.5, 100, 10**4, random.choice(HOSTILE)))
             count_max = random.choice((None, None, 1, 2, 511, 512, 513, 3000, random.choice(HOSTILE)))
-            calls = [(impl.RequestIndex, (ttl_ms, count_max)) for impl in both]
+            calls = [(impl.RequestIndex, (ttl_s, count_max)) for impl in both]
             created = [outcome(lambda: call(*arguments)) for call, arguments in calls]  # noqa: B023
             if created[0][0] is not ValueError:
                 indexes = [index for _, index in created]

@@ -23,14 +23,14 @@ from zmqraft.constants import (
     ENTRIES_SNAPSHOT,
     READ_INDEX,
     REQUEST_CONFIG,
-    REQUEST_ENTRIES_TTL_MS,
+    REQUEST_ENTRIES_TTL,
 )
 from zmqraft.errors import NotSupportedError, OutOfOrderError, RemoteProtocolError
 from zmqraft.protocol.entries_flow import EntriesFlow, EntriesItem, Position, Received, SnapshotChunk, encode_position
 from zmqraft.protocol.schema import Protocols
 
-#: Idle time after which the client restarts a stream, in seconds. Peers drop it after REQUEST_ENTRIES_TTL_MS.
-_IDLE_S = 0.8 * REQUEST_ENTRIES_TTL_MS / 1000
+#: Idle time after which the client restarts a stream, in seconds. Peers drop it after REQUEST_ENTRIES_TTL.
+_IDLE_S = 0.8 * REQUEST_ENTRIES_TTL
 #: Maximum buffered bytes, in case a peer ignores flow control. Large enough for five replies of maximum size.
 _BUFFER_SIZE_MAX = 64 * 1024 * 1024
 #: Memory overhead per item, in bytes. It dominates when items are small.

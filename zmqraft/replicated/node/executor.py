@@ -26,7 +26,6 @@ from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated.node import manifests, migration, sessions
 from zmqraft.replicated.node.clock import UPTIME_STEP_MAX, LeaderClock
 from zmqraft.replicated.node.invoker import Invoker, Outcome
-from zmqraft.replicated.node.limits import ObjectLimits
 from zmqraft.replicated.node.messages import (
     BATCH_SIZE,
     DROP,
@@ -48,6 +47,7 @@ from zmqraft.replicated.store.codec import Versioning
 from zmqraft.replicated.store.records import EMPTY, Space, Store, WriteSet
 from zmqraft.replicated.store.schema import SCHEMAS, Age, age_of, read_schema
 from zmqraft.replicated.store.transaction import Context, Transaction
+from zmqraft.server.config.settings import ObjectLimits
 
 logger = logging.getLogger(__name__)
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 from typing import Final
 
 from zmqraft.api import LogBase
-from zmqraft.replicated.node.limits import ObjectLimits
 from zmqraft.replicated.node.replica import State
 from zmqraft.replicated.store import entries
+from zmqraft.server.config.settings import ObjectLimits
 
 #: The number of entries to search for one that has a header.
 _SEARCH_MAX: Final = 16

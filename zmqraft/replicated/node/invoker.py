@@ -14,7 +14,6 @@ from types import TracebackType
 from typing import Any, Final
 
 from zmqraft.errors import CommandError, DecodeError, SchemaError, shown
-from zmqraft.replicated.node.limits import ObjectLimits
 from zmqraft.replicated.node.messages import RAISED, RETURNED, refusal, returned
 from zmqraft.replicated.node.worker import Aborted, Job, Steps
 from zmqraft.replicated.store.catalog import Target
@@ -24,6 +23,7 @@ from zmqraft.replicated.store.kernel import SIZE_MAX
 from zmqraft.replicated.store.objects import running
 from zmqraft.replicated.store.transaction import Transaction
 from zmqraft.replicated.store.view import View
+from zmqraft.server.config.settings import ObjectLimits
 
 logger = logging.getLogger(__name__)
 

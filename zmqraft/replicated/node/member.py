@@ -20,7 +20,6 @@ from zmqraft.replicated.node.executor import Request, Services
 from zmqraft.replicated.node.history import History
 from zmqraft.replicated.node.invoker import Invoker
 from zmqraft.replicated.node.leader import POLL_TIMEOUT, Leader
-from zmqraft.replicated.node.limits import ObjectLimits
 from zmqraft.replicated.node.messages import (
     Commands,
     Operation,
@@ -38,6 +37,7 @@ from zmqraft.replicated.store import entries, timers
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import SNAPSHOT_MAGIC, SnapshotLoader, Store
 from zmqraft.replicated.store.schema import Age, age_of, read_schema
+from zmqraft.server.config.settings import ObjectLimits
 from zmqraft.server.engine.exclusive import ExclusiveHandle, ExclusiveStateMachine
 
 logger = logging.getLogger(__name__)

@@ -37,7 +37,6 @@ from zmqraft.protocol.packing import unpack
 from zmqraft.replicated.node import compatibility
 from zmqraft.replicated.node.call_queue import Call
 from zmqraft.replicated.node.clock import REPORT_INTERVAL
-from zmqraft.replicated.node.limits import ObjectLimits
 from zmqraft.replicated.node.member import Member, Route, Threads
 from zmqraft.replicated.node.messages import Announce, Operation, Position, Queries, ReadEntries, ReadState, Response
 from zmqraft.replicated.node.replica import Replica, State
@@ -45,6 +44,7 @@ from zmqraft.replicated.node.requests import CallSession, Routine, Task
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import SnapshotLoader, Store
 from zmqraft.replicated.store.schema import SCHEMAS
+from zmqraft.server.config.settings import ObjectLimits
 
 logger = logging.getLogger(__name__)
 

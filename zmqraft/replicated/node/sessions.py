@@ -15,11 +15,11 @@ from typing import Final, NamedTuple
 import msgpack
 
 from zmqraft.errors import DecodeError, IdempotencyKeyError, SchemaError
-from zmqraft.replicated.node.limits import ObjectLimits
 from zmqraft.replicated.node.messages import KEY_SIZE, returned, split_returned
 from zmqraft.replicated.store.codec import DIGEST_SIZE, Census, defaults_for
 from zmqraft.replicated.store.records import EMPTY, Space, WriteSet
 from zmqraft.replicated.store.schema import NO_SCHEMA, check_versions, decode_caller, read_schema
+from zmqraft.server.config.settings import ObjectLimits
 
 #: `Session` by id.
 SESSIONS: Final = "#sessions"

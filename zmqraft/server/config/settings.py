@@ -1,8 +1,8 @@
 """Peer settings. See docs/configuration.md, "Settings".
 
-Names are snake_case here and camelCase in configuration files. Durations are in milliseconds, as in zmq-raft, and sizes
-in bytes. Every class validates its values on construction, including by `dataclasses.replace`, so a `Settings` object
-is always valid.
+Names are snake_case here and camelCase in configuration files. Durations are in seconds here, and in milliseconds in
+files, as in zmq-raft. Sizes are in bytes. Every class validates its values on construction, including by
+`dataclasses.replace`, so a `Settings` object is always valid.
 """
 
 from __future__ import annotations
@@ -14,11 +14,24 @@ from pathlib import Path
 from typing import Any
 
 from zmqraft import constants
+from zmqraft.constants import INTEGER_MAX
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol.keys import Keys, check_has_key
 from zmqraft.protocol.url import NO_KEY, parse_bind_url, parse_host_port, parse_url, split_key, with_key
-from zmqraft.server.config.validation import Section, camel_case, choice, flag, integer, parsed, setting, table, text
+from zmqraft.server.config.validation import (
+    Section,
+    camel_case,
+    choice,
+    duration,
+    flag,
+    integer,
+    parsed,
+    setting,
+    table,
+    text,
+)
 
+_MIB = 1024 * 1024
 _WEBMONITOR_PORT = 8050
 #: Allowance for the header frames of a message with entries (secret, ids and integers), in bytes.
 _MESSAGE_HEAD_SIZE_MAX = 64 * 1024
@@ -27,8 +40,6 @@ CLIENT_KEY = "admin"
 _WEBMONITOR_PROTOCOLS = ("http", "https")
 
 _port = integer(1, 65535)
-#: Validator for durations in milliseconds. The maximum, about 25 days, is supported by every clock and poll call.
-_timer = integer(1, 2**31 - 1)
 _count = integer(1)
 _connect_url = parsed(parse_url)
 _bind_url = parsed(parse_bind_url)
@@ -209,14 +220,14 @@ class BroadcastSettings(Section):
     Attributes:
         url: The URL advertised to subscribers. None disables broadcasting.
         bind: The URL to bind. Defaults to ``url``.
-        broadcast_heartbeat_interval: The interval between heartbeats, in milliseconds.
+        broadcast_heartbeat_interval: The interval between heartbeats, in seconds.
     """
 
     _PREFIX = "broadcast."
 
     url: str | None = setting(None, _connect_url)
     bind: str | None = setting(None, _bind_url)
-    broadcast_heartbeat_interval: int = setting(constants.BROADCAST_HEARTBEAT_INTERVAL_MS, _timer)
+    broadcast_heartbeat_interval: float = duration(constants.BROADCAST_HEARTBEAT_INTERVAL)
 
     @property
     def bind_url(self) -> str | None:
@@ -269,27 +280,38 @@ class WebMonitorSettings(Section):
         return replace(self, enable=True, proto=proto, host=host, port=port)
 
 
-@dataclass(frozen=True)
-class ObjectLimitSettings(Section):
-    """The fields of `~zmqraft.ObjectLimits`, with durations in milliseconds. None selects the default."""
+@dataclass(frozen=True, kw_only=True)
+class ObjectLimits(Section):
+    """Time and size limits for replicated objects. Give all members the same ones: those of the leader apply.
+
+    Attributes:
+        command_timeout: Seconds after which a command or query is aborted.
+        slow_command: Seconds from which a command or query counts as slow.
+        upgrade_timeout: Seconds after which `~zmqraft.Replicated.upgrade` is aborted.
+        upgrade_size: The size limit for the writes of an upgrade, in bytes. A command may write 8 MiB.
+        idempotency_ttl: Seconds for which the result of a call with an idempotency key is kept.
+        idempotency_size: The quota for those keys and results, in bytes. Beyond it, new keys are refused.
+        session_ttl: Seconds after which an idle client session expires.
+        session_count: The maximum number of client sessions. Beyond it, the least recently used ones expire.
+        history_ttl: Seconds for which the log retains transactions, unless they exceed ``history_size``.
+        history_size: Bytes of transactions that the log retains. It can hold twice as many. A restart replays as many.
+
+    Raises:
+        ConfigurationError: A value is not a positive number.
+    """
 
     _PREFIX = "objectLimits."
 
-    command_timeout: int | None = setting(None, _timer)
-    slow_command: int | None = setting(None, _timer)
-    upgrade_timeout: int | None = setting(None, _timer)
-    upgrade_size: int | None = setting(None, _count)
-    idempotency_ttl: int | None = setting(None, _count)
-    idempotency_size: int | None = setting(None, _count)
-    session_ttl: int | None = setting(None, _count)
-    session_count: int | None = setting(None, _count)
-    history_ttl: int | None = setting(None, _count)
-    history_size: int | None = setting(None, _count)
-
-    def as_arguments(self) -> dict[str, Any]:
-        """Return the keyword arguments of `~zmqraft.ObjectLimits`, whose durations are in seconds."""
-        values = {name: value for name, value in vars(self).items() if value is not None}
-        return {name: value if name.endswith(("_size", "_count")) else value / 1000 for name, value in values.items()}
+    command_timeout: float = duration(5.0)
+    slow_command: float = duration(0.01)
+    upgrade_timeout: float = duration(60.0)
+    upgrade_size: int = setting(100 * _MIB, _count)
+    idempotency_ttl: float = duration(86_400.0, max_ms=INTEGER_MAX)
+    idempotency_size: int = setting(64 * _MIB, _count)
+    session_ttl: float = duration(3600.0, max_ms=INTEGER_MAX)
+    session_count: int = setting(10_000, _count)
+    history_ttl: float = duration(86_400.0, max_ms=INTEGER_MAX)
+    history_size: int = setting(32 * _MIB, _count)
 
 
 def _bytes(value: object) -> bytes:
@@ -332,7 +354,7 @@ class Limits:
 
 @dataclass(frozen=True, kw_only=True)
 class Settings(Section):
-    """All settings of one peer. Durations are in milliseconds, and sizes in bytes.
+    """All settings of one peer. Durations are in seconds, and sizes in bytes.
 
     Attributes:
         id: This peer's id.
@@ -386,22 +408,22 @@ class Settings(Section):
     router_bind: str | None = field(default=None, metadata={"internal": True})
     broadcast: BroadcastSettings = field(default_factory=BroadcastSettings)
     webmonitor: WebMonitorSettings = field(default_factory=WebMonitorSettings)
-    object_limits: ObjectLimitSettings = field(default_factory=ObjectLimitSettings)
-    election_timeout_min: int = setting(constants.ELECTION_TIMEOUT_MIN_MS, _timer)
-    election_timeout_max: int = setting(constants.ELECTION_TIMEOUT_MAX_MS, _timer)
-    rpc_timeout: int = setting(constants.RPC_TIMEOUT_MS, _timer)
-    append_entries_heartbeat_interval: int = setting(constants.APPEND_ENTRIES_HEARTBEAT_INTERVAL_MS, _timer)
-    append_entries_rpc_timeout_min: int = setting(constants.APPEND_ENTRIES_RPC_TIMEOUT_MIN_MS, _timer)
-    append_entries_rpc_timeout_max: int = setting(constants.APPEND_ENTRIES_RPC_TIMEOUT_MAX_MS, _timer)
+    object_limits: ObjectLimits = field(default_factory=ObjectLimits)
+    election_timeout_min: float = duration(constants.ELECTION_TIMEOUT_MIN)
+    election_timeout_max: float = duration(constants.ELECTION_TIMEOUT_MAX)
+    rpc_timeout: float = duration(constants.RPC_TIMEOUT)
+    append_entries_heartbeat_interval: float = duration(constants.APPEND_ENTRIES_HEARTBEAT_INTERVAL)
+    append_entries_rpc_timeout_min: float = duration(constants.APPEND_ENTRIES_RPC_TIMEOUT_MIN)
+    append_entries_rpc_timeout_max: float = duration(constants.APPEND_ENTRIES_RPC_TIMEOUT_MAX)
     max_log_entry_data_size: int = setting(
         constants.MAX_LOG_ENTRY_DATA_SIZE, integer(1, constants.INDEX_FILE_DATA_SIZE_MAX - constants.ENTRY_HEADER_SIZE)
     )
     peer_msg_data_size: int = setting(constants.PEER_MSG_DATA_SIZE, _count)
-    request_id_ttl: int | None = setting(constants.REQUEST_ID_TTL_MS, _count, optional=True)
-    request_id_ttl_accept_margin: int = setting(constants.REQUEST_ID_TTL_ACCEPT_MARGIN_MS, integer(0))
+    request_id_ttl: float | None = duration(constants.REQUEST_ID_TTL, max_ms=INTEGER_MAX, optional=True)
+    request_id_ttl_accept_margin: float = duration(constants.REQUEST_ID_TTL_ACCEPT_MARGIN, min_ms=0, max_ms=INTEGER_MAX)
     request_id_cache_max: int | None = setting(constants.REQUEST_ID_CACHE_MAX, _count, optional=True)
     request_entries_high_watermak: int = setting(constants.REQUEST_ENTRIES_HIGH_WATERMARK, _count)
-    request_entries_ttl: int = setting(constants.REQUEST_ENTRIES_TTL_MS, _timer)
+    request_entries_ttl: float = duration(constants.REQUEST_ENTRIES_TTL)
     request_entries_pipelines: int = setting(constants.REQUEST_ENTRIES_PIPELINES, _count)
     request_entries_snapshot_pipelines: int = setting(constants.REQUEST_ENTRIES_SNAPSHOT_PIPELINES, _count)
     request_entries_entry_size_limit_pipeline: int = setting(constants.PEER_MSG_DATA_SIZE, _count)
@@ -432,7 +454,8 @@ class Settings(Section):
         value, limit_value = getattr(self, name), getattr(self, limit)
         if value > limit_value or (value == limit_value and not or_equal):
             relation = "at most" if or_equal else "less than"
-            raise self.error(name, f"must be {relation} {camel_case(limit)} ({limit_value}), not {value}")
+            reason = f"must be {relation} {camel_case(limit)} ({self.file_value(limit)} ms)"
+            raise self.error(name, f"{reason}, not {self.file_value(name)} ms")
 
     def _addresses(self) -> Iterator[tuple[str, PeerAddress]]:
         """Yield the key path and the value of each item in ``peers`` and ``spares``."""

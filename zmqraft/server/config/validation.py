@@ -19,11 +19,29 @@ Check = Callable[[Any], Any]
 _Section = TypeVar("_Section", bound="Section")
 
 _VALUE_LENGTH_MAX = 60
+#: The longest timer that every clock and poll call supports, about 25 days.
+_TIMER_MS_MAX = 2**31 - 1
 
 
 def setting(default: Any, check: Check, *, optional: bool = False) -> Any:
     """Define a field of a `Section`. It accepts None if ``optional`` is set or the default is None."""
     return field(default=default, metadata={"check": check, "optional": optional or default is None})
+
+
+def duration(default: float, *, min_ms: int = 1, max_ms: int = _TIMER_MS_MAX, optional: bool = False) -> Any:
+    """Define a field in seconds. A configuration file gives it in whole milliseconds, as for zmq-raft."""
+
+    def check(value: object) -> float:
+        if type(value) is bool or not isinstance(value, int | float) or not (value > 0 or value == min_ms == 0):
+            raise ConfigurationError(f"must be a positive number of seconds, not {_describe(value)}")
+        if value > max_ms / 1000:
+            raise ConfigurationError(f"must be at most {max_ms / 1000} seconds, not {_describe(value)}")
+        return value
+
+    def read(value: object) -> float | None:
+        return None if value is None and optional else integer(min_ms, max_ms, " ms")(value) / 1000
+
+    return field(default=default, metadata={"check": check, "optional": optional, "read": read, "duration": True})
 
 
 class Section:
@@ -35,6 +53,7 @@ class Section:
     - ``optional``: Whether None is allowed.
     - ``section``: The class of a nested section that has no default.
     - ``read``: Converts the value from a configuration file.
+    - ``duration``: The value is in seconds here, and in milliseconds in a file.
     - ``internal``: The field cannot be set in a file.
     """
 
@@ -47,7 +66,18 @@ class Section:
             if kind is not None and not isinstance(value, kind):
                 raise self.error(item.name, f"must be {kind.__name__}, not {type(value).__name__}")
             if "check" in item.metadata and not (value is None and item.metadata.get("optional")):
-                self._set(item.name, self._try(item.name, item.metadata["check"], value))
+                try:
+                    self._set(item.name, item.metadata["check"](value))
+                except ConfigurationError as error:
+                    if "duration" in item.metadata:
+                        # A duration from a file was checked in milliseconds, so this one was given in Python.
+                        raise ConfigurationError(f"{item.name}: {error}") from None
+                    raise self.error(item.name, str(error)) from None
+
+    def file_value(self, name: str) -> Any:
+        """Return the value of the field ``name`` in the unit of configuration files."""
+        value, item = getattr(self, name), next(item for item in fields(cast(Any, self)) if item.name == name)
+        return round(value * 1000) if value is not None and "duration" in item.metadata else value
 
     def _set(self, name: str, value: object) -> None:
         """Assign to a frozen field during initialization."""
@@ -125,14 +155,14 @@ def flag(value: object) -> bool:
     return value
 
 
-def integer(low: int, high: int = INTEGER_MAX) -> Check:
+def integer(low: int, high: int = INTEGER_MAX, unit: str = "") -> Check:
     """Accept an integer from ``low`` to ``high``."""
 
     def check(value: object) -> int:
         if not isinstance(value, int) or isinstance(value, bool):
             raise ConfigurationError(f"must be an integer, not {_describe(value)}")
         if not low <= value <= high:
-            raise ConfigurationError(f"must be between {low} and {high}, not {_describe(value)}")
+            raise ConfigurationError(f"must be between {low} and {high}{unit}, not {_describe(value)}")
         return value
 
     return check

@@ -36,7 +36,7 @@ class DiskMonitor:
         self._raft = raft
         self._log = log
         self._secret = settings.secret
-        self._grace_period = settings.election_timeout_max / 1000
+        self._grace_period = settings.election_timeout_max
         #: A description of this peer's lack of space, or None if it has enough.
         self.shortage: str | None = None
         #: The time of the next disk check.

@@ -182,7 +182,7 @@ class Engine:
         self.admission = Admission(raft, settings, identities, poller, self._catch_up, record, now)
         self._promotion = Promotion(raft, settings, identities, poller)
         self._disk = DiskMonitor(raft, log, settings)
-        sync_timeout = settings.election_timeout_max / 1000
+        sync_timeout = settings.election_timeout_max
         self.writer = LogWriter(raft, log, persistence, limits, sync_timeout, clients.reject_updates)
         self.fast_path = FastPath(raft, settings, limits, clients, self._outbound, poller)
         self.transfer = LeadershipTransfer(raft, settings, clients, self._outbound, self.fast_path)

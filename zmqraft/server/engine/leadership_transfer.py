@@ -58,7 +58,7 @@ class LeadershipTransfer:
     ) -> None:
         self._raft = raft
         self._secret = settings.secret
-        self._timeout = settings.election_timeout_max / 1000
+        self._timeout = settings.election_timeout_max
         self._clients = clients
         self._outbound = outbound
         self._fast_path = fast_path

@@ -171,4 +171,4 @@ def log_status(log: LogBase) -> dict[str, Any]:
 
 def shared_settings(settings: Settings) -> dict[str, Any]:
     """Return the settings that should be equal on all peers."""
-    return {camel_case(name): getattr(settings, name) for name in _SHARED_SETTINGS}
+    return {camel_case(name): settings.file_value(name) for name in _SHARED_SETTINGS}

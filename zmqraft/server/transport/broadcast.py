@@ -16,7 +16,7 @@ from typing import cast
 import zmq
 
 from zmqraft.api import PeerHandle, SnapshotBase, StateMachineBase
-from zmqraft.constants import BROADCAST_HEARTBEAT_INTERVAL_MS, REQUEST_BROADCAST_URL
+from zmqraft.constants import BROADCAST_HEARTBEAT_INTERVAL, REQUEST_BROADCAST_URL
 from zmqraft.protocol import EntryBatch, Protocols
 from zmqraft.protocol.connections import key_of, source_of
 from zmqraft.protocol.keys import Keys
@@ -60,7 +60,7 @@ class BroadcastStateMachine(StateMachineBase):
     Args:
         url: The URL advertised to subscribers.
         bind: The URL to bind. Defaults to ``url``.
-        heartbeat_interval_ms: The interval between heartbeats, in milliseconds.
+        heartbeat_interval: The interval between heartbeats, in seconds.
         persistence: Stores the last applied index across restarts. It is closed with the state machine.
         keys: Enables CURVE encryption, and restricts subscriptions to authorized keys.
 
@@ -77,14 +77,14 @@ class BroadcastStateMachine(StateMachineBase):
         url: str,
         *,
         bind: str | None = None,
-        heartbeat_interval_ms: int = BROADCAST_HEARTBEAT_INTERVAL_MS,
+        heartbeat_interval: float = BROADCAST_HEARTBEAT_INTERVAL,
         persistence: StatePersistence | None = None,
         keys: Keys | None = None,
     ) -> None:
         self.url = url
         self._bind = bind or url
         self._peer_urls: list[str] = []
-        self._heartbeat_interval = heartbeat_interval_ms / 1000
+        self._heartbeat_interval = heartbeat_interval
         self.dropped: Counter[str] = Counter()
         self._persistence = persistence
         self._keys = keys
@@ -128,7 +128,7 @@ class BroadcastStateMachine(StateMachineBase):
         machine = cls(
             broadcast.url,
             bind=broadcast.bind_url,
-            heartbeat_interval_ms=broadcast.broadcast_heartbeat_interval,
+            heartbeat_interval=broadcast.broadcast_heartbeat_interval,
             persistence=persistence,
             # Subscribers without keys need a plaintext socket.
             keys=settings.keys if settings.plain_url is None else None,

@@ -38,7 +38,7 @@ from zmqraft.constants import (
     INDEX_FILE_CAPACITY_MAX,
     INDEX_FILE_DATA_SIZE_MAX,
     REQUEST_ID_CACHE_MAX,
-    REQUEST_ID_TTL_MS,
+    REQUEST_ID_TTL,
     ROTATED_FILES_MAX,
 )
 from zmqraft.errors import ConfigurationError, StorageError
@@ -129,7 +129,7 @@ class FileLog(IndexedLog):
         snapshot_path: str | PurePath,
         *,
         capacity: int = INDEX_FILE_CAPACITY,
-        request_id_ttl: int | None = REQUEST_ID_TTL_MS,
+        request_id_ttl: float | None = REQUEST_ID_TTL,
         request_id_cache_max: int | None = REQUEST_ID_CACHE_MAX,
         data_size_max: int = INDEX_FILE_DATA_SIZE_MAX,
         open_files_max: int = _OPEN_FILES_MAX,
@@ -145,7 +145,7 @@ class FileLog(IndexedLog):
             path: The log directory.
             snapshot_path: The snapshot file.
             capacity: Entries per index file, a power of two. An existing log keeps its own capacity.
-            request_id_ttl: Retention of request ids in milliseconds, measured by their timestamps. None keeps them
+            request_id_ttl: Retention of request ids in seconds, measured by their timestamps. None keeps them
                 forever.
             request_id_cache_max: Maximum number of cached request ids. The oldest are evicted first. None means no
                 limit.

@@ -342,7 +342,7 @@ def discard_log(
         findings.on_repair(directory.path, message)
     directory.archive()
     old = contents.requests
-    empty = LogContents(requests=RequestIndex(old.ttl_ms, old.count_max, old.clock))
+    empty = LogContents(requests=RequestIndex(old.ttl_s, old.count_max, old.clock))
     _add_requests(empty, snapshot, snapshot.index)
     return empty
 

@@ -25,7 +25,7 @@ cdef class RequestIndex:
     # half).
     cdef uint64_t *slots
     cdef uint64_t slot_count  # 0 or a power of two
-    cdef readonly object ttl_ms, count_max
+    cdef readonly object ttl_s, count_max
     cdef public object clock
     cdef uint64_t ttl  # in seconds, rounded up; 0 disables expiry
     cdef uint64_t bound  # with more records than this, ids are evicted early

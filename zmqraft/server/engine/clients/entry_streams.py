@@ -71,7 +71,7 @@ class EntryStreams:
         self._log = log
         self._unread = unread
         self._dropped = dropped
-        self._ttl = settings.request_entries_ttl / 1000
+        self._ttl = settings.request_entries_ttl
         self._streams_max = settings.request_entries_high_watermak
         self._pipelines = settings.request_entries_pipelines
         self._snapshot_pipelines = settings.request_entries_snapshot_pipelines

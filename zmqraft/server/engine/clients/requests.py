@@ -383,7 +383,7 @@ class ClientRequests:
         ttl, index = self._settings.request_id_ttl, self._log.request_index
         if ttl is None:
             return float(index.expired_until or -1), math.inf
-        margin = self._settings.request_id_ttl_accept_margin / 1000
+        margin = self._settings.request_id_ttl_accept_margin
         earliest, latest = self._clock.earliest, self._clock.latest
         if (newest := index.newest_seconds) is not None:
             times = self._log_times
@@ -395,7 +395,7 @@ class ClientRequests:
             self._ceiling_offset, self._ceiling_term = latest - now, self._raft.current_term
         self._ceiling_offset = max(self._ceiling_offset, self._clock.latest - now)
         latest = min(latest, now + self._ceiling_offset)
-        return max(earliest - (ttl / 1000 - margin), index.expired_until), latest + margin
+        return max(earliest - (ttl - margin), index.expired_until), latest + margin
 
     def _warn_early_eviction(self, now: float) -> None:
         """Log a warning if request ids are evicted before their configured TTL."""
@@ -403,14 +403,14 @@ class ClientRequests:
         if ttl is None or index.count_max is None or len(index) <= index.count_max or now < self._log_eviction_at:
             return
         window = (index.newest_seconds or 0) - index.expired_until
-        if window < ttl / 1000:
+        if window < ttl:
             self._log_eviction_at = now + _EVICTION_LOG_INTERVAL
             logger.warning(
                 "%s: request ids are retained for %d s instead of %d s (requestIdTtl), because there are more than "
                 "%d (requestIdCacheMax); later retries are rejected",
                 self._settings.id,
                 window,
-                ttl // 1000,
+                ttl,
                 index.count_max,
             )
 

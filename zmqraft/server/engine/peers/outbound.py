@@ -111,11 +111,11 @@ class OutboundRpcs:
         # The members reported by another peer, valid until `_reported_until`.
         self._reported_members: Sequence[tuple[str, str]] = ()
         self._reported_until = -math.inf
-        self._vote_timeout = settings.rpc_timeout / 1000
-        self._ping_interval = settings.append_entries_heartbeat_interval / 1000
+        self._vote_timeout = settings.rpc_timeout
+        self._ping_interval = settings.append_entries_heartbeat_interval
         self._append_timeouts = (
-            settings.append_entries_rpc_timeout_min / 1000,
-            settings.append_entries_rpc_timeout_max / 1000,
+            settings.append_entries_rpc_timeout_min,
+            settings.append_entries_rpc_timeout_max,
         )
 
     def can_send(self, now: float) -> bool:
