@@ -84,6 +84,18 @@ def test_observer_drops_history_that_recovery_discards() -> None:
     assert scenario.app.bank.audit().length == 1
 
 
+def test_first_call_finds_cluster_after_only_seed_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The application's session has never connected, so it depends on the members that the node has found."""
+    scenario = Scenario("client")
+    with monkeypatch.context() as patch:
+        patch.setattr(scenario.cluster, "ids", [scenario.follower.id])
+        scenario.app = scenario.applications.start_remote("observer", scenario.leader)
+    scenario.cluster.run(0.5)
+    scenario.cluster.kill(scenario.follower.id)
+    scenario.write()
+    assert scenario.app.bank.audit().length == 2
+
+
 def test_repair_continues_with_local_log_when_leader_is_gone() -> None:
     """Seed 27000261: a member became the leader with a copy that was older than its log, and waited for itself."""
     scenario = Scenario("client")

@@ -142,7 +142,7 @@ def test_corruption_spares_only_member() -> None:
     assert run_seed(41007148, workload=OBJECTS).violation is None
 
 
-def test_liveness_spares_worker_that_knows_only_lost_peers() -> None:
+def test_standby_worker_finds_cluster_through_its_own_member() -> None:
     """In this run, a standby worker starts while the only peer in its list is down, and that one never returns."""
     assert run_seed(3600003838, workload=OBJECTS).violation is None
 

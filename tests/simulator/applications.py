@@ -189,7 +189,8 @@ class Applications:
         if is_observer:
             config = NodeConfig("observer", {peer_id: cluster.url_of(peer_id) for peer_id in cluster.ids}, SECRET)
         else:
-            config = NodeConfig(host.id, dict(host.settings.peer_urls), SECRET, open_peer, limits=self._limits)
+            urls, local_urls = dict(host.settings.peer_urls), host.settings.local_urls
+            config = NodeConfig(host.id, urls, SECRET, open_peer, local_urls, self._limits)
         node = Node(config, new_catalog(code), process)
         caller = self._random.choice((SimulatedObjectPeer, StepwiseObjectPeer))(process, node)
         bank = node.catalog.instances["Bank"]
@@ -477,11 +478,6 @@ class Applications:
         def is_removed(app: Application) -> bool:
             """A removed member may never learn of it. A standby worker can become one during this check."""
             return app.process.incarnation is not None and app.process.host not in voters
-
-        # A worker that has never reached the cluster cannot find it once all the peers that it knows are gone.
-        for app in self._alive:
-            if app.process.incarnation is None and app.node is not None and not app.node.started.done():
-                app.process.has_exited |= all(self._cluster.peers[each].is_down_permanently for each in app.seeds)
 
         def wait_for(condition: Callable[[Application], bool], what: str) -> None:
             for app in apps:

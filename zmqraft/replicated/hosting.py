@@ -85,6 +85,8 @@ def member_node(settings: Settings, catalog: Catalog, limits: ObjectLimits | Non
 
     monitor()  # Report a missing package now, and in every worker.
     urls = settings.link_urls(dict(settings.peer_urls))
+    # A spare is not in that list, but its standby workers can always find the cluster through it.
+    urls.setdefault(settings.id, settings.url)
     limits = limits or settings.object_limits
     config = NodeConfig(settings.id, urls, settings.secret, open_peer, settings.local_urls, limits)
     options = ClientOptions(secret=settings.secret, keys=settings.keys)

@@ -108,6 +108,12 @@ def test_file_sets_timeouts_and_limits(tmp_path: Path) -> None:
         assert peer._node.peer.settings.election_timeout_max == 0.45
 
 
+def test_standby_worker_of_spare_knows_its_own_member(tmp_path: Path) -> None:
+    """All the initial members may be gone by the time that the worker starts."""
+    config = write_config(tmp_path, [["a", free_url()]], spares=[["b", url := free_url()]])
+    assert Peer.from_config(config, [], id="b")._node.config.peers["b"] == url
+
+
 @pytest.mark.parametrize(("module", "extra"), [("yaml", "cli"), ("uvicorn", "monitor")])
 def test_names_missing_extra(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, module: str, extra: str) -> None:
     config = init(tmp_path)

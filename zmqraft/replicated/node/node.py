@@ -149,8 +149,6 @@ class Node:
         #: The state machine and its peer, once this process is the member.
         self.member: Member | None = None
         self.peer: RaftPeer | None = None
-        #: The ids and URLs in the latest configuration entry that an observer or a standby worker has received.
-        self.members: list[tuple[str, str]] = []
         #: Completes when the node has caught up for the first time, or has stopped before that.
         self.started: Future[None] = Future()
         self.started.set_running_or_notify_cancel()
@@ -178,6 +176,11 @@ class Node:
         session = CallSession(peers, config.secret, config.id)
         session.local_urls = dict(config.local_urls)
         return session
+
+    @property
+    def members(self) -> tuple[tuple[str, str], ...]:
+        """The members that the node's own session has found. Other sessions need them once their seeds are gone."""
+        return self._session.members
 
     @property
     def route(self) -> Route | None:
@@ -491,8 +494,7 @@ class Node:
     def _learn_members(self, batch: EntryBatch) -> None:
         """Follow membership changes at once, because all the peers that this process knows may be about to leave."""
         for offset in batch.config_positions():
-            self.members = [*ClusterConfiguration.from_value(decode_json(batch.payload(offset))).urls.items()]
-            self._session.learn(self.members)
+            self._session.learn([*ClusterConfiguration.from_value(decode_json(batch.payload(offset))).urls.items()])
 
     def _copy_state(self, index: int) -> Routine[State]:
         """Return a copy of the leader's state, which is not older than ``index`` unless the leader's log is."""

@@ -209,11 +209,12 @@ class CallSession(ClientSession):
         self.sleeping: dict[Task, float] = {}
         #: Called with an error by `close`, after which tasks are not resumed, and when the cluster is replaced.
         self.on_close: dict[Callable[[Exception], None], None] = {}
+        #: The ids and URLs of the members, as last learned. Replaced when they change, so any thread may read it.
+        self.members: tuple[tuple[str, str], ...] = ()
         # Completed calls and their results, which wait for the local replica to reach a position.
         self._unapplied: deque[tuple[Position, Sequence[Call], Sequence[Any]]] = deque()
         self._seeds = peers
         self._member_id = member_id
-        self._members: set[tuple[str, str]] = set()
         self._route: Route | None = None
         self._queues = {kind: CallQueue() for kind in Kind}
         self._postponed: deque[tuple[float, Call]] = deque()
@@ -320,7 +321,8 @@ class CallSession(ClientSession):
     # --- peers --------------------------------------------------------------------------------------------------------
 
     def learn(self, peers: Sequence[tuple[str, str]]) -> None:
-        self._members = {*peers} or self._members
+        if peers and (members := tuple(peers)) != self.members:
+            self.members = members
         # A peer never dials itself.
         super().learn([peer for peer in peers if self._route is None or peer[0] != self._member_id])
 
@@ -334,7 +336,7 @@ class CallSession(ClientSession):
         if is_new and info.cluster_id is None:
             return True
         # A stray peer proves nothing. But once a majority of the members have moved on, the old cluster cannot commit.
-        if is_new and info.leader_id is not None and 2 * len(self._members & {*info.peers}) > len(self._members):
+        if is_new and info.leader_id is not None and 2 * len({*self.members} & {*info.peers}) > len(self.members):
             logger.warning("the cluster was replaced by %s; sessions, watches and leases end", info.cluster_id)
             self.cluster_id = info.cluster_id
             self._idle_sessions.clear()
