@@ -6,7 +6,6 @@ Code that waits is written once, as coroutines. Those of the blocking classes ne
 
 from __future__ import annotations
 
-import contextlib
 import copy
 import hashlib
 import os
@@ -16,7 +15,7 @@ from collections.abc import Awaitable, Iterable, Mapping
 from functools import partial
 from pathlib import Path
 from random import Random, SystemRandom
-from typing import Any, Final, NamedTuple, Protocol, Self, cast
+from typing import Any, Final, NamedTuple, Self, cast
 
 from zmqraft.client.arguments import ClientOptions, deadline_after
 from zmqraft.client.io.driver import Signal
@@ -35,13 +34,6 @@ from zmqraft.server.runtime.local_updates import PrivateContext
 
 #: The default time limit of a call, in seconds.
 TIMEOUT: Final = 10.0
-
-
-class Tracer(Protocol):
-    """The part of an OpenTelemetry tracer that records spans."""
-
-    def start_as_current_span(self, name: str, /) -> contextlib.AbstractContextManager[object]:
-        """Return a context manager for a span."""
 
 
 def client_options(secret: bytes | str | None, keys: str | Path | None) -> ClientOptions:
@@ -141,11 +133,8 @@ class CallerBase(ABC):
     def __init__(self, timeout: float | None) -> None:
         self._timeout = deadline_after(timeout, 0.0)
         self._key: bytes | None = None
-        self._tracer: Tracer | None = None
 
-    def options(
-        self, *, timeout: float | None = None, idempotency_key: str | None = None, tracer: Tracer | None = None
-    ) -> Self:
+    def options(self, *, timeout: float | None = None, idempotency_key: str | None = None) -> Self:
         """Return a handle with different call options: ``peer.options(timeout=3).apply(...)``.
 
         Options accumulate: None keeps the current value.
@@ -155,7 +144,6 @@ class CallerBase(ABC):
             idempotency_key: Any string that identifies a call. Repeating a successful call with the same key returns
                 the first result, from any process, for `ObjectLimits.idempotency_ttl`. Using the key for another call
                 raises `~zmqraft.errors.IdempotencyKeyError`.
-            tracer: An OpenTelemetry tracer, which records a span for each command and query.
 
         Raises:
             TypeError: The idempotency key is not a string.
@@ -166,7 +154,6 @@ class CallerBase(ABC):
             other._timeout = deadline_after(timeout, 0.0)
         if idempotency_key is not None:
             other._key = hash_key(idempotency_key)
-        other._tracer = tracer or self._tracer
         return other
 
     @abstractmethod
@@ -193,10 +180,7 @@ class CallerBase(ABC):
         """Run a command or query."""
         key, size_max = (self._key, SIZE_MAX) if kind is COMMAND else (None, QUERY_SIZE_MAX)
         invocation = callee.invocation(args, kwargs, key, size_max)
-        if self._tracer is None:
-            return decode_result(callee.codec, await self._request(kind, *invocation))
-        with self._tracer.start_as_current_span(f"zmqraft {callee.name}"):
-            return decode_result(callee.codec, await self._request(kind, *invocation))
+        return decode_result(callee.codec, await self._request(kind, *invocation))
 
 
 class _Waiter:

@@ -20,7 +20,6 @@ from zmqraft.replicated.calls import (
     Callee,
     CallerBase,
     Channel,
-    Tracer,
     check_not_in_command,
     client_arguments,
     client_options,
@@ -148,12 +147,7 @@ class ClientBase(CallerBase):
         """Run the session."""
 
     def options(
-        self,
-        *,
-        object: str | None = None,
-        timeout: float | None = None,
-        idempotency_key: str | None = None,
-        tracer: Tracer | None = None,
+        self, *, object: str | None = None, timeout: float | None = None, idempotency_key: str | None = None
     ) -> Self:
         """Return a handle with different call options: ``client.options(timeout=3).apply(...)``.
 
@@ -164,13 +158,12 @@ class ClientBase(CallerBase):
                 such as ``App.flags``.
             timeout: The time limit of each call in seconds.
             idempotency_key: Any string that identifies a call; see `Peer.options`.
-            tracer: An OpenTelemetry tracer, which records a span for each command and query.
 
         Raises:
             TypeError: The idempotency key is not a string.
             ConfigurationError: The timeout is not a positive number.
         """
-        other = super().options(timeout=timeout, idempotency_key=idempotency_key, tracer=tracer)
+        other = super().options(timeout=timeout, idempotency_key=idempotency_key)
         other._object = object or self._object
         return other
 

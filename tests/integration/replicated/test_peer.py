@@ -13,9 +13,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from opentelemetry.sdk.trace import TracerProvider
-from opentelemetry.sdk.trace.export import SimpleSpanProcessor
-from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from support.command import WAIT_TIMEOUT_S, free_url, run_command, write_config
 from support.embedded import HOOKS, SECRET, Cluster, Item, Shop, TooManyError, timeout_error
@@ -125,22 +122,6 @@ def test_large_values(cluster: Cluster) -> None:
     cluster.observer(observed := Shop())
     assert shop.settings.items() == observed.settings.items() == values
     assert cluster.client().options(object="Shop.settings").query(KeyValue.items) == values
-
-
-def test_tracing(single: Cluster) -> None:
-    exporter, provider = InMemorySpanExporter(), TracerProvider()
-    provider.add_span_processor(SimpleSpanProcessor(exporter))
-    tracer = provider.get_tracer("shop")
-    peer, shop = single.start()
-    with tracer.start_as_current_span("order"):
-        peer.apply(shop.add)
-        peer.options(tracer=tracer).apply(shop.put, Item("one"))
-        with pytest.raises(TooManyError):
-            single.client().options(tracer=tracer).apply(Shop.put, Item("many", 101))
-    first, second, order = exporter.get_finished_spans()
-    assert (first.name, second.name, order.name) == ("zmqraft Shop.put", "zmqraft Shop.put", "order")
-    assert (first.status.is_ok, second.status.is_ok) == (True, False)
-    assert first.parent == second.parent == order.context
 
 
 def test_calls_wait_for_quorum(cluster: Cluster) -> None:
