@@ -40,9 +40,8 @@ class ClientOptions:
             date. With 0, the interval is 10 seconds, and requests are sent only while the client is already connected.
         broadcast_timeout: The idle timeout after which a subscriber searches for the leader again. Leaders
             publish a heartbeat every 0.5 seconds.
-        in_flight_max: The maximum number of updates in flight; further updates wait. Saturating a leader takes
-            thousands of updates.
-        in_flight_size_max: The maximum total size of the updates in flight. Allow for several of your largest updates.
+        in_flight_max: The maximum number of updates in flight; further updates wait. They also wait while 64 MiB are in
+            flight. Saturating a leader takes thousands of updates.
         data_size_max: The maximum size of one update. Peers ignore updates above their ``max_log_entry_data_size``
             setting, which has the same default.
         frame_size_max: The maximum size of a received frame. A peer that exceeds it is disconnected. Allow for several
@@ -64,7 +63,6 @@ class ClientOptions:
     heartbeat_interval: float = 0
     broadcast_timeout: float = 1.0
     in_flight_max: int = 8192
-    in_flight_size_max: int = 64 * 1024 * 1024
     data_size_max: int = 10 * 1024 * 1024
     frame_size_max: int = 256 * 1024 * 1024
     buffer_size_max: int = 16 * 1024 * 1024
@@ -82,7 +80,7 @@ class ClientOptions:
             is_disabled = name == "heartbeat_interval" and value == 0
             if not is_disabled and not (isinstance(value, (int, float)) and 0 < value < math.inf):
                 raise ConfigurationError(f"{name} must be a positive number of seconds, not {value!r}")
-        for name in ("in_flight_max", "in_flight_size_max", "data_size_max", "frame_size_max", "buffer_size_max"):
+        for name in ("in_flight_max", "data_size_max", "frame_size_max", "buffer_size_max"):
             check_count(name, getattr(self, name))
 
     @property
@@ -102,7 +100,6 @@ class ClientKeywords(TypedDict, total=False):
     heartbeat_interval: float
     broadcast_timeout: float
     in_flight_max: int
-    in_flight_size_max: int
     data_size_max: int
     frame_size_max: int
     buffer_size_max: int

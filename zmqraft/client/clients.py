@@ -269,7 +269,7 @@ class RaftRequests(BlockingClient):
         """Send an update without waiting for it to commit.
 
         Updates are sent in submission order, and retried in that order after a failover. This call blocks only while
-        ``in_flight_max`` or ``in_flight_size_max`` is reached. Cancelling the future stops retries, but the update may
+        ``in_flight_max`` updates or 64 MiB are in flight. Cancelling the future stops retries, but the update may
         still be committed. Callbacks of the future run in the I/O thread and must not block.
 
         Args:

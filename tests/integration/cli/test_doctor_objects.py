@@ -184,17 +184,24 @@ def test_aborted_command_and_abandoned_thread(hosts: Hosts) -> None:
     hosts.expect("aborted command")
 
 
+@pytest.fixture
+def nothing_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zmqraft.replicated.node.invoker._SLOW_SECONDS", WAIT_TIMEOUT_S)
+
+
+@pytest.mark.usefixtures("nothing_is_slow")
 def test_failing_timer(hosts: Hosts) -> None:
-    hosts.deploy("a", office := Office(), slow_command=60).apply(office.schedule, PRIVATE)
+    hosts.deploy("a", office := Office()).apply(office.schedule, PRIVATE)
     (finding,) = hosts.expect("retrying timer")
     assert "A timer for Office.look_up" in finding.message
     assert f"KeyError at {__file__}:" in finding.message
 
 
+@pytest.mark.usefixtures("nothing_is_slow")
 def test_failed_timer(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(timers, "ATTEMPTS_MAX", 1)
     monkeypatch.setattr(timers, "FAILED_COUNT_MAX", 1)
-    peer = hosts.deploy("a", office := Office(), slow_command=60)
+    peer = hosts.deploy("a", office := Office())
     for _ in range(3):
         peer.apply(office.schedule, PRIVATE)
     (finding,) = hosts.expect("failed timer")
@@ -202,8 +209,9 @@ def test_failed_timer(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
     assert "zmqraft timers retry" in finding.remedy
 
 
+@pytest.mark.usefixtures("nothing_is_slow")
 def test_waiting_timer(hosts: Hosts) -> None:
-    hosts.deploy("a", office := Office(), slow_command=60).apply(office.schedule, PRIVATE)
+    hosts.deploy("a", office := Office()).apply(office.schedule, PRIVATE)
     hosts.deploy("a", WithoutCommands())
     (finding,) = hosts.expect("waiting timer")
     assert "has no command 'Office.look_up'" in finding.message

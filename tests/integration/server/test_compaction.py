@@ -374,11 +374,10 @@ def test_cluster_compacts_and_restarts(tmp_path: Path) -> None:
 # --- automatic -------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("changes", [{"after_entries": 30}, {"after_bytes": 600}])
-def test_thresholds_trigger_compaction(settings: Settings, changes: dict[str, int]) -> None:
+def test_threshold_triggers_compaction(settings: Settings) -> None:
     fill(settings, 40)
     machine = Lines()
-    with peer_with(with_compaction(settings, **changes, keep_files=1), machine) as peer:
+    with peer_with(with_compaction(settings, after_entries=30, keep_files=1), machine) as peer:
         wait_for(lambda: peer.engine.log.first_index >= 41, "the compaction")
         log = peer.engine.log
         assert isinstance(log, FileLog)

@@ -37,7 +37,7 @@ def test_defaults_match_specification() -> None:
     assert result.data.compact_install_path == Path("/data/compact/snap.new")
     assert (result.data.append_id_to_path, result.data.compact.watch) == (False, False)
     compact = result.data.compact
-    assert (compact.after_entries, compact.after_bytes, compact.keep_files) == (None, None, None)
+    assert (compact.after_entries, compact.keep_files) == (None, None)
     assert result.broadcast == BroadcastSettings(None, None, 0.5)
     assert result.broadcast.bind_url is None
     assert (result.webmonitor.enable, result.webmonitor.url) == (False, "http://localhost:8050")
@@ -265,9 +265,9 @@ INVALID_SETTINGS: list[tuple[str, dict[str, Any], str]] = [
         "data.compact.state.options: must",
     ),
     (
-        "no bytes",
-        {"data": {"path": "x", "compact": {"afterBytes": 0}}},
-        "data.compact.afterBytes: must be between 1 and",
+        "no entries",
+        {"data": {"path": "x", "compact": {"afterEntries": 0}}},
+        "data.compact.afterEntries: must be between 1 and",
     ),
     (
         "install over the snapshot",

@@ -36,6 +36,8 @@ from zmqraft.protocol.frames import encode_request_id
 _PEER_IDLE_TIMEOUT_S = 5.0
 #: Interval between membership refreshes, in seconds. Keeps the peer list current as members are replaced.
 _MEMBERS_INTERVAL_S = 10.0
+#: The maximum total size of the updates in flight, in bytes.
+_IN_FLIGHT_SIZE_MAX = 64 * 1024 * 1024
 
 _T = TypeVar("_T")
 
@@ -134,7 +136,7 @@ class ClientBase:
             follows_leader=self._follows_leader,
         )
         self._driver = self._driver_type(self._session, options)
-        self._limit = InFlightLimit(self._driver, options.in_flight_max, options.in_flight_size_max)
+        self._limit = InFlightLimit(self._driver, options.in_flight_max, _IN_FLIGHT_SIZE_MAX)
         self._updates = _FutureQueue(self._driver, self._session)
         self._closed = False
 

@@ -27,6 +27,8 @@ from zmqraft.server.config.settings import ObjectLimits
 
 logger = logging.getLogger(__name__)
 
+#: Seconds from which a command or query counts as slow.
+_SLOW_SECONDS: Final = 0.01
 #: A slow command is blamed on a plain attribute from this many bytes, or on a scan from this many items.
 _LARGE_ATTRIBUTE_SIZE: Final = 32 * 1024
 _LARGE_SCAN_COUNT: Final = 1000
@@ -140,7 +142,7 @@ class Invoker:
         """
         now, outcomes = self._now, list[Outcome]()
         started_at = now()
-        deadline = min(deadline, started_at + min(_SERIES_SECONDS, self._limits.slow_command))
+        deadline = min(deadline, started_at + _SERIES_SECONDS)
         # One value, because an abandoned thread may replace it at any time: the number of finished calls, the last of
         # their transactions, the running one, and its start.
         progress: tuple[int, Transaction | None, Transaction, float] = (0, None, first, started_at)
@@ -175,7 +177,7 @@ class Invoker:
         is_bulk: bool,
         is_suspect: bool,
     ) -> Outcome:
-        if seconds >= self._limits.slow_command and not is_bulk and name not in self._causes:
+        if seconds >= _SLOW_SECONDS and not is_bulk and name not in self._causes:
             self._explain(name, transaction, seconds)
         # The thread of an aborted upgrade is still releasing its values.
         if not transaction.context.versioning.is_upgrade:
@@ -241,7 +243,7 @@ class Invoker:
             counters = self._counters.get(name) or self._counters.setdefault(name, _Counters())
             counters.calls += 1
             counters.seconds += seconds
-            if ending.error is not None or seconds >= self._limits.slow_command:
+            if ending.error is not None or seconds >= _SLOW_SECONDS:
                 self._count_incident(name, counters, ending, seconds)
         return ending
 
@@ -256,7 +258,7 @@ class Invoker:
                 logger.error("%s: %s seems to have a bug: %s", self._id, name, outcome.error)
             counters.bugs += 1
             self._incidents[name, "bugs"] = (self._now(), outcome.summary)
-        if seconds >= self._limits.slow_command:
+        if seconds >= _SLOW_SECONDS:
             counters.slow += 1
             self._incidents[name, "slow"] = (self._now(), f"{seconds * 1e3:.0f} ms")
 

@@ -119,7 +119,6 @@ class CompactSettings(Section):
         watch: Whether to poll ``install`` and install a snapshot found there.
         state: The state machine for offline compaction.
         after_entries: The number of new entries that triggers a snapshot. None means no limit.
-        after_bytes: The size of new entries that triggers a snapshot, in bytes. None means no limit.
         keep_files: The number of index files to keep after their entries and request ids are obsolete. None keeps all.
         keep_snapshots: The number of old snapshots to keep under timestamped names. Also limits the log backups made
             when a leader's snapshot is installed.
@@ -131,7 +130,6 @@ class CompactSettings(Section):
     watch: bool = setting(False, flag)
     state: CompactStateSettings = field(default_factory=CompactStateSettings)
     after_entries: int | None = setting(None, _count)
-    after_bytes: int | None = setting(None, _count)
     keep_files: int | None = setting(None, integer(0))
     keep_snapshots: int = setting(constants.ROTATED_FILES_MAX, integer(0))
 
@@ -286,7 +284,6 @@ class ObjectLimits(Section):
 
     Attributes:
         command_timeout: Seconds after which a command or query is aborted.
-        slow_command: Seconds from which a command or query counts as slow.
         upgrade_timeout: Seconds after which `~zmqraft.Replicated.upgrade` is aborted.
         upgrade_size: The size limit for the writes of an upgrade, in bytes. A command may write 8 MiB.
         idempotency_ttl: Seconds for which the result of a call with an idempotency key is kept.
@@ -303,7 +300,6 @@ class ObjectLimits(Section):
     _PREFIX = "objectLimits."
 
     command_timeout: float = duration(5.0)
-    slow_command: float = duration(0.01)
     upgrade_timeout: float = duration(60.0)
     upgrade_size: int = setting(100 * _MIB, _count)
     idempotency_ttl: float = duration(86_400.0, max_ms=INTEGER_MAX)
@@ -445,10 +441,9 @@ class Settings(Section):
         self._check_less("append_entries_heartbeat_interval", "election_timeout_min")
         if self.request_id_ttl is not None:
             self._check_less("request_id_ttl_accept_margin", "request_id_ttl")
-        elif self.data.compact.after_entries is not None or self.data.compact.after_bytes is not None:
-            name = "after_bytes" if self.data.compact.after_entries is None else "after_entries"
+        elif self.data.compact.after_entries is not None:
             reason = "needs requestIdTtl, because entries are kept until their request ids expire"
-            raise self.data.compact.error(name, reason)
+            raise self.data.compact.error("after_entries", reason)
 
     def _check_less(self, name: str, limit: str, *, or_equal: bool = False) -> None:
         value, limit_value = getattr(self, name), getattr(self, limit)

@@ -277,9 +277,7 @@ class Compactor:
             return False
         if self._exclusive is not None and self._exclusive.wants_snapshot():
             return True
-        if compact.after_entries is not None and applied - log.snapshot.index >= compact.after_entries:
-            return True
-        return compact.after_bytes is not None and log.size_between(log.first_index, applied) >= compact.after_bytes
+        return compact.after_entries is not None and applied - log.snapshot.index >= compact.after_entries
 
     # --- steps --------------------------------------------------------------------------------------------------------
 
