@@ -10,14 +10,7 @@ from typing import Any
 
 import click
 
-from zmqraft.cli.options import (
-    ClusterAddress,
-    OrderedGroup,
-    cluster_options,
-    encoding_option,
-    json_option,
-    peer_options,
-)
+from zmqraft.cli.options import ClusterAddress, OrderedGroup, cluster_options, json_option, peer_options
 from zmqraft.cli.output import Output, encode_data
 from zmqraft.cli.run import run_peer, www_option
 from zmqraft.errors import OutcomeUnknownError, RequestTimeoutError, ZmqRaftError
@@ -60,10 +53,9 @@ def run(settings: Settings) -> int:
 
 @kv.command()
 @json_option
-@encoding_option
 @click.argument("key")
 @cluster_options
-def get(cluster: ClusterAddress, key: str, as_json: bool, encoding: str) -> int:
+def get(cluster: ClusterAddress, key: str, as_json: bool) -> int:
     """Print the value of KEY.
 
     Exits with 1 if KEY does not exist.
@@ -74,7 +66,7 @@ def get(cluster: ClusterAddress, key: str, as_json: bool, encoding: str) -> int:
         return _STATUS_NO_MATCH
     output = Output()
     if as_json:
-        output.json({"key": key, "revision": revision, **encode_data(_as_bytes(value), encoding)})
+        output.json({"key": key, "revision": revision, **encode_data(_as_bytes(value))})
     else:
         output.line(_as_bytes(value))
     return 0
@@ -131,10 +123,9 @@ def delete(cluster: ClusterAddress, key: str, idempotency_key: str | None, revis
 
 @kv.command()
 @json_option
-@encoding_option
 @click.argument("prefix", default="")
 @cluster_options
-def scan(cluster: ClusterAddress, prefix: str, as_json: bool, encoding: str) -> None:
+def scan(cluster: ClusterAddress, prefix: str, as_json: bool) -> None:
     """List the keys that start with PREFIX, and their values.
 
     Lines are sorted by key and tab-separated.
@@ -146,18 +137,17 @@ def scan(cluster: ClusterAddress, prefix: str, as_json: bool, encoding: str) -> 
             items, start, _ = client.query(KeyValue.scan, prefix, start=start, limit=_PAGE_LENGTH)
             for key, value, revision in items:
                 if as_json:
-                    output.json({"key": key, "revision": revision, **encode_data(_as_bytes(value), encoding)})
+                    output.json({"key": key, "revision": revision, **encode_data(_as_bytes(value))})
                 else:
                     output.line(_as_bytes(key) + b"\t" + _as_bytes(value))
 
 
 @kv.command()
 @json_option
-@encoding_option
 @click.option("--count", type=click.IntRange(min=1), metavar="N", help="Stop after N lines.")
 @click.argument("prefix", default="")
 @cluster_options
-def watch(cluster: ClusterAddress, prefix: str, count: int | None, as_json: bool, encoding: str) -> None:
+def watch(cluster: ClusterAddress, prefix: str, count: int | None, as_json: bool) -> None:
     """List the keys that start with PREFIX, then stream changes.
 
     Each line has the revision, key and value, separated by tabs. A deletion has no value. No change is skipped: if the
@@ -170,7 +160,7 @@ def watch(cluster: ClusterAddress, prefix: str, count: int | None, as_json: bool
             value = None if change.value is None else _as_bytes(change.value)
             if as_json:
                 record = {"key": change.key, "revision": change.mod_revision}
-                output.json({**record, **({"deleted": True} if value is None else encode_data(value, encoding))})
+                output.json({**record, **({"deleted": True} if value is None else encode_data(value))})
             else:
                 fields = [b"%d" % change.mod_revision, _as_bytes(change.key), *([] if value is None else [value])]
                 output.line(b"\t".join(fields))

@@ -12,14 +12,7 @@ from typing import Any
 
 import click
 
-from zmqraft.cli.options import (
-    ClusterAddress,
-    OrderedGroup,
-    cluster_options,
-    encoding_option,
-    json_option,
-    request_id_option,
-)
+from zmqraft.cli.options import ClusterAddress, OrderedGroup, cluster_options, json_option, request_id_option
 from zmqraft.cli.output import Output, encode_data, notice
 from zmqraft.client import SnapshotChunk, ZmqRaftClient, ZmqRaftSubscriber
 from zmqraft.protocol import LogEntry
@@ -103,7 +96,6 @@ def _append(
 def _read_options(command: Callable[..., Any]) -> Callable[..., Any]:
     for option in (
         cluster_options,
-        encoding_option,
         json_option,
         click.option("--raw", is_flag=True, help="Do not add newlines."),
         click.option("--all", "all_types", is_flag=True, help="Include configuration and checkpoint entries."),
@@ -143,14 +135,13 @@ def follow(cluster: ClusterAddress, first: int, count: int | None, **formatting:
 class _EntryPrinter:
     """Prints entries and snapshot chunks in the selected format."""
 
-    def __init__(self, as_json: bool, raw: bool, all_types: bool, encoding: str) -> None:
+    def __init__(self, as_json: bool, raw: bool, all_types: bool) -> None:
         if as_json and raw:
             raise click.UsageError("--json and --raw cannot be combined")
         self.output = Output()
         self._as_json = as_json
         self._raw = raw
         self._all_types = all_types
-        self._encoding = encoding
 
     def print(self, item: LogEntry | SnapshotChunk) -> None:
         if isinstance(item, SnapshotChunk):
@@ -161,7 +152,7 @@ class _EntryPrinter:
     def _print_entry(self, entry: LogEntry) -> None:
         if self._as_json:
             record = {"index": entry.index, "term": entry.term, "type": entry.type.name}
-            self.output.json({**record, "requestId": entry.request_id.hex(), **encode_data(entry.data, self._encoding)})
+            self.output.json({**record, "requestId": entry.request_id.hex(), **encode_data(entry.data)})
         elif self._raw:
             self.output.write(entry.data)
         else:
@@ -171,7 +162,6 @@ class _EntryPrinter:
         if self._as_json:
             record = {"index": chunk.index, "term": chunk.term, "offset": chunk.offset, "size": chunk.size}
             # A chunk may end in the middle of a character.
-            encoding = "base64" if self._encoding == "text" else self._encoding
-            self.output.json({"snapshot": record, **encode_data(chunk.data, encoding)})
+            self.output.json({"snapshot": record, **encode_data(chunk.data, "base64")})
         elif chunk.offset == 0:
             notice(f"entries up to {chunk.index} were compacted; use --json to print the snapshot ({chunk.size} bytes)")

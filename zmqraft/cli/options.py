@@ -23,7 +23,6 @@ from zmqraft.server.config.loading import (
     load_for_clients,
     load_peers,
     load_settings,
-    load_spares,
     settings_from_env,
     with_env_defaults,
 )
@@ -62,12 +61,6 @@ _config_option = click.option(
     help=f"Configuration file.  [default: ./zmqraft.yaml, or else ./{INIT_FILE_NAME}]",
 )
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON, one object per line.")
-encoding_option = click.option(
-    "--encoding",
-    type=click.Choice(("text", "base64", "hex")),
-    default="text",
-    help="Encoding of data with --json. The default, text, falls back to base64 for invalid UTF-8.",
-)
 request_id_option = click.option(
     "--request-id",
     metavar="ID",
@@ -171,7 +164,7 @@ def cluster_options(command: Callable[..., Any]) -> Callable[..., Any]:
             file_keys if keys is None else keys,
             None if config is None else (config, namespace),
             peers,
-            () if config is None else load_spares(config, namespace=namespace),
+            () if config is None else load_peers(config, "spares", namespace=namespace),
         )
         try:
             return command(cluster, **arguments)
@@ -245,7 +238,7 @@ def peer_options(
         if path is None:
             raise ConfigurationError("no configuration file: pass one with -c, or create one with zmqraft init")
         if check_id is not None and overrides["id"]:
-            check_id(overrides["id"], load_peers(path, namespace=namespace))
+            check_id(overrides["id"], load_peers(path, "peers", namespace=namespace))
         return command(load_settings(path, namespace=namespace, **overrides), **arguments)
 
     return with_settings

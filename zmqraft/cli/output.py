@@ -107,7 +107,7 @@ def describe_version() -> str:
     return f"zmqraft {zmqraft.__version__} ({build})"
 
 
-def encode_data(data: bytes, encoding: str) -> dict[str, str]:
+def encode_data(data: bytes, encoding: str = "text") -> dict[str, str]:
     """Return the JSON fields for ``data``.
 
     Text omits the ``encoding`` field. Invalid UTF-8 falls back to base64.

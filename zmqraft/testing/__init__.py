@@ -7,14 +7,13 @@ method::
         def open_log(self, name, snapshot=(0, 0, b"")):
             return MyLog(self.directory / name, snapshot)
 
-pytest collects the subclass like any other test class. Without pytest, call `run_contract`.
+pytest collects the subclass like any other test class.
 """
 
 from __future__ import annotations
 
-from zmqraft.testing.contracts.base import run_contract
 from zmqraft.testing.contracts.log import LogContract
 from zmqraft.testing.contracts.persistence import PersistenceContract
 from zmqraft.testing.contracts.snapshot import SnapshotContract
 
-__all__ = ["LogContract", "PersistenceContract", "SnapshotContract", "run_contract"]
+__all__ = ["LogContract", "PersistenceContract", "SnapshotContract"]

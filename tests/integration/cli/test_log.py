@@ -84,10 +84,10 @@ def test_preserves_order(config: Path) -> None:
 
 def test_all_includes_checkpoints(config: Path) -> None:
     append(config, b"x")
-    lines = printed("log", "read", "-c", config, "--json", "--all", "--encoding", "hex").splitlines()
+    lines = printed("log", "read", "-c", config, "--json", "--all").splitlines()
     entries = [json.loads(line) for line in lines]
     assert [entry["index"] for entry in entries] == list(range(1, len(entries) + 1))
-    assert (entries[0]["type"], entries[0]["data"], entries[0]["encoding"]) == ("CHECKPOINT", "c0", "hex")
+    assert (entries[0]["type"], entries[0]["data"], entries[0]["encoding"]) == ("CHECKPOINT", "wA==", "base64")
     lines = printed("log", "read", "-c", config, "--json").splitlines()
     assert {json.loads(line)["type"] for line in lines} == {"STATE"}
 

@@ -13,7 +13,7 @@ from zmqraft.api import LogBase, PersistenceBase, SnapshotBase
 from zmqraft.protocol import EntryBatch
 from zmqraft.storage import MemoryLog, MemoryPersistence, MemorySnapshot
 from zmqraft.storage.log.indexed_log import TermRuns
-from zmqraft.testing import LogContract, PersistenceContract, SnapshotContract, run_contract
+from zmqraft.testing import LogContract, PersistenceContract, SnapshotContract
 
 
 class Logs(LogContract):
@@ -54,9 +54,15 @@ class Snapshots(SnapshotContract):
         return self.kind(index, term, data)
 
 
+def run_contract(contract: type[Any]) -> None:
+    for name in dir(contract):
+        if name.startswith("test_"):
+            getattr(contract(), name)()
+
+
 @pytest.mark.parametrize("contract", [Logs, States, Snapshots])
 def test_memory_implementations_pass(contract: type[Any]) -> None:
-    assert len(run_contract(contract)) >= 4
+    run_contract(contract)
 
 
 class SyncsNothing(MemoryLog):

@@ -50,16 +50,10 @@ def load_for_clients(
         return settings_for_clients(mapping)
 
 
-def load_peers(path: str | Path, *, namespace: str = NAMESPACE_DEFAULT) -> tuple[PeerAddress, ...]:
-    """Return the listed peers from a configuration file. Raises like `load_settings`."""
+def load_peers(path: str | Path, name: str, *, namespace: str = NAMESPACE_DEFAULT) -> tuple[PeerAddress, ...]:
+    """Return the setting ``peers`` or ``spares`` from a configuration file. Raises like `load_settings`."""
     with _error_context(path, namespace) as mapping:
-        return read_peers(mapping, "peers")
-
-
-def load_spares(path: str | Path, *, namespace: str = NAMESPACE_DEFAULT) -> tuple[PeerAddress, ...]:
-    """Return the spares from a configuration file. Raises like `load_settings`."""
-    with _error_context(path, namespace) as mapping:
-        return read_peers(mapping, "spares")
+        return read_peers(mapping, name)
 
 
 def with_env_defaults(**overrides: str | None) -> dict[str, str | None]:

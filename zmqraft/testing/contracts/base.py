@@ -1,4 +1,4 @@
-"""Assertion helpers for the contracts, and a runner that does not need pytest."""
+"""Assertion helpers for the contracts."""
 
 from __future__ import annotations
 
@@ -22,21 +22,3 @@ def check_raises(error: type[Exception], what: str, call: Callable[..., object],
     except Exception as other:
         raise AssertionError(f"{what}: expected {error.__name__}, raised {other!r}") from other
     raise AssertionError(f"{what}: expected {error.__name__}, returned {shown(result)}")
-
-
-def run_contract(contract: Callable[[], object]) -> list[str]:
-    """Run every test of a contract without pytest, each on a new instance.
-
-    Args:
-        contract: A concrete subclass of `LogContract`, `PersistenceContract` or `SnapshotContract`.
-
-    Returns:
-        The names of the tests that ran.
-
-    Raises:
-        AssertionError: The implementation violates the contract. The run stops at the first failure.
-    """
-    names = sorted(name for name in dir(contract) if name.startswith("test_"))
-    for name in names:
-        getattr(contract(), name)()
-    return names
