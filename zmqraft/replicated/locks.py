@@ -84,11 +84,6 @@ class LockBase(LeaseBase):
         """
         return cast(LockRequest, self._acquired().request).token
 
-    @property
-    def expires_in(self) -> float:
-        """The seconds for which nobody else can get the lock, even without further renewals. 0 unless `is_held`."""
-        return max(self._acquired().expires_in, 0.0) if self.is_held else 0.0
-
 
 class Lease(LeaseBase):
     """A lease that is renewed in the background during a ``with`` block. `Peer.lease` returns it.
