@@ -75,6 +75,7 @@ def request(method: str, address: str, path: str) -> Any:
         return json.load(response)
 
 
+@pytest.mark.slow
 def test_shared_state(cluster: ScriptCluster) -> None:
     write(cluster, "fastapi_workers.py")
     hosts = serve(cluster, "fastapi_workers", "--workers", "2")
@@ -87,6 +88,7 @@ def test_shared_state(cluster: ScriptCluster) -> None:
         wait_for(lambda address=address: request("GET", address, "/votes") == {"tea": 14}, "the votes")
 
 
+@pytest.mark.slow
 def test_rate_limiting(cluster: ScriptCluster) -> None:
     write(cluster, "flask_workers.py", ("call_later(60", "call_later(3"))
     hosts = dict(zip(PEERS, (f"127.0.0.1:{port}" for port in free_ports(3)), strict=True))
@@ -108,6 +110,7 @@ def test_rate_limiting(cluster: ScriptCluster) -> None:
     wait_for(lambda: status_codes() == {200}, "the next window")
 
 
+@pytest.mark.slow
 def test_feature_flags(cluster: ScriptCluster) -> None:
     write(cluster, "feature_flags.py")
     hosts = serve(cluster, "feature_flags")

@@ -15,6 +15,7 @@ ROOT = Path(__file__).parents[2]
 pytest.importorskip("sphinx_copybutton", reason="the site needs the `docs` extra")
 
 
+@pytest.mark.slow
 def test_reference(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-m", "sphinx", "-q", "-W", "-c", ROOT / "docs", ROOT, tmp_path], check=True)
     page = (tmp_path / "docs/reference.html").read_text(encoding="utf-8")

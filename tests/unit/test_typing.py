@@ -18,6 +18,7 @@ import zmqraft
 HERE = Path(__file__).parents[1]
 
 
+@pytest.mark.slow
 def test_examples_pass_strict_mypy(tmp_path: Path) -> None:
     pages = [HERE.parent / "README.md", *sorted((HERE.parent / "docs").glob("*.md"))]
     text = "\n".join(page.read_text(encoding="utf-8") for page in pages)
@@ -52,6 +53,7 @@ def test_examples_pass_strict_mypy(tmp_path: Path) -> None:
     assert result.stdout == f"Success: no issues found in {len(paths)} source files\n", result.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("node"), reason="pyright needs Node.js")
 def test_pyright_reports_same_errors(tmp_path: Path) -> None:
     """pyright also reports every unnecessary ``type: ignore``."""

@@ -21,6 +21,8 @@ from support.command import WAIT_TIMEOUT_S, command_lines
 from support.local_cluster import wait_for
 from zmqraft import __version__
 
+pytestmark = pytest.mark.slow
+
 Bench = Callable[[str], tuple[int, str, str]]
 
 
