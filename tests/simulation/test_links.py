@@ -29,7 +29,8 @@ class Blob(StateMachineBase):
 
 class Cluster(SimulatedCluster):
     def __init__(self, size: int = 3, seed: int = 1, *, round_trip: float = 0.001) -> None:
-        super().__init__(size, seed, machine=Blob)
+        super().__init__(size, seed)
+        self.make_machine = lambda peer: Blob()
         self.network.delay_min, self.network.delay_max = round_trip / 2, round_trip / 2 * 1.05
         self.size = 1
         self.client = SimulatedClient(self, "c", Random(seed), timeout=1.0, command=lambda _: b"x" * self.size)
@@ -75,7 +76,7 @@ def test_peer_catches_up_over_slow_link(compacts: bool, is_wiped: bool) -> None:
     (cluster.wipe if is_wiped else cluster.kill)(behind.id)
     cluster.write(size)
     if compacts:
-        compaction = leader.compactor.request(force=True, install=False)
+        compaction = leader.host.compactor.request(force=True, install=False)
         leader.wake()
         cluster.run_until(compaction.done)
     cluster.network.bandwidth[leader.id] = 1e6

@@ -175,7 +175,7 @@ def test_power_cut_during_snapshot_installation() -> None:
         cluster.power_cut(victim.id)
         scenario.update(20)
         for peer in cluster.alive:
-            peer.compactor.request(force=True, install=False)
+            peer.host.compactor.request(force=True, install=False)
             peer.wake()
         cluster.run(0.5)
         assert leader.log.first_index > 10
@@ -260,7 +260,7 @@ def test_compaction_preserves_unknown_configuration() -> None:
     cluster.run_until(lambda: scenario.client.changes == 1)
     scenario.update(10)
     for peer in cluster.alive:
-        peer.compactor.request(force=True, install=False)
+        peer.host.compactor.request(force=True, install=False)
         peer.wake()
     cluster.run(0.5)
     cluster.start(behind.id)
@@ -270,7 +270,7 @@ def test_compaction_preserves_unknown_configuration() -> None:
     before = behind.log.snapshot.index
     scenario.update(3)
     cluster.run_until(lambda: behind.running.last_applied > before)
-    request = behind.compactor.request(force=True, install=False)
+    request = behind.host.compactor.request(force=True, install=False)
     behind.wake()
     cluster.run_until(request.done)
     assert behind.log.snapshot.index > before

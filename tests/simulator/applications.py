@@ -84,7 +84,7 @@ class _RaftPeer:
 
     def compact(self, *, force: bool) -> Future[int]:
         self._peer.wake()
-        return self._peer.compactor.request(force=force, install=False)
+        return self._peer.host.compactor.request(force=force, install=False)
 
 
 @dataclass(frozen=True)
@@ -234,6 +234,8 @@ class Applications:
             assert app.node._opened is not None
             member = app.node._opened[0]
             process.call_later(0.0, app.node.start)
+        # Real batches can be much larger than these, and then go to the applier thread.
+        member.inline_size_max = self._random.choice((0, 400, member.inline_size_max))
         self._members[peer.id] = app
         self._handovers.clear()
         if app.code == LATEST:

@@ -28,6 +28,7 @@ from zmqraft.protocol import EntryBatch
 from zmqraft.protocol.packing import unpack
 from zmqraft.server.config.settings import CompactSettings, DataSettings, Limits, PeerAddress, Settings
 from zmqraft.server.engine.peers.outbound import LinkAction
+from zmqraft.server.runtime.host import HostedMachine
 from zmqraft.testing.entries import to_append_entries
 
 __all__ = ["SECRET", "ClusterBase", "SimulatedCluster"]
@@ -93,9 +94,6 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
     Args:
         size: The number of peers. Their ids are ``"1"``, ``"2"`` and so on. Call `start` to start them.
         seed: Determines all random choices.
-        machine: Creates the state machine each time a peer starts.
-        state_of: Returns the part of a state machine that must be equal on all peers after each entry. By default, only
-            instances of `KeyValueMachine` are compared.
         syncs_in_background: Whether leaders sync their log concurrently with replication.
         trace_kept: The number of recent trace events to keep, or None for all.
         **settings: Fields of `Settings`, applied to all peers.
@@ -112,8 +110,6 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         size: int = 3,
         seed: int = 1,
         *,
-        machine: Callable[[], StateMachineBase] = KeyValueMachine,
-        state_of: Callable[[StateMachineBase], object] | None = None,
         syncs_in_background: bool = False,
         trace_kept: int | None = 2000,
         **settings: Any,
@@ -121,9 +117,8 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         super().__init__(syncs_in_background=syncs_in_background)
         self.seed = seed
         self.trace = Trace(trace_kept)
-        self.state_of = state_of
         #: The state machine factory, called each time a peer starts.
-        self.make_machine: Callable[[SimulatedPeer], StateMachineBase] = lambda peer: machine()
+        self.make_machine: Callable[[SimulatedPeer], StateMachineBase | HostedMachine] = lambda peer: KeyValueMachine()
         self._settings = {"index_file_capacity": 16, **settings}
         self.network = Network(
             Random(f"{seed} network"), lambda: self.now, self.call_at, self._on_request, self._on_reply
@@ -167,7 +162,6 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
             ),
             lambda: self.make_machine(peer),
             Random(f"{self.seed} peer {peer_id}"),
-            single_entry_batches=self.state_of is not None,
         )
         self.ids.append(peer_id)
         self.peers[peer_id] = peer
@@ -312,18 +306,18 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
 
     def on_apply(self, peer: SimulatedPeer, batch: EntryBatch) -> None:
         self.invariants.on_apply(peer, batch)
-        self.responses.on_apply(peer, (batch.request_id(position) for position in range(len(batch))))
-        self._check_state(peer, batch.last_index)
+        self._check_state(peer)
         self.apply_handler(peer, batch)
+
+    def on_applied(self, peer: SimulatedPeer, batch: EntryBatch) -> None:
+        self.responses.on_apply(peer, (batch.request_id(position) for position in range(len(batch))))
 
     def on_restore(self, peer: SimulatedPeer, index: int) -> None:
         self.invariants.on_restore(peer, index)
-        self._check_state(peer, index)
+        self._check_state(peer)
 
-    def _check_state(self, peer: SimulatedPeer, index: int) -> None:
-        if self.state_of is not None:
-            self.invariants.check_replica_state(peer, index, self.state_of(peer.machine))
-        elif isinstance(peer.machine, KeyValueMachine):
+    def _check_state(self, peer: SimulatedPeer) -> None:
+        if isinstance(peer.machine, KeyValueMachine):
             self.invariants.check_replica_state(peer, peer.machine.index, peer.machine.chain)
 
     def new_endpoint(self, process_id: str) -> str:

@@ -124,6 +124,9 @@ class Environment(Generic[_Peer]):
     def on_apply(self, peer: _Peer, batch: EntryBatch) -> None:
         """Called after the state machine has applied a batch."""
 
+    def on_applied(self, peer: _Peer, batch: EntryBatch) -> None:
+        """Called when the peer's thread learns that a batch is applied."""
+
     def on_restore(self, peer: _Peer, index: int) -> None:
         """Called after the state machine has restored the snapshot at ``index``."""
 

@@ -630,7 +630,7 @@ class Faults:
             return
         requests = []
         for peer in victims:
-            requests.append(peer.compactor.request(force=False, install=False))
+            requests.append(peer.host.compactor.request(force=False, install=False))
             peer.wake()
 
         self._active.append(("compaction", lambda: any(job.done() and job.exception() is None for job in requests)))

@@ -29,9 +29,8 @@ class KeyValueMachine(StateMachineBase):
         chain: A CRC-32 of all entries up to ``index``.
     """
 
-    inline = True
-
-    def __init__(self) -> None:
+    def __init__(self, *, inline: bool = True) -> None:
+        self.inline = inline
         self.values: dict[str, object] = {}
         self.results: dict[int, object] = {}
         self.index = 0

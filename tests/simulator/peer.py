@@ -1,4 +1,4 @@
-"""A simulated peer: the real engine, log and state file on a simulated disk, driven by the real `HostLoop`.
+"""A simulated peer: the real `Host`, log and state file, on a simulated platform and disk.
 
 Messages queue in the inbox while the peer is busy. A power cut or a fatal error can stop the peer mid-operation.
 """
@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable, Sequence
-from concurrent.futures import Future
+from collections import defaultdict, deque
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from random import Random
@@ -18,23 +18,16 @@ from simulator.disk import PowerCut, SimulatedDisk
 from simulator.driver import ClientNetwork, SimulatedConnection, SimulatedDriver
 from simulator.environment import Environment
 from zmqraft.api import SnapshotBase, StateMachineBase
-from zmqraft.api.ready_emitter import Emitter
-from zmqraft.client.arguments import Bytes
 from zmqraft.client.session.session import ClientSession
 from zmqraft.core.configuration import ClusterConfiguration
-from zmqraft.errors import StorageError, ZmqRaftError
+from zmqraft.errors import PeerFailedError, StorageError, ZmqRaftError
 from zmqraft.protocol import EntryBatch
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.clients.commit_loop import ReplyQueue
 from zmqraft.server.engine.engine import Changes, Engine
-from zmqraft.server.engine.exclusive import ExclusiveStateMachine, check_data
-from zmqraft.server.engine.leadership_transfer import TransferRequests
-from zmqraft.server.engine.log_writer import BackgroundSync
-from zmqraft.server.engine.loop import APPLY_SIZE_MAX, HostLoop
 from zmqraft.server.engine.peers.outbound import LinkAction
-from zmqraft.server.runtime.applier import Applier, CaptureHandler, restore_at_startup
-from zmqraft.server.runtime.compaction import Compactor
-from zmqraft.server.runtime.local_updates import InternalClient, LocalUpdates
+from zmqraft.server.runtime.host import Host, HostedMachine, Route, ThreadName
+from zmqraft.server.runtime.local_updates import InternalClient
 from zmqraft.storage import FileLog, RaftPersistence
 
 __all__ = ["Clock", "SimulatedLog", "SimulatedPeer"]
@@ -43,6 +36,8 @@ __all__ = ["Clock", "SimulatedLog", "SimulatedPeer"]
 _ALLOCATION_SIZE = 8192
 #: The maximum number of iterations without virtual time advancing (busy-loop detection).
 _SPIN_ITERATIONS_MAX = 100
+#: The durations of background jobs, in seconds. The long ones let the peer's thread get far ahead.
+_JOB_SECONDS = {"applier": (0.0, 0.0001, 0.001, 0.02), "preallocation": (0.0, 0.002), "compaction": (0.002,)}
 
 
 class SimulatedLog(FileLog):
@@ -148,92 +143,17 @@ class Clock:
         self.local_base, self.virtual_base, self.rate = self.monotonic(now), now, rate
 
 
-class SimulatedHandle(Emitter):
-    """The stand-in for `ZmqRaft` that state machines and replicated objects receive."""
-
-    error = None
-
-    def __init__(self, peer: SimulatedPeer, cluster: Environment[Any]) -> None:
-        super().__init__()
-        self._peer = peer
-        self._cluster = cluster
-        self.id = peer.id
-        self.secret = peer.settings.secret
-        self.settings = peer.settings
-        self.engine = peer.running
-        self.now, self.wall_seconds = peer.now, peer.wall_seconds
-        self.call_soon = peer.call_soon
-        self.read_index = peer.local_updates.read_index
-
-    @property
-    def state(self) -> str:
-        return self._peer.role
-
-    @property
-    def leader_id(self) -> str | None:
-        return self._peer.running.raft.known_leader_id
-
-    def in_peer_thread(self) -> bool:
-        return self._peer.in_step
-
-    def start(self) -> None:
-        """Do nothing: the peer is already running."""
-
-    def close(self) -> None:
-        """Do nothing: the simulator stops whole processes."""
-
-    def send(self, route: tuple[bytes, bytes], frames: Sequence[bytes]) -> None:
-        self._cluster.reply(self._peer, [*route, *frames])
-
-    @property
-    def is_admitted(self) -> bool:
-        return self._peer.running.raft.is_admitted
-
-    def update(self, data: Bytes, *, request_id: bytes | None = None, timeout: float | None = None) -> Future[Any]:
-        return self._peer.local_updates.update(data, request_id, timeout)
-
-    def compact(self, *, force: bool = False) -> Future[int]:
-        future = self._peer.compactor.request(force=force, install=False)
-        self._peer.wake()
-        return future
-
-    def transfer_leadership(self, target_id: str | None = None) -> Future[None]:
-        future = self._peer.transfers.request(target_id)
-        self._peer.wake()
-        return future
-
-
-class _LocalUpdates(LocalUpdates):
-    """`LocalUpdates` over a simulated connection."""
-
-    def __init__(self, peer: SimulatedPeer, cluster: Environment[Any], last_applied: int) -> None:
-        super().__init__(peer.settings, last_applied)
-        self._peer = peer
-        self._cluster = cast(ClientNetwork, cluster)
-
-    def connect(self) -> InternalClient:
-        peer = self._peer
-        session = ClientSession(self.known_peers(), secret=peer.settings.secret, timeout=0.5, grace_delay_s=0.1)
-        driver = SimulatedDriver(self._cluster, peer, peer.id, session, Random(peer.incarnation))
-        return cast(InternalClient, SimulatedConnection(session, driver))
-
-
 class SimulatedPeer:
-    """A peer and its disk, which persists across restarts. Implements `Host`.
+    """A machine that runs a peer, and whose disk persists across restarts. It is the `Platform` of that peer's host."""
 
-    With ``single_entry_batches``, entries are applied one at a time, so that states can be compared after each.
-    """
-
-    has_capacity = True
+    run_id = b""
 
     def __init__(
         self,
         cluster: Environment[Any],
         settings: Settings,
-        machine: Callable[[], StateMachineBase],
+        machine: Callable[[], StateMachineBase | HostedMachine],
         random: Random,
-        *,
-        single_entry_batches: bool = False,
     ) -> None:
         self.id = settings.id
         self.settings = settings
@@ -244,7 +164,9 @@ class SimulatedPeer:
         self.last_configuration: ClusterConfiguration | None = None
         self.log: SimulatedLog
         self.persistence: RaftPersistence
-        self.machine: StateMachineBase
+        self.machine: StateMachineBase | HostedMachine
+        #: The host of the latest process.
+        self.host: Host
         self.incarnation = 0
         #: The fatal error that stopped the peer, if any.
         self.failure: BaseException | None = None
@@ -267,24 +189,18 @@ class SimulatedPeer:
         self.inbox: list[tuple[str, list[bytes]]] = []
         #: Whether an iteration is in progress, blocked on the disk.
         self.in_iteration = False
-        #: Whether the running code belongs to the peer's thread.
-        self.in_step = False
-        self.compactor: Compactor
-        self.transfers: TransferRequests
-        self.local_updates: LocalUpdates
+        # Whether the running code belongs to the peer's thread.
+        self._in_peer_thread = False
         self._cluster = cluster
         self._make_machine = machine
         self._random = random
-        self._apply_size_max = 0 if single_entry_batches else APPLY_SIZE_MAX
-        self._loop: HostLoop
-        self._link: SimulatedHandle
-        self._applier: Applier
-        self._exclusive: ExclusiveStateMachine | None = None
+        # The unfinished jobs of each background thread.
+        self._jobs: dict[ThreadName, deque[Callable[[], None]]] = defaultdict(deque)
         # The URLs of the open DEALER sockets, by peer id.
         self._links: dict[str, str] = {}
         self._next_iteration_at = math.inf
-        self._is_woken = False
-        self._calls: list[Callable[[], None]] = []
+        # The ``iterate`` of each pending wake-up.
+        self._wakes: list[bool] = []
         self._spin_iterations = 0
         self._last_iteration_at = -1.0
 
@@ -308,30 +224,36 @@ class SimulatedPeer:
         self.failure, self.timeout_extension = None, 0.0
         self.disk.wall_seconds = self.wall_seconds()
         self._open()
-        machine = self.machine = self._make_machine()
-        self._exclusive = exclusive = machine if isinstance(machine, ExclusiveStateMachine) else None
-        check_data(self.settings, machine, self.log, self.persistence)
-        restored = restore_at_startup(machine, self.log)
-        engine = self.engine = Engine(
-            self.settings,
-            self.log,
-            self.persistence,
-            last_applied=max(machine.last_applied, restored.index),
-            now=self.now(),
-            random=Random(self._random.random()),
-            on_message=machine.on_message,
-            on_request=None if exclusive is None else exclusive.on_request,
-            limits=self._cluster.limits,
-        )
-        self.local_updates = _LocalUpdates(self, self._cluster, engine.last_applied)
-        self._applier = Applier(machine, self.local_updates, engine.last_applied, engine.on_apply)
-        self.transfers = TransferRequests(engine.raft, engine.transfer)
-        self.compactor = Compactor(self.settings, engine, self.log, exclusive, restored)
-        self.compactor.attach(self)
-        self._loop = HostLoop(engine, self, apply_size_max=self._apply_size_max)
-        self._link = SimulatedHandle(self, self._cluster)
-        self._run_in_peer_thread(lambda: machine.start(self._link))
+        self.machine, self.random = self._make_machine(), Random(self._random.random())
+        host = self.host = Host(self.settings, self.log, self.persistence, self.machine, self, self._cluster.limits)
+        self._observe(host.machine)
+        self.engine = host.engine
+        self._run_in_thread(host.start, in_peer_thread=True)
         self.schedule(self._cluster.now)
+
+    def _observe(self, machine: Any) -> None:
+        """Run the checks as soon as the state machine has changed, in whichever thread, since others can read it."""
+        apply_entries, restore, on_request = machine.apply_entries, machine.restore, machine.on_request
+
+        def observed_apply(batch: EntryBatch, term: int) -> Any:
+            results = apply_entries(batch, term)
+            self._cluster.on_apply(self, batch)
+            return results
+
+        def observed_restore(snapshot: SnapshotBase) -> None:
+            restore(snapshot)
+            self._cluster.on_restore(self, snapshot.index)
+
+        def strict_request(*arguments: Any) -> Any:
+            try:
+                return on_request(*arguments)
+            except ZmqRaftError:
+                raise
+            except Exception as error:
+                # The host would only log this, and drop the message.
+                raise PeerFailedError(f"the state machine failed on a message: {error!r}") from error
+
+        machine.apply_entries, machine.restore, machine.on_request = observed_apply, observed_restore, strict_request
 
     def _open(self) -> None:
         data, disk = self.settings.data, self.disk
@@ -361,23 +283,17 @@ class SimulatedPeer:
             self.last_configuration = self.engine.raft.configuration
         self.engine = None
         self.inbox = []
-        self._calls = []
+        self._wakes = []
+        self._jobs.clear()
         self._links = {}
         self.in_iteration = False
         self._next_iteration_at = math.inf
 
     # --- iterations ---------------------------------------------------------------------------------------------------
 
-    def wake(self) -> None:
-        """Schedule an iteration now, even if the inbox is empty."""
-        self._is_woken = True
-        self.schedule(self._cluster.now)
-
-    def call_soon(self, callback: Callable[[], None], *, iterate: bool = True) -> None:
+    def call_soon(self, callback: Callable[[], object]) -> None:
         """Run a callback in the peer's thread at the start of the next iteration."""
-        self._calls.append(callback)
-        self._is_woken |= iterate
-        self.schedule(self._cluster.now)
+        self.host.call_soon(callback)
 
     def deliver(self, peer_id: str, frames: list[bytes]) -> None:
         """Queue a response from ``peer_id``, or a request if ``peer_id`` is empty."""
@@ -425,12 +341,14 @@ class SimulatedPeer:
 
         self._cluster.call_at(self._cluster.now + delay, run)
 
-    def run_step(self, step: Callable[[], None]) -> None:
-        """Run a step in the peer's thread, and stop the peer if it fails."""
+    def run_step(self, step: Callable[[], None], *, in_peer_thread: bool = True) -> None:
+        """Run a step in one of the peer's threads, and stop the peer if it fails."""
         self.disk.wall_seconds = self.wall_seconds()
         try:
-            self._run_in_peer_thread(step)
+            self._run_in_thread(step, in_peer_thread=in_peer_thread)
         except (PowerCut, ZmqRaftError) as failure:
+            if isinstance(failure, PeerFailedError) and isinstance(failure.__cause__, AssertionError):
+                raise failure.__cause__ from None  # A check has failed inside the state machine.
             self._cluster.before_crash(self)
             self.failure = None if isinstance(failure, PowerCut) else failure
             self.stop()
@@ -438,19 +356,19 @@ class SimulatedPeer:
         else:
             self._cluster.after_iteration(self)
 
-    def _run_in_peer_thread(self, step: Callable[[], None]) -> None:
-        was_in_step, self.in_step = self.in_step, True
+    def _run_in_thread(self, step: Callable[[], None], *, in_peer_thread: bool) -> None:
+        before, self._in_peer_thread = self._in_peer_thread, in_peer_thread
         try:
             step()
         finally:
-            self.in_step = was_in_step
+            self._in_peer_thread = before
 
     def run_iteration(self) -> None:
         """Run an iteration if there is work. With a slow disk, it finishes in a later event."""
         raft, changes = self.running.raft, self.disk.changes
         self.iteration_start = self.now()
         self.iteration_term, self.iteration_commit = raft.current_term, raft.commit_index
-        if not self._loop.begin():
+        if not self.host.begin():
             self._schedule_next()
             return
         self.in_iteration = True
@@ -464,7 +382,7 @@ class SimulatedPeer:
             self._finish_iteration()
 
     def _finish_iteration(self) -> None:
-        self._loop.finish()
+        self.host.finish()
         self.timeout_extension = max(self.timeout_extension, self.running.raft.timeout_extension)
         self._cluster.iterations += 1
         self._cluster.fast_iterations += self.running.fast_path.is_active
@@ -472,8 +390,8 @@ class SimulatedPeer:
         self._schedule_next()
 
     def _schedule_next(self) -> None:
-        now, deadline = self.now(), self._loop.deadline
-        is_due = deadline <= now or bool(self.inbox or self._calls)
+        now, deadline = self.now(), self.host.deadline
+        is_due = deadline <= now or bool(self.inbox or self._wakes)
         self._check_spin(is_due)
         when = self._cluster.now if is_due else max(self.clock.to_virtual(deadline), self._cluster.now)
         # Rounding could otherwise schedule the iteration just before the deadline.
@@ -488,7 +406,7 @@ class SimulatedPeer:
         if self._spin_iterations > _SPIN_ITERATIONS_MAX:
             raise AssertionError(f"peer {self.id} is in a busy loop at time {self._cluster.now}")
 
-    # --- `Host` implementation ----------------------------------------------------------------------------------------
+    # --- `Platform` ---------------------------------------------------------------------------------------------------
 
     def now(self) -> float:
         return self.clock.monotonic(self._cluster.now)
@@ -496,12 +414,52 @@ class SimulatedPeer:
     def wall_seconds(self) -> float:
         return self.clock.wall(self._cluster.now)
 
+    def in_peer_thread(self) -> bool:
+        return self._in_peer_thread
+
+    def submit(
+        self,
+        thread: ThreadName,
+        work: Callable[[], Any],
+        on_done: Callable[[Any], object],
+        on_error: Callable[[BaseException], object],
+    ) -> None:
+        """Run the work in one step, after a delay."""
+
+        def job() -> None:
+            if thread == "preallocation":
+                self._cluster.before_preallocate(self)
+            try:
+                result = work()
+            except Exception as error:
+                on_error(error)
+            else:
+                on_done(result)
+
+        jobs = self._jobs[thread]
+        jobs.append(job)
+        run_next = partial(self.run_step, lambda: jobs.popleft()(), in_peer_thread=False)
+        if thread == "sync":
+            self.schedule_sync(run_next)
+        else:
+            self._defer(self._random.choice(_JOB_SECONDS[thread]), run_next)
+
+    def schedule_sync(self, finish: Callable[[], None]) -> None:
+        """Choose when the background sync that has just begun will finish."""
+        sync = self.running.writer.running_sync
+        assert sync is not None
+        self.sync_start, self.sync_index = (sync.started_at, self.running.raft.current_term), sync.last_index
+        self.slow_iterations += self.disk.sync_s > 0
+        self._defer(max(self.disk.sync_s, self._random.uniform(0.0001, 0.004)), finish)
+
+    def wake(self, iterate: bool = True) -> None:
+        self._wakes.append(iterate)
+        self.schedule(self._cluster.now)
+
     def receive(self, deadline: float) -> bool:
         engine, now = self.running, self.now()
-        has_work, self._is_woken = self._is_woken, False
-        calls, self._calls = self._calls, []
-        for call in calls:
-            call()
+        wakes, self._wakes = self._wakes, []
+        has_work = bool(wakes) and self.host.on_wake(any(wakes))
         inbox, self.inbox = self.inbox, []
         for peer_id, frames in inbox:
             if peer_id:
@@ -517,74 +475,29 @@ class SimulatedPeer:
         for frames in replies:
             self._cluster.reply(self, frames)
 
-    def sync(self, sync: BackgroundSync) -> None:
-        self.sync_start, self.sync_index = (sync.started_at, self.running.raft.current_term), sync.last_index
-        self.slow_iterations += self.disk.sync_s > 0
-        self.call_later(max(self.disk.sync_s, self._random.uniform(0.0001, 0.004)), lambda: self.finish_sync(sync))
+    def connect(self, peers: list[tuple[str, str]]) -> InternalClient:
+        session = ClientSession(peers, secret=self.settings.secret, timeout=0.5, grace_delay_s=0.1)
+        driver = SimulatedDriver(cast(ClientNetwork, self._cluster), self, self.id, session, Random(self.incarnation))
+        return cast(InternalClient, SimulatedConnection(session, driver))
 
-    def finish_sync(self, sync: BackgroundSync) -> None:
-        """Complete a background sync."""
-        sync.run()
-        self.call_soon(lambda: self.running.writer.finish_sync(sync, self.now()))
-
-    def apply(self, batch: EntryBatch, term: int) -> None:
-        self._applier.submit(batch, term)
-        self._cluster.on_apply(self, batch)
-
-    def restore(self, snapshot: SnapshotBase) -> None:
-        self._applier.restore(snapshot)
-        self.compactor.on_snapshot_installed()
-        self._cluster.on_restore(self, snapshot.index)
+    def emit(self, event: str, *values: Any) -> None:
+        if event == "state":
+            self._cluster.on_role_change(self)
 
     def on_changes(self, changes: Changes) -> None:
-        raft, urls = self.running.raft, self.running.link_urls
-        if changes.leader or changes.configuration or changes.links:
-            self.local_updates.on_cluster_change(raft.known_leader_id, self.running.known_urls)
-        if changes.leader:
-            self._link.emit("leader", raft.known_leader_id, raft.leader_change_reason)
-        if changes.configuration:
-            self._link.emit("config", raft.configuration)
-        if changes.role:
-            self._cluster.on_role_change(self)
-            self.machine.on_role_change(raft.role.value, raft.current_term)
-            self._link.emit("state", raft.role.value, raft.current_term)
         if changes.links:
+            urls = self.running.link_urls
             for peer_id, url in self._links.items():
                 if urls.get(peer_id) != url:
                     self._cluster.on_link_close(self, peer_id)
             self._links = urls
-        if self._exclusive is not None:
-            self._exclusive.on_leader_change()
 
-    def tick(self, now: float) -> float:
-        if self.log.needs_preallocation:
-            self._cluster.before_preallocate(self)
-            self.log.preallocate()
-        self.transfers.tick(now)
-        machine_deadline = self.machine.tick(now)
-        return min(math.inf if machine_deadline is None else machine_deadline, self.compactor.tick(now))
+    def on_applied(self, index: int, batch: EntryBatch | None) -> None:
+        if batch is not None:
+            self._cluster.on_applied(self, batch)
 
-    # --- `CompactionHost` implementation ------------------------------------------------------------------------------
+    def on_message(self, route: Route, message_type: bytes) -> bool:
+        return False
 
-    def capture_snapshot(self, on_captured: CaptureHandler) -> None:
-        """Capture the state for a snapshot immediately: batches are applied inline, so none is in progress."""
-        self._applier.capture_snapshot(on_captured)
-
-    def in_background(
-        self, work: Callable[[], Any], on_done: Callable[[Any], None], on_error: Callable[[Any], None]
-    ) -> None:
-        """Run the work atomically after 2 ms."""
-
-        def run() -> None:
-            try:
-                result = work()
-            except Exception as error:
-                failure = error
-                self.call_soon(lambda: on_error(failure))
-            else:
-                self.call_soon(lambda: on_done(result))
-
-        self.call_later(0.002, run)
-
-    def on_compacted(self, index: int) -> None:
-        """Do nothing: simulated peers have no compaction listeners."""
+    def maintain(self, now: float) -> float:
+        return math.inf

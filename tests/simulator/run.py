@@ -9,7 +9,7 @@ from __future__ import annotations
 import gc
 import logging
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from random import Random
 from typing import Any
@@ -23,7 +23,6 @@ from simulator.faults import Faults
 from simulator.histories import HistoryError, check_key_values, check_log
 from simulator.machine import KeyValueMachine
 from zmqraft import constants
-from zmqraft.api import StateMachineBase
 from zmqraft.protocol import EntryType, Protocols
 
 __all__ = ["RunResult", "Workload", "run_seed", "shrink"]
@@ -84,20 +83,13 @@ class RunResult:
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """The state machine and client updates of a simulation.
+    """What a simulation runs.
 
     Attributes:
-        machine: Creates the state machine each time a peer starts.
-        command: Returns the data of the next update. None selects `KeyValueMachine` commands, and checks their
-            linearizability.
-        state_of: Returns the part of a state machine that must be equal on all peers after each entry.
-        has_applications: Whether peers run an application with replicated objects instead of ``machine``.
+        has_applications: Whether peers run an application with replicated objects instead of a `KeyValueMachine`.
         uses_fast_path: Whether iterations may take the fast path. This must not affect the trace.
     """
 
-    machine: Callable[[], StateMachineBase] = KeyValueMachine
-    command: Callable[[Random], bytes] | None = None
-    state_of: Callable[[StateMachineBase], object] | None = None
     has_applications: bool = False
     uses_fast_path: bool = True
 
@@ -119,7 +111,7 @@ def run_seed(
         seed: Determines the cluster size, settings, clients and faults.
         faults: A fault plan to use instead of the seed's own.
         trace_kept: The number of recent trace events to keep, or None for all.
-        workload: The state machine and client updates.
+        workload: What the peers run.
 
     Returns:
         The outcome. Violations are reported in it, not raised.
@@ -155,8 +147,6 @@ def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None,
         seed,
         syncs_in_background=random.random() < 0.4,
         trace_kept=trace_kept,
-        machine=workload.machine,
-        state_of=workload.state_of,
         peer_msg_data_size=random.choice(sizes),
         index_file_capacity=random.choice((4, 16, 16)),
         election_timeout_min=timeouts[0],
@@ -165,10 +155,11 @@ def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None,
         request_id_ttl=random.choice((20 * 60.0, 24 * 3600.0)),
         **settings,
     )
+    cluster.make_machine = lambda peer: KeyValueMachine(inline=peer.incarnation % 2 == seed % 2)
     if not workload.uses_fast_path:
         cluster.limits.fast_path_s = 0.0
     applications = Applications(cluster, drawn) if workload.has_applications else None
-    run = _Run(cluster, drawn, random, workload, applications)
+    run = _Run(cluster, drawn, random, applications)
     violation, message = None, ""
     cluster.limits.append_size_max = random.choice(sizes)
     cluster.limits.fragment_size_min = random.choice(sizes) // 2
@@ -208,14 +199,12 @@ class _Run:
         cluster: SimulatedCluster,
         faults: list[Fault],
         random: Random,
-        workload: Workload,
         applications: Applications | None,
     ) -> None:
         self.cluster = cluster
         self.faults = Faults(cluster, faults, applications)
         self._applications = applications
         self._random = random
-        self._workload = workload
         self._clients: list[SimulatedClient] = []
 
     def execute(self, seconds: float) -> None:
@@ -255,7 +244,6 @@ class _Run:
                 timeout=random.choice((0.15, 0.5)),
                 # The first client mostly writes, so that the log grows.
                 reads=random.choice((0.05, 0.4, 0.95, 0.95) if number else (0.05, 0.05, 0.4)),
-                command=self._workload.command,
             )
             for number in range(random.choice((1, 2, 2, 3)))
         ]
@@ -319,8 +307,6 @@ class _Run:
         committed = self.cluster.invariants.committed
         log = [entry.request_id if entry.kind is EntryType.STATE else None for entry in committed]
         check_log(history, log)
-        if self._workload.command is not None:
-            return
         indexes = self.cluster.invariants.indexes
         for operation in history:
             operation.index = indexes.get(operation.request_id)

@@ -9,27 +9,30 @@ import msgpack
 from zmqraft.api import SnapshotBase
 from zmqraft.constants import OBJECT_CALL
 from zmqraft.protocol import EntryBatch
-from zmqraft.server.engine.exclusive import Caller, ExclusiveHandle, ExclusiveStateMachine
+from zmqraft.protocol.keys import Caller
+from zmqraft.server.engine.engine import Changes
+from zmqraft.server.runtime.host import Host, HostedMachine
 
 
-class Appender(ExclusiveStateMachine):
+class Appender(HostedMachine):
     """Appends the frames of each call, and replies once they are applied. Other requests get the caller's identity."""
 
-    peer: ExclusiveHandle
+    peer: Host
+    inline_size_max: float = 4096
 
     def __init__(self) -> None:
         #: The applied payloads.
         self.data: list[bytes] = []
         self.retention: str | None = None
         self.is_snapshot_wanted = False
-        #: The known leader at each call of `on_leader_change`.
+        #: The known leader at each call of `on_changes`.
         self.leaders: list[str | None] = []
         #: Called after each batch and in each tick.
         self.after_apply: Callable[[], object] = lambda: None
         self.on_tick: Callable[[], object] = lambda: None
         self._routes: dict[int, tuple[bytes, bytes]] = {}
 
-    def start(self, peer: ExclusiveHandle) -> None:  # type: ignore[override]
+    def start(self, peer: Host) -> None:
         self.peer = peer
 
     def append(self, *payloads: bytes) -> int | None:
@@ -56,7 +59,7 @@ class Appender(ExclusiveStateMachine):
     def tick(self, now: float) -> None:
         self.on_tick()
 
-    def on_leader_change(self) -> None:
+    def on_changes(self, changes: Changes) -> None:
         self.leaders.append(self.peer.engine.raft.known_leader_id)
 
     def snapshot(self) -> bytes:

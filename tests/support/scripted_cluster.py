@@ -14,7 +14,6 @@ from dataclasses import dataclass
 
 from support.virtual_cluster import Peer, VirtualCluster
 from zmqraft import constants
-from zmqraft.server.engine.log_writer import BackgroundSync
 from zmqraft.testing.entries import to_append_entries
 
 _SHOWN = (
@@ -49,8 +48,8 @@ class ScriptedPeer(Peer):
         if when <= self.cluster.now and self not in self.cluster.due:
             self.cluster.due.append(self)
 
-    def sync(self, sync: BackgroundSync) -> None:
-        self.cluster.syncs[self.id] = sync
+    def schedule_sync(self, finish: Callable[[], None]) -> None:
+        self.cluster.syncs[self.id] = finish
 
 
 class ScriptedCluster(VirtualCluster):
@@ -66,7 +65,7 @@ class ScriptedCluster(VirtualCluster):
         self.links: dict[tuple[str, str], list[Held]] = {}
         #: The peers that sync in the background, and their unfinished syncs.
         self.slow: set[str] = set()
-        self.syncs: dict[str, BackgroundSync] = {}
+        self.syncs: dict[str, Callable[[], None]] = {}
         #: Hooks: for each message, with whether a partition dropped it; and around each loop iteration.
         self.on_message: Callable[[Held, bool], None] = lambda held, is_lost: None
         self.around_iteration: Callable[[Peer, Callable[[], None]], None] = lambda peer, iterate: iterate()
@@ -93,7 +92,7 @@ class ScriptedCluster(VirtualCluster):
             if peer.engine is not None:
                 with self.clock_of(peer):
                     # A scripted clock advance must not be detected as a stall.
-                    peer._loop.deadline = max(peer._loop.deadline, self.now)
+                    peer.host.deadline = max(peer.host.deadline, self.now)
                     self.limits.background_size_min = 0 if peer.id in self.slow else math.inf
                     if self.extended and peer.role == "leader":
                         for other in peer.running._outbound.peers.values():
@@ -123,7 +122,7 @@ class ScriptedCluster(VirtualCluster):
 
     def finish_sync(self, peer: Peer) -> None:
         """Finish the background sync of a peer."""
-        peer.finish_sync(self.syncs.pop(peer.id))
+        self.syncs.pop(peer.id)()
 
     # --- links ------------------------------------------------------------------------------------------------------
 

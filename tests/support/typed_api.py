@@ -23,7 +23,7 @@ from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.errors import NotLeaderError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, new_request_id
 from zmqraft.server import BroadcastStateMachine, DataSettings, FileLog, PeerAddress, Settings, ZmqRaft, build_peer
-from zmqraft.storage import MemoryLog, MemoryPersistence
+from zmqraft.storage import MemoryPersistence
 
 
 class Machine(StateMachineBase):
@@ -58,11 +58,6 @@ def serve(settings: Settings) -> None:
         assert_type(peer.error, BaseException | None)
         peer.on("state", lambda role, term: print(role, term))
         assert_type(peer.wait_closed(1.0), bool)
-
-
-async def serve_in_asyncio(settings: Settings) -> None:
-    async with build_peer(settings, log=lambda _: MemoryLog()) as peer:
-        assert_type(peer, ZmqRaft)
 
 
 def settings() -> Settings:

@@ -31,7 +31,6 @@ from zmqraft.constants import (
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.protocol import ABSENT, EntryBatch, EntryType, LogEntry, Protocols, encode_uint, new_request_id
 from zmqraft.server.config.settings import DataSettings, Limits, PeerAddress, Settings
-from zmqraft.server.engine.log_writer import BackgroundSync
 from zmqraft.server.engine.peers.outbound import LinkAction
 from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.server.runtime.compaction import configuration_at
@@ -63,6 +62,8 @@ def sync_in_background(patch: pytest.MonkeyPatch, duration: float | None) -> Non
 
 class _Machine(StateMachineBase):
     """A state machine that records the applied entries in `Peer.applied`."""
+
+    inline = True
 
     def __init__(self, peer: Peer) -> None:
         self._peer = peer
@@ -118,8 +119,8 @@ class Peer(SimulatedPeer):
     def wall_seconds(self) -> float:
         return self.cluster.wall + self.clock_step
 
-    def sync(self, sync: BackgroundSync) -> None:
-        self.call_later(self.cluster.sync_duration or 0.0, lambda: self.finish_sync(sync))
+    def schedule_sync(self, finish: Callable[[], None]) -> None:
+        self._defer(self.cluster.sync_duration or 0.0, finish)
 
     @property
     def term(self) -> int:

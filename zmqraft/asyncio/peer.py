@@ -1,26 +1,24 @@
 """A peer for asyncio applications, with a state machine that runs in the event loop.
 
 Raft itself runs in its own thread, so that a slow disk cannot block the event loop and a busy event loop cannot delay
-heartbeats. Starting and closing also run in threads. Cancellation is deferred until the thread finishes, so that the
-peer is never left half started or half closed.
+heartbeats. The lifecycle is that of `zmqraft.server.ZmqRaft`, whose blocking methods run in other threads here.
 """
 
 from __future__ import annotations
 
 import asyncio
-import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Iterable, Sequence
+from functools import partial
 from typing import Any, TypeVar
 
 import zmqraft.api
 from zmqraft.api import LogBase, PeerHandle, PersistenceBase, SnapshotBase
 from zmqraft.client.arguments import Bytes
-from zmqraft.errors import ClosedError, ConfigurationError
+from zmqraft.errors import ConfigurationError
 from zmqraft.protocol import EntryBatch
 from zmqraft.server.config.settings import Settings
-from zmqraft.server.runtime.builder import build_peer as build_threaded_peer
-from zmqraft.server.runtime.builder import make_state_machine, open_log, open_persistence
+from zmqraft.server.runtime.builder import make_state_machine, open_log, open_parts, open_persistence
 from zmqraft.server.runtime.peer import PeerProperties
 from zmqraft.server.runtime.peer import ZmqRaft as ThreadedPeer
 
@@ -150,41 +148,33 @@ class _LoopAdapter(zmqraft.api.StateMachineBase):
 
 
 class ZmqRaft(PeerProperties):
-    """A Raft peer with an asyncio interface. Create it with `build_peer`, and use it with ``async with``."""
+    """A Raft peer with an asyncio interface. Create it with `build_peer`, and use it with ``async with``.
 
-    def __init__(self, make: Callable[[asyncio.AbstractEventLoop], tuple[ThreadedPeer, _LoopAdapter | None]]) -> None:
-        self._make = make
-        self._peer: ThreadedPeer | None = None
+    Attributes:
+        peer: The underlying `zmqraft.server.ZmqRaft`, for registering event callbacks, for example.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        state_machine: Callable[[Settings], StateMachineBase | zmqraft.api.StateMachineBase],
+        persistence: Callable[[Settings], PersistenceBase],
+        log: Callable[[Settings], LogBase],
+    ) -> None:
+        self._loop: asyncio.AbstractEventLoop | None = None
         self._adapter: _LoopAdapter | None = None
-        self._loop: asyncio.AbstractEventLoop
-        self._closed_event = asyncio.Event()
-        self._is_started = self._is_closed = False
-        # Held while the peer is built and started, so that `close` cannot miss it.
-        self._starting = threading.Lock()
 
-    @property
-    def peer(self) -> ThreadedPeer:
-        """The underlying `zmqraft.server.ZmqRaft`.
+        def make_machine(settings: Settings) -> zmqraft.api.StateMachineBase:
+            if not isinstance(machine := state_machine(settings), StateMachineBase):
+                return machine
+            assert self._loop is not None
+            self._adapter = _LoopAdapter(machine, self._loop)
+            return self._adapter
 
-        Raises:
-            ClosedError: The peer has not been started.
-        """
-        if self._peer is None:
-            raise ClosedError("the peer is closed" if self._is_closed else "the peer is not started")
-        return self._peer
+        self.peer = ThreadedPeer(settings, partial(open_parts, settings, make_machine, persistence, log))
 
-    def _running(self) -> ThreadedPeer:
+    def _threaded(self) -> ThreadedPeer:
         return self.peer
-
-    @property
-    def state(self) -> str:
-        """One of ``"follower"``, ``"candidate"``, ``"leader"``, ``"client"``, ``"closed"`` and ``"failed"``."""
-        return "closed" if self._peer is None else self._peer.state
-
-    @property
-    def error(self) -> BaseException | None:
-        """The exception that stopped the peer, or None."""
-        return None if self._peer is None else self._peer.error
 
     async def start(self) -> None:
         """Open the data directory, bind the sockets and start the peer. If this is cancelled, the peer is closed.
@@ -192,48 +182,31 @@ class ZmqRaft(PeerProperties):
         Raises:
             ConfigurationError: An address or the data directory cannot be used.
             StorageError: The stored data cannot be used.
-            ClosedError: The peer was already started or closed.
-        """
-        if self._is_started or self._is_closed:
-            raise ClosedError("this peer was already started or closed; create a new one")
-        self._is_started, self._loop = True, asyncio.get_running_loop()
+            ClosedError: The peer was already started, or is closed.
+            PeerFailedError: Startup failed for another reason, such as an exception in the state machine.
+        """  # noqa: DOC501
+        self._loop = self._loop or asyncio.get_running_loop()
         try:
-            await uninterrupted(self._start)
-        except BaseException:
+            await asyncio.to_thread(self.peer.start)
+        except asyncio.CancelledError:
             await self.close()
             raise
 
-    def _start(self) -> None:
-        with self._starting:
-            if not self._is_closed:
-                self._peer, self._adapter = self._make(self._loop)
-                self._peer.on("close", self._notify_closed)
-            if self._is_closed:
-                raise ClosedError("the peer was closed while it was starting")
-            self.peer.start()
-
-    def _close(self) -> None:
-        with self._starting:
-            peer = self._peer
-        if peer is not None:
-            peer.close()
-
-    def _notify_closed(self) -> None:
-        # A closed loop has no waiters.
-        if not self._loop.is_closed():
-            self._loop.call_soon_threadsafe(self._closed_event.set)
-
     async def close(self) -> None:
         """Stop the peer. Idempotent. Cancellation is deferred until the peer has stopped."""
-        self._is_closed = True
-        await uninterrupted(self._close)
+        await uninterrupted(self.peer.close)
         if self._adapter is not None:
             await self._adapter.finish()
 
     async def wait_closed(self) -> None:
         """Wait until the peer has been closed or has failed."""
-        if self.peer.state not in ("closed", "failed"):
-            await self._closed_event.wait()
+        closed = asyncio.Event()
+        notify = self.peer.on("close", partial(asyncio.get_running_loop().call_soon_threadsafe, closed.set))
+        try:
+            if not self.peer.wait_closed(0):
+                await closed.wait()
+        finally:
+            self.peer.off("close", notify)
 
     async def update(self, data: Bytes, *, request_id: bytes | None = None, timeout: float | None = None) -> Any:
         """Append an entry to the log, and wait until this peer has applied it. This also works on a follower.
@@ -323,21 +296,7 @@ def build_peer(
     Returns:
         The peer. It owns the objects that the factories return.
     """
-
-    def make(loop: asyncio.AbstractEventLoop) -> tuple[ThreadedPeer, _LoopAdapter | None]:
-        adapter: _LoopAdapter | None = None
-
-        def make_machine(settings: Settings) -> zmqraft.api.StateMachineBase:
-            nonlocal adapter
-            machine = state_machine(settings)
-            if isinstance(machine, StateMachineBase):
-                machine = adapter = _LoopAdapter(machine, loop)
-            return machine
-
-        peer = build_threaded_peer(settings, state_machine=make_machine, persistence=persistence, log=log)
-        return peer, adapter
-
-    return ZmqRaft(make)
+    return ZmqRaft(settings, state_machine, persistence, log)
 
 
 async def uninterrupted(function: Callable[[], _Result]) -> _Result:

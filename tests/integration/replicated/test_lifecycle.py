@@ -214,8 +214,8 @@ def test_close_while_start_waits_for_quorum(subject: Subject) -> None:
 @members
 @pytest.mark.parametrize("step", ["__init__", "start"])
 def test_close_during_start(subject: Subject, monkeypatch: pytest.MonkeyPatch, step: str) -> None:
-    if (subject.name, step) == ("ZmqRaft", "__init__"):
-        step = "_run"  # It is already built.
+    if subject.is_raft and step == "__init__":
+        step = "_run"  # It is already constructed.
     peer, original, closing = subject.create(), getattr(ZmqRaft, step), []
 
     def close_first(*arguments: Any, **options: Any) -> None:
@@ -350,7 +350,7 @@ def test_failure_fails_pending_calls(subject: Subject) -> None:
     peer = subject.create(has_quorum=False, wait=False)
     subject.run(peer.start)
     pending = [subject.submit(call) for call in (subject.write, subject.read, subject.wait)]
-    raft = peer._running() if subject.is_raft else peer._node.peer
+    raft = peer._threaded() if subject.is_raft else peer._node.peer
     raft.call_soon(lambda: 1 / 0)
     for call in pending:
         assert "the peer has failed: division by zero" in str(call.exception(WAIT_TIMEOUT_S))

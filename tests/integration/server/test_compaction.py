@@ -17,7 +17,7 @@ import pytest
 
 from support.local_cluster import RELAXED_TIMEOUTS, SECRET, cluster_settings, wait_for
 from support.logs import make_entry
-from support.virtual_cluster import VirtualCluster, settings_of
+from support.virtual_cluster import VirtualCluster
 from zmqraft.api import SnapshotBase, SnapshotContext, StateMachineBase
 from zmqraft.cli import main
 from zmqraft.client import SnapshotChunk, ZmqRaftClient
@@ -34,7 +34,6 @@ from zmqraft.protocol import EntryBatch, EntryType, LogEntry, encode_json, new_r
 from zmqraft.server.config.settings import CompactSettings, Settings
 from zmqraft.server.engine.engine import Engine
 from zmqraft.server.engine.startup import open_raft
-from zmqraft.server.runtime.applier import CaptureHandler
 from zmqraft.server.runtime.builder import build_peer
 from zmqraft.server.runtime.compaction import Compactor, configuration_at, rechunk
 from zmqraft.server.runtime.peer import ZmqRaft
@@ -538,7 +537,7 @@ class ManualHost:
         self.jobs: deque[tuple[Callable[[], Any], Callable[[Any], None]]] = deque()
         self.index = 0
 
-    def capture_snapshot(self, on_captured: CaptureHandler) -> None:
+    def capture_snapshot(self, on_captured: Callable[[int, bytes], None]) -> None:
         on_captured(self.index, b"state at %d" % self.index)
 
     def in_background(
@@ -558,16 +557,12 @@ def test_leader_snapshot_overtakes_compaction() -> None:
         cluster.commit(b"%d" % number)
     peer = cluster.peers["1"]
     log, host = peer.log, ManualHost()
-    compactor = Compactor(settings_of("1", ["1"]), peer.running, log)
-    compactor.attach(host)
+    compactor = Compactor(peer.running, host, None, lambda: False, lambda index: None)
     host.index = 5
     future = compactor.request(force=True, install=False)
     compactor.tick(0.0)
-    # The first job looks for a snapshot to install. The second one writes the new snapshot.
-    for _ in range(2):
-        work, done = host.jobs.popleft()
-        done(work())
-        compactor.tick(10.0)
+    write, written = host.jobs.popleft()
+    written(write())
     place, placed = host.jobs.popleft()
     result = place()
     receiver = log.begin_receive(9, log.term_at(9) or 0, 3, SnapshotContext())

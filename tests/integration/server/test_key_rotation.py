@@ -232,15 +232,15 @@ def test_peer_rejects_own_replaced_key(tmp_path: Path) -> None:
     settings = cluster_settings(tmp_path, 3, keys=tmp_path / "keys")
     members = tuple((each.id, each.url) for each in settings)
     with contextlib.closing(build_peer(settings[0])) as peer:
-        host = peer._host
-        assert host._access is not None
-        own = host._access.keys.public
-        assert own in host._access.roles
+        sockets = peer._opened._sockets
+        assert sockets._access is not None
+        own = sockets._access.keys.public
+        assert own in sockets._access.roles
         replaced = ("1", with_key(settings[0].url, "0" * 64))
         peer.engine.raft.configurations = ConfigurationHistory(ClusterConfiguration((replaced, *members[1:])), 1)
-        host._update_member_keys()
-        assert own not in host._access.roles
-        assert "0" * 64 in host._access.roles
+        sockets.update_keys()
+        assert own not in sockets._access.roles
+        assert "0" * 64 in sockets._access.roles
 
 
 def test_rejects_changes_that_would_partition_members(tmp_path: Path) -> None:

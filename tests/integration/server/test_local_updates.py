@@ -25,7 +25,7 @@ from zmqraft.client import ZmqRaftClient
 from zmqraft.errors import LocalProtocolError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, new_request_id
 from zmqraft.server import ZmqRaft, build_peer
-from zmqraft.server.runtime.local_updates import LocalUpdates
+from zmqraft.server.runtime.local_updates import InternalClient, LocalUpdates
 
 
 class Sum(StateMachineBase):
@@ -142,9 +142,9 @@ def test_read_waits_for_missing_entries() -> None:
     blocked = (leader.id, follower.id)
     cluster.network.filter = lambda is_reply, source, target, _: is_reply or (source, target) != blocked
     request_id = new_request_id(leader.wall_seconds())
-    update = leader.local_updates.update(encode_command("put", "x", 1), request_id, None)
+    update = leader.host.local_updates.update(encode_command("put", "x", 1), request_id, None)
     cluster.run_until(update.done)
-    reading = follower.local_updates.read_index(None)
+    reading = follower.host.local_updates.read_index(None)
     cluster.run(0.05)
     assert not reading.done()
     cluster.network.filter = None
@@ -161,7 +161,7 @@ def test_joined_peers_find_leader_without_first_member(restarts: bool) -> None:
     cluster.run_until(cluster.leader)
     for peer in joined:
         # Their clients learn the members when there is only one.
-        cluster.run_until(peer.local_updates.read_index(None).done)
+        cluster.run_until(peer.host.local_updates.read_index(None).done)
     operator = SimulatedClient(cluster, "operator", Random(0))
     operator.stop()
     operator.change_members("123")
@@ -172,7 +172,7 @@ def test_joined_peers_find_leader_without_first_member(restarts: bool) -> None:
             cluster.kill(peer.id)
             cluster.start(peer.id)
     for peer in joined:
-        reading = peer.local_updates.read_index(None)
+        reading = peer.host.local_updates.read_index(None)
         cluster.run_until(reading.done)
         assert reading.result() >= 1
 
@@ -230,7 +230,7 @@ def test_callers_get_state_machine_failure(tmp_path: Path) -> None:
 def test_reply_races_with_apply(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The result is not lost if the leader's reply arrives just before this peer records it."""
     (settings,) = cluster_settings(tmp_path, 1)
-    updates, committing, request_id = LocalUpdates(settings, 0), Future[int](), new_request_id()
+    updates, committing, request_id = LocalUpdates(settings, 0, InternalClient), Future[int](), new_request_id()
     monkeypatch.setattr(ZmqRaftClient, "submit_update", lambda *_, **__: committing)
     with contextlib.closing(updates):
         result = updates.update(b"1", request_id, None)
@@ -247,7 +247,7 @@ def test_reply_races_with_apply(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 
 def test_entry_covered_by_snapshot_has_no_result(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (settings,) = cluster_settings(tmp_path, 1)
-    updates, committing = LocalUpdates(settings, 0), Future[int]()
+    updates, committing = LocalUpdates(settings, 0, InternalClient), Future[int]()
     monkeypatch.setattr(ZmqRaftClient, "submit_update", lambda *_, **__: committing)
     request_id = new_request_id()
     future = updates.update(b"data", request_id, None)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import dataclasses
 import errno
@@ -101,14 +100,6 @@ def test_context_manager_lifecycle(settings: Settings) -> None:
     peer.close()
 
 
-def test_async_context_manager_lifecycle(settings: Settings) -> None:
-    async def main() -> str:
-        async with build_peer(settings) as peer:
-            return peer.state
-
-    assert asyncio.run(main()) in ("candidate", "leader")
-
-
 def test_invalid_wait_index_does_not_stop_peer(settings: Settings) -> None:
     with build_peer(settings) as peer:
         with pytest.raises(LocalProtocolError):
@@ -187,7 +178,7 @@ def test_entry_without_client_takes_one_iteration(settings: Settings, monkeypatc
         )
         for index in range(2, 52):
             update = [LOCAL_IDENTITY, new_request_id(), REQUEST_UPDATE, SECRET, b"data"]
-            peer.call_soon(partial(engine.receive, update, peer.now(), peer.wall_seconds()))
+            peer.call_soon(partial(engine.receive, update, peer._host.now(), peer._host.wall_seconds()))
             wait_for(lambda index=index: engine.last_applied == index, "the entry")  # type: ignore[misc]
     # Timers cause a few more iterations per second.
     assert 50 <= len(iterations) < 75 + 20 * (iterations[-1] - iterations[0])
@@ -197,7 +188,7 @@ def test_entry_without_client_takes_one_iteration(settings: Settings, monkeypatc
 def test_io_threads_use_batch_policy_under_load(settings: Settings) -> None:
     def policies() -> set[int]:
         """Return the scheduling policies of the threads."""
-        return {os.sched_getscheduler(task) for task in peer._host._sockets.io_threads.ids}
+        return {os.sched_getscheduler(task) for task in peer._opened._sockets.io_threads.ids}
 
     with build_peer(settings) as peer, ZmqRaftClient(settings.url, secret=SECRET) as client:
         client.request_update(None, b"alone")
@@ -244,20 +235,6 @@ def test_finds_io_threads_while_other_threads_exit() -> None:
         ending.set()
         for starter in starters:
             starter.join()
-
-
-@pytest.mark.skipif(not hasattr(os, "SCHED_BATCH"), reason="needs Linux")
-def test_commit_only_iterations_keep_io_thread_policy() -> None:
-    with zmq.Context() as context:
-        threads = IoThreads(context)
-        with context.socket(zmq.PAIR) as receiver, context.socket(zmq.PAIR) as sender:
-            sender.connect(f"tcp://127.0.0.1:{receiver.bind_to_random_port('tcp://127.0.0.1')}")
-            sender.send(b"")
-            # At least one thread is now running and has set its name.
-            receiver.recv()
-        for entry_count, policy in ((100, os.SCHED_BATCH), (0, os.SCHED_BATCH), (1, os.SCHED_OTHER)):
-            threads.update_policy(entry_count)
-            assert {os.sched_getscheduler(task) for task in threads.ids} == {policy}
 
 
 def test_slow_state_machine_does_not_stall_peer(tmp_path: Path) -> None:

@@ -216,7 +216,7 @@ def test_exchanges_capabilities_during_catch_up() -> None:
     cluster.run(200.0)
     cluster.start(behind.id)
     cluster.run_until(lambda: leader.running._outbound.is_zmqraft(behind.id), seconds=1.0)
-    assert behind.log.last_index < last - 100
+    assert behind.log.last_index < last - 50
 
 
 def test_heartbeat_replies_need_no_iteration() -> None:

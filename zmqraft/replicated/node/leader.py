@@ -40,7 +40,7 @@ from zmqraft.replicated.node.watches import Watches, read_table
 from zmqraft.replicated.node.worker import Steps, Worker
 from zmqraft.replicated.store.records import Store
 from zmqraft.replicated.store.view import View
-from zmqraft.server.engine.exclusive import ExclusiveHandle
+from zmqraft.server.runtime.host import Host
 
 #: Seconds for which a request for entries waits for new ones. Clients retransmit after 0.5 s.
 POLL_TIMEOUT: Final = 0.4
@@ -95,7 +95,7 @@ class _Pending:
 class Leader:
     """Create it once the replica has applied an entry of the current term, so that ``state`` is the end of the log."""
 
-    def __init__(self, services: Services, peer: ExclusiveHandle, start_worker: StartWorker, state: State) -> None:
+    def __init__(self, services: Services, peer: Host, start_worker: StartWorker, state: State) -> None:
         self.term = state.position.term
         #: The stores after the entries that are not applied yet, by term and index.
         self.speculative: dict[tuple[int, int], Store] = {}

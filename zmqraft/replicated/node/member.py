@@ -38,7 +38,8 @@ from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import SNAPSHOT_MAGIC, SnapshotLoader, Store
 from zmqraft.replicated.store.schema import Age, age_of, read_schema
 from zmqraft.server.config.settings import ObjectLimits
-from zmqraft.server.engine.exclusive import ExclusiveHandle, ExclusiveStateMachine
+from zmqraft.server.engine.engine import Changes
+from zmqraft.server.runtime.host import Host, HostedMachine
 
 logger = logging.getLogger(__name__)
 
@@ -78,10 +79,12 @@ class Threads(Protocol):
         """Start a `Worker`."""
 
 
-class Member(ExclusiveStateMachine):
+class Member(HostedMachine):
     """``on_change`` is called in any thread after the replica or ``route`` has changed."""
 
-    inline_size_max = 64 * 1024
+    inline_size_max: int = 64 * 1024
+    # A request takes a hundred times as long as a raw update.
+    message_count_max = 256
 
     def __init__(
         self, peer_id: str, catalog: Catalog, limits: ObjectLimits, threads: Threads, on_change: Callable[[], None]
@@ -90,15 +93,15 @@ class Member(ExclusiveStateMachine):
         self.manifest = manifests.encode(catalog)
         #: None until the peer has started.
         self.route: Route | None = None
-        #: The index of the last entry that the local log has delivered.
-        self.delivered_index = 0
+        # The index of the last entry that the local log has delivered. After a repair, the replica can be elsewhere.
+        self._delivered_index = 0
         #: The stored names that this code lacks, for the status.
         self.orphans: list[str] = []
         #: Whether the code has passed the check at startup. Later data cannot stop a process that is serving.
         self.is_verified = False
         #: Why this leader of a restored cluster serves no requests yet, or None.
         self.restore_wait: str | None = None
-        self.peer: ExclusiveHandle | None = None
+        self.peer: Host | None = None
         self._id = peer_id
         self._catalog = catalog
         self._limits = limits
@@ -113,6 +116,10 @@ class Member(ExclusiveStateMachine):
         self._logged_split: str | None = None
 
     @property
+    def last_applied(self) -> int:
+        return self._delivered_index
+
+    @property
     def has_failed(self) -> bool:
         """Whether the replica needs a repair."""
         return self.replica.failure is not None
@@ -120,7 +127,7 @@ class Member(ExclusiveStateMachine):
     @property
     def _can_snapshot(self) -> bool:
         """Whether the replica is healthy and level with the local log. After a repair, it can be behind or ahead."""
-        return not self.has_failed and self.replica.state.position.log_index == self.delivered_index
+        return not self.has_failed and self.replica.state.position.log_index == self._delivered_index
 
     @property
     def abandoned_threads(self) -> int:
@@ -138,11 +145,7 @@ class Member(ExclusiveStateMachine):
 
     def fail(self, error: BaseException) -> None:
         """Stop the peer. Thread-safe."""
-
-        def stop_peer() -> None:
-            raise error
-
-        self._peer.call_soon(stop_peer)
+        self._peer.fail(error)
 
     def resume_from(self, state: State) -> None:
         """Repair the replica with a copy of the leader's state. Thread-safe."""
@@ -151,7 +154,7 @@ class Member(ExclusiveStateMachine):
 
     def _apply_missed(self) -> None:
         """Apply the entries that were delivered during a repair. The leader may be gone, or be this peer by now."""
-        log, index, last = self._peer.engine.log, self.replica.state.position.log_index, self.delivered_index
+        log, index, last = self._peer.engine.log, self.replica.state.position.log_index, self._delivered_index
         if self.has_failed or index >= last:
             return
         if index < log.snapshot.index:
@@ -176,18 +179,18 @@ class Member(ExclusiveStateMachine):
 
     def apply_entries(self, entries: EntryBatch, term: int) -> None:
         # Set first, so that a concurrent repair cannot end before these entries.
-        self.delivered_index = entries.last_index
+        self._delivered_index = entries.last_index
         leader = self._leader
         self.replica.apply(entries, {} if leader is None else leader.speculative)
 
     def snapshot(self) -> Iterable[bytes]:
         position, store = self.replica.state
-        if self.replica.failure is not None or position.log_index != self.delivered_index:
+        if self.replica.failure is not None or position.log_index != self._delivered_index:
             raise ReplicaFailedError("the replica is being repaired")
         return itertools.chain([SNAPSHOT_MAGIC], store.parts())
 
     def restore(self, snapshot: SnapshotBase) -> None:
-        self.delivered_index = snapshot.index
+        self._delivered_index = snapshot.index
         try:
             state = _load(snapshot)
         except CorruptionError as error:
@@ -195,7 +198,7 @@ class Member(ExclusiveStateMachine):
         else:
             self.replica.replace(state, force=False)
 
-    def try_restore(self, snapshot: SnapshotBase) -> bool:
+    def on_deferred_snapshot(self, snapshot: SnapshotBase) -> bool:
         try:
             state = _load(snapshot)
         except CorruptionError as error:
@@ -203,7 +206,7 @@ class Member(ExclusiveStateMachine):
                 "%s: replaying the log instead of the snapshot of entry %d: %s", self._id, snapshot.index, error
             )
             return False
-        self.delivered_index = snapshot.index
+        self._delivered_index = snapshot.index
         self.replica.replace(state, force=False)
         return True
 
@@ -213,13 +216,13 @@ class Member(ExclusiveStateMachine):
     def retention_reason(self, index: int) -> str | None:
         position, store = self.replica.state
         # After a repair, the replica can be ahead of the local log.
-        state = State(position._replace(log_index=min(position.log_index, self.delivered_index)), store)
+        state = State(position._replace(log_index=min(position.log_index, self._delivered_index)), store)
         is_retained = self._history.retains(index, state, self._peer.wall_seconds())
         return f"the entries up to {index} are part of the retained history" if is_retained else None
 
     # --- the peer's thread --------------------------------------------------------------------------------------------
 
-    def start(self, peer: ExclusiveHandle) -> None:  # type: ignore[override]
+    def start(self, peer: Host) -> None:
         settings, random = peer.settings, self._threads.random
         self._own_caller = Caller("" if settings.keys is None else settings.keys.public, self._id, KeyRole.PEER)
         self._invoker = Invoker(self._id, self._limits, peer.now)
@@ -238,7 +241,7 @@ class Member(ExclusiveStateMachine):
         )
         self._may_create_cluster = peer.engine.log.last_index == 0
         self.peer = self._peer = peer
-        self.on_leader_change()
+        self._update_route()
 
     def _verify(self, store: Store) -> None:
         if not self.is_verified:
@@ -261,7 +264,10 @@ class Member(ExclusiveStateMachine):
             size += len(operation.calls) * _CALL_SIZE
         return self._dispatch(Request(operation, caller, route, lambda frame: self._peer.send(route, [frame]), size))
 
-    def on_leader_change(self) -> None:
+    def on_changes(self, changes: Changes) -> None:
+        self._update_route()
+
+    def _update_route(self) -> None:
         engine, raft = self._peer.engine, self._peer.engine.raft
         urls = {key: url for key, url in self._peer.settings.link_urls(engine.known_urls).items() if key != self._id}
         self._log_new_cluster()
@@ -313,7 +319,8 @@ class Member(ExclusiveStateMachine):
             self._release(math.inf)
 
     def _start_worker(self, name: str, steps: Steps[None]) -> Worker:
-        self._workers.append(worker := self._threads.start_worker(f"zmqraft {self._id} {name}", steps, self.fail))
+        worker = self._threads.start_worker(f"zmqraft {self._id} {name}", steps, self._peer.fail)
+        self._workers.append(worker)
         return worker
 
     @property

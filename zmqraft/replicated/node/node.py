@@ -460,7 +460,7 @@ class Node:
         while True:
             while member.replica.failure is None:
                 yield math.inf
-            index = max(member.delivered_index, member.replica.state.position.log_index)
+            index = max(member.last_applied, member.replica.state.position.log_index)
             member.resume_from((yield from self._copy_state(index)))
             logger.warning("%s: repaired the objects with a copy from the leader", self.id)
             # Otherwise, a restart could replay the same failure. This fails until the replica and the log are level.

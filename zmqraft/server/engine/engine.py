@@ -1,7 +1,7 @@
 """The sans-I/O server: the Raft core, storage, and the handling of peer and client requests.
 
 Frames and the current time go in, and frames come out. Equal inputs, times and seeds produce equal outputs, so the
-simulator runs the same code as a real peer. `HostLoop` drives the engine. In each iteration it passes in the received
+simulator runs the same code as a real peer. `Host` drives the engine. In each iteration it passes in the received
 messages, calls `Engine.begin_iteration` and `Engine.finish_iteration`, and collects the output of the ``take_*``
 methods. If any of these calls raises, the peer has failed and must send nothing more.
 
@@ -73,7 +73,7 @@ _FAST_PATH_TYPES = {
 _OBJECT_FRAMES_MAX = 2
 #: Handler for messages to the state machine. Arguments: (identity, message id), type, frames after the secret.
 MessageHandler = Callable[[tuple[bytes, bytes], bytes, Sequence[bytes]], object]
-#: Handler for requests to an exclusive state machine. See `ExclusiveStateMachine.on_request`.
+#: Handler for requests to an exclusive state machine. See `HostedMachine.on_request`.
 RequestHandler = Callable[[tuple[bytes, bytes], bytes, Sequence[bytes], Caller], bool | None]
 
 
@@ -217,6 +217,11 @@ class Engine:
     def last_applied(self) -> int:
         """The last index that the state machine has applied."""
         return self._clients.last_applied
+
+    @property
+    def waiting_count(self) -> int:
+        """The number of updates whose clients wait for the commit."""
+        return self._clients.waiting_count
 
     @property
     def cluster_id(self) -> str | None:

@@ -18,7 +18,8 @@ from zmqraft.errors import ConfigurationError
 from zmqraft.protocol import EntryBatch
 from zmqraft.protocol.url import split_key
 from zmqraft.server.config.settings import Settings
-from zmqraft.server.runtime.peer import ZmqRaft
+from zmqraft.server.runtime.host import HostedMachine
+from zmqraft.server.runtime.peer import Parts, ZmqRaft
 from zmqraft.server.runtime.repair import open_repaired
 from zmqraft.server.transport.broadcast import BroadcastStateMachine
 from zmqraft.storage import OS_FILE_SYSTEM, FileLog, FileSystem, RaftPersistence, StatePersistence, lock_directory
@@ -72,7 +73,7 @@ def make_state_machine(settings: Settings) -> StateMachineBase:
 def build_peer(
     settings: Settings,
     *,
-    state_machine: Callable[[Settings], StateMachineBase] = make_state_machine,
+    state_machine: Callable[[Settings], StateMachineBase | HostedMachine] = make_state_machine,
     persistence: Callable[[Settings], PersistenceBase] = open_persistence,
     log: Callable[[Settings], LogBase] = open_log,
     random: Random | None = None,
@@ -102,16 +103,28 @@ def build_peer(
         StorageError: The data cannot be read or written.
         ClosedError: ``stopped`` returned True.
     """
+    parts = open_parts(settings, state_machine, persistence, log, stopped, while_locked)
+    return ZmqRaft(settings, parts, random=random)
+
+
+def open_parts(
+    settings: Settings,
+    state_machine: Callable[[Settings], StateMachineBase | HostedMachine],
+    persistence: Callable[[Settings], PersistenceBase],
+    log: Callable[[Settings], LogBase],
+    stopped: Callable[[], bool],
+    while_locked: contextlib.AbstractContextManager[object] | None = None,
+) -> Parts:
+    """Return the open parts of a peer. See `build_peer` for the arguments and the errors."""
     with contextlib.ExitStack() as stack:
-        resources = stack.enter_context(contextlib.ExitStack())
-        resources.callback(lock_directory(settings.data.directory).close)
+        stack.callback(lock_directory(settings.data.directory).close)
         if (settings.data.directory / RESTORING).exists():
             raise ConfigurationError(
                 f"a restore to {settings.data.directory} was interrupted; run zmqraft restore again, or delete that "
                 "directory to start without data"
             )
         if while_locked is not None:
-            resources.enter_context(while_locked)
+            stack.enter_context(while_locked)
         state = persistence(settings)
         stack.callback(state.close)
         settings = _check_cluster(settings, state)
@@ -123,15 +136,13 @@ def build_peer(
                 "restore the file or, if it is lost, delete the whole data directory to resync from the other peers"
             )
         machine = state_machine(settings)
-        if not isinstance(machine, StateMachineBase):
+        if not isinstance(machine, (StateMachineBase, HostedMachine)):
             raise ConfigurationError(
                 f"a state machine must be a zmqraft.api.StateMachineBase, not {type(machine).__name__}. For async "
                 "methods, use zmqraft.asyncio.build_peer"
             )
         stack.callback(machine.close)
-        peer = ZmqRaft(settings, entries, state, machine, random=random, resources=resources)
-        stack.pop_all()
-        return peer
+        return Parts(settings, entries, state, machine, stack.pop_all())
 
 
 def _check_cluster(settings: Settings, state: PersistenceBase) -> Settings:

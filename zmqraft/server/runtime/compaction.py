@@ -33,10 +33,7 @@ from zmqraft.api import LogBase, PeersValue, SnapshotBase, SnapshotContext
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.errors import ClosedError, ConfigurationError, StorageError
 from zmqraft.protocol import decode_json
-from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.engine import Engine
-from zmqraft.server.engine.exclusive import ExclusiveStateMachine
-from zmqraft.server.runtime.applier import CaptureHandler
 from zmqraft.storage import SnapshotFile
 
 logger = logging.getLogger(__name__)
@@ -54,14 +51,16 @@ _PAUSE_RATIO = 2.0
 #: The number of request ids copied per iteration, which takes about a millisecond.
 _IDS_PER_ITERATION = 32768
 
+#: The result of `StateMachineBase.snapshot`: the state at one point in time.
+CapturedState = bytes | Iterable[bytes] | None
 _Result = TypeVar("_Result")
 
 
 class CompactionHost(Protocol):
     """The services that a `Compactor` requires from its peer. All callbacks run in the peer's thread."""
 
-    def capture_snapshot(self, on_captured: CaptureHandler) -> None:
-        """See `Applier.capture_snapshot`."""
+    def capture_snapshot(self, on_captured: Callable[[int, CapturedState | Exception], None]) -> None:
+        """Report the last applied index and the state there, or the exception that the state machine has raised."""
 
     def in_background(
         self,
@@ -108,32 +107,32 @@ _Steps = Generator["Callable[[], Any] | None", Any, int]
 class Compactor:
     """Runs the compactions of one peer. Create it before the engine's first iteration.
 
-    Only `request` and `close` may be called from other threads. An ``exclusive`` state machine can trigger and defer
-    compactions. ``restored`` is its result of `restore_at_startup`.
+    Only `request` and `close` may be called from other threads. ``deferred`` is a snapshot from before the restart that
+    has not replaced its entries yet. The last two arguments are those methods of `HostedMachine`.
     """
 
     def __init__(
         self,
-        settings: Settings,
         engine: Engine,
-        log: LogBase,
-        exclusive: ExclusiveStateMachine | None = None,
-        restored: SnapshotBase | None = None,
+        host: CompactionHost,
+        deferred: SnapshotBase | None,
+        wants_snapshot: Callable[[], bool],
+        retention_reason: Callable[[int], str | None],
     ) -> None:
+        settings = engine.settings
         self._id = settings.id
-        self._exclusive = exclusive
+        self._host = host
+        self._wants_snapshot = wants_snapshot
+        self._retention_reason = retention_reason
         self._compact = settings.data.compact
         self._external_path = settings.data.compact_install_path
         self._engine = engine
-        self._log = log
+        self._log = engine.log
         # The configuration in effect before the first log entry, and its index.
         index, configuration = engine.raft.configurations.base
         self._base = (configuration, index)
-        self._host: CompactionHost
         # A complete snapshot whose compaction is deferred.
-        self._deferred = None if restored is log.snapshot else restored
-        # A snapshot that could not be restored must not be found again, since it would replace the entries.
-        self._has_searched = exclusive is not None
+        self._deferred = deferred
         # The job in progress.
         self._job: _Job | None = None
         self._next_check = -math.inf
@@ -144,10 +143,6 @@ class Compactor:
         self._lock = threading.Lock()
         self._requests: deque[_Job] = deque()
         self._closed = threading.Event()
-
-    def attach(self, host: CompactionHost) -> None:
-        """Set the host. Call this before `tick`."""
-        self._host = host
 
     def on_snapshot_installed(self) -> None:
         """Handle the replacement of the log by a leader's snapshot."""
@@ -196,9 +191,7 @@ class Compactor:
 
     def _begin_next(self, now: float) -> None:
         deferred = self._deferred
-        if not self._has_searched:
-            self._begin(_Job(), self._find_deferred)
-        elif self._requests:
+        if self._requests:
             with self._lock:
                 job = self._requests.popleft()
             self._begin(job, self._install if job.install else self._compact_from_state)
@@ -269,25 +262,17 @@ class Compactor:
         if index > self._log.prune_index and (legacy := self._engine.zmq_raft_members()):
             names = " and ".join(legacy)
             return f"the request ids up to entry {index} must expire first, because {names} might be running zmq-raft"
-        return None if self._exclusive is None else self._exclusive.retention_reason(index)
+        return self._retention_reason(index)
 
     def _is_due(self, now: float) -> bool:
         compact, log, applied = self._compact, self._log, self._engine.last_applied
         if self._is_unsupported or now < self._retry_at or applied <= log.snapshot.index:
             return False
-        if self._exclusive is not None and self._exclusive.wants_snapshot():
+        if self._wants_snapshot():
             return True
         return compact.after_entries is not None and applied - log.snapshot.index >= compact.after_entries
 
     # --- steps --------------------------------------------------------------------------------------------------------
-
-    def _find_deferred(self, job: _Job) -> _Steps:
-        """Look for a deferred snapshot from before the restart."""
-        snapshot = yield self._log.find_snapshot
-        self._has_searched = True
-        if snapshot is not None and snapshot.index > self._log.snapshot.index:
-            self._deferred = snapshot
-        return self._log.snapshot.index
 
     def _prune(self, job: _Job, remove: Callable[[], None]) -> _Steps:
         yield remove
@@ -411,7 +396,7 @@ class Compactor:
             yield from external.chunks(_CHUNK_SIZE)
 
     def _check_external(self, index: int, term: int, *, force: bool) -> None:
-        """Raise ValueError if the external snapshot cannot be installed, or _NotYetError if it must be deferred."""
+        """Raise ValueError if the external snapshot cannot be installed, or _DeferredError if it must be deferred."""
         log, label = self._log, f"{self._external_path} (index {index})"
         if index <= log.snapshot.index:
             raise ValueError(f"{label} is not newer than the log's snapshot (index {log.snapshot.index})")

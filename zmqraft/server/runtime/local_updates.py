@@ -92,15 +92,14 @@ class InternalClient(ZmqRaftClient):
 class LocalUpdates:
     """Tracks local updates and reads until they are applied.
 
-    Thread-safe, but only the applying thread may call `on_apply` and `on_restore`. ``cluster_id`` returns the id of the
-    peer's cluster, so that updates are never sent to another cluster.
+    Thread-safe, but only the applying thread may call `on_apply` and `on_restore`. ``connect`` is `Platform.connect`.
     """
 
     def __init__(
-        self, settings: Settings, last_applied: int, cluster_id: Callable[[], str | None] = lambda: None
+        self, settings: Settings, last_applied: int, connect: Callable[[list[tuple[str, str]]], InternalClient]
     ) -> None:
         self._settings = settings
-        self._cluster_id = cluster_id
+        self._connect = connect
         #: The last applied index. The engine's copy lags slightly behind.
         self.last_applied = last_applied
         self._peer_urls = settings.link_urls(dict(settings.peer_urls))
@@ -200,7 +199,7 @@ class LocalUpdates:
         for future in futures:
             _fail(future, self._closed_error())
 
-    def known_peers(self) -> list[tuple[str, str]]:
+    def _known_peers(self) -> list[tuple[str, str]]:
         """Return the ``(id, url)`` pairs that a new client should query for the leader, in order."""
         members = self._peer_urls
         urls = self._settings.link_urls(dict(self._settings.peer_urls)) | members
@@ -208,19 +207,12 @@ class LocalUpdates:
         # they may have been removed.
         return sorted(urls.items(), key=lambda peer: (peer[0] != self._settings.id, peer[0] not in members))
 
-    def connect(self) -> InternalClient:
-        """Return a new client. The simulator overrides this."""
-        settings = self._settings
-        client = InternalClient(self.known_peers(), settings.local_urls, secret=settings.secret, keys=settings.keys)
-        client.pin_cluster(self._cluster_id())
-        return client
-
     def _open_client(self) -> InternalClient:
         check_process(self._process_id, "peer")
         with self._lock:
             self._check_open()
             if self._client is None:
-                self._client = self.connect()
+                self._client = self._connect(self._known_peers())
             return self._client
 
     def _check_open(self) -> None:

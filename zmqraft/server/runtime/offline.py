@@ -30,12 +30,11 @@ from zmqraft.errors import ConfigurationError, CorruptionError, StorageError, Zm
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, encode_json, new_request_id
 from zmqraft.protocol.url import parse_url
 from zmqraft.server.config.settings import DataSettings, PeerAddress, Settings
-from zmqraft.server.engine.exclusive import check_data
 from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.server.engine.startup import recover_configurations
-from zmqraft.server.runtime.applier import explain_failure
 from zmqraft.server.runtime.builder import RESTORING, open_log, open_persistence
 from zmqraft.server.runtime.compaction import configuration_at, rechunk
+from zmqraft.server.runtime.host import check_data, explain_failure
 from zmqraft.storage import OS_FILE_SYSTEM, FileLog, FileSystem, SnapshotFile, StatePersistence, lock_directory
 from zmqraft.storage.fs.failure import wrap_os_errors
 from zmqraft.storage.fs.overlay import OverlayFileSystem
@@ -186,7 +185,7 @@ def _compact(settings: Settings, log: FileLog, machine: StateMachineBase, index:
     if machine.last_applied > index:
         raise ConfigurationError(f"compaction index {index} is below the last applied index {machine.last_applied}")
     with contextlib.closing(open_persistence(settings)) as persistence:
-        check_data(settings, machine, log, persistence)
+        check_data(settings, log, persistence, is_exclusive=False)
         term = persistence.current_term
         config_index, configuration = recover_configurations(settings, log, persistence).base
     first_index = max(machine.last_applied, log.snapshot.index) + 1

@@ -21,7 +21,6 @@ from zmqraft.protocol.connections import source_of
 from zmqraft.protocol.keys import ANONYMOUS
 from zmqraft.protocol.outgoing import DEAD_CONNECTION_TIMEOUTS, set_options
 from zmqraft.protocol.url import is_loopback
-from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.engine import Engine
 from zmqraft.server.engine.peers.outbound import LinkAction
 from zmqraft.server.transport import connection_limits as limits
@@ -31,10 +30,8 @@ from zmqraft.server.transport.rpc_socket import ZmqRpcSocket
 
 logger = logging.getLogger(__name__)
 
-#: Maximum number of messages read from the ROUTER per iteration, so that a flood cannot delay heartbeats.
+#: Maximum number of messages that a follower reads from the ROUTER per iteration.
 _DRAIN_MAX = 4096
-#: The same for the leader of an exclusive state machine, whose requests take a hundred times as long as updates.
-_EXCLUSIVE_DRAIN_MAX = 256
 #: Number of malformed messages per `_LIMITS_INTERVAL` at which a client is disconnected.
 _MALFORMED_MAX = 16
 #: Maximum number of replies queued for a slow client. Further replies are dropped, and the client retries.
@@ -48,7 +45,9 @@ _LIMITS_INTERVAL = 0.2
 _FLOOD_INTERVAL = 0.005
 #: Minimum seconds between connection counts. Counting thousands of connections takes several milliseconds.
 _COUNT_INTERVAL = 10.0
-#: Entries per iteration at which the I/O threads switch to SCHED_BATCH, trading latency for throughput.
+#: Seconds between updates of the accepted keys.
+_KEYS_INTERVAL = 1.0
+#: Entries per batch at which the I/O threads switch to SCHED_BATCH, trading latency for throughput.
 _BUSY_ENTRIES_MIN = 32
 _ALL_ANONYMOUS = itertools.repeat(ANONYMOUS)
 
@@ -81,9 +80,9 @@ class IoThreads:
         return thread_ids
 
     def update_policy(self, entry_count: int) -> None:
-        """Adapt the policy to the number of entries just appended. A count of 0 leaves it unchanged."""
+        """Adapt the policy to the number of entries in the latest batch."""
         is_busy = entry_count >= _BUSY_ENTRIES_MIN
-        if not entry_count or is_busy is self._is_busy or not hasattr(os, "SCHED_BATCH"):
+        if is_busy is self._is_busy or not hasattr(os, "SCHED_BATCH"):
             return
         self._is_busy = is_busy
         for thread_id in self.ids:
@@ -98,26 +97,28 @@ class PeerSockets:
     Only `wake` is thread-safe.
 
     Args:
-        settings: The peer settings.
         engine: Receives the messages.
-        access: The roles by public key, or None if connections are not authenticated.
         on_wake: Called by `receive` after a `wake`, with its ``iterate``. Returns whether a full iteration is required.
+        leader_count_max: The number of messages that a leader reads from the ROUTER per iteration.
     """
 
     router: zmq.Socket[bytes]
     io_threads: IoThreads
 
-    def __init__(
-        self, settings: Settings, engine: Engine, access: Access | None, on_wake: Callable[[bool], bool]
-    ) -> None:
-        self._settings = settings
+    def __init__(self, engine: Engine, on_wake: Callable[[bool], bool], leader_count_max: int) -> None:
+        self._settings = settings = engine.settings
         self._engine = engine
-        self._access = access
         self._on_wake = on_wake
+        self._leader_count_max = leader_count_max
+        # The roles by public key, or None if connections are not authenticated.
+        self._access = None
+        if settings.keys is not None:
+            self._access = Access(settings.keys, allow_plaintext=settings.plain_url is not None)
+        self.update_keys()
         self._message_size_max = settings.message_size_max
         #: Milliseconds that closing the ROUTER waits for unsent replies.
         self.linger_ms = 0
-        self.authenticator: ZapAuthenticator | None = None
+        self._authenticator: ZapAuthenticator | None = None
         self._wake_reader, self._wake_writer = os.pipe()
         os.set_blocking(self._wake_reader, False)
         os.set_blocking(self._wake_writer, False)
@@ -134,7 +135,7 @@ class PeerSockets:
         # Set when memory use has grown, possibly because a client is sending an oversized message.
         self._must_check_sizes = False
         self._is_flooded = False
-        self._next_connection_check = self._next_client_check = self._next_count = -math.inf
+        self._next_connection_check = self._next_client_check = self._next_key_check = self._next_count = -math.inf
         # The number of connections per remote address.
         self._connections: dict[str, int] = {}
 
@@ -144,7 +145,7 @@ class PeerSockets:
         self._context = stack.enter_context(zmq.Context())
         self.io_threads = IoThreads(self._context)
         if self._access is not None:
-            self.authenticator = stack.enter_context(ZapAuthenticator(self._context, self._access, settings.id))
+            self._authenticator = stack.enter_context(ZapAuthenticator(self._context, self._access, settings.id))
         self.router = router = self._context.socket(zmq.ROUTER)
         stack.callback(lambda: router.close(self.linger_ms))
         stack.callback(self._close_links)
@@ -188,7 +189,7 @@ class PeerSockets:
             link.close()
 
     def wake(self, iterate: bool = True) -> None:
-        """Interrupt `receive`. With ``iterate``, a full iteration follows, whatever ``on_wake`` returns."""
+        """Interrupt `receive`, which passes ``iterate`` to ``on_wake``."""
         # Hold the lock so that `close` cannot close the descriptor during the write. BlockingIOError means that the
         # pipe is full, so a wake-up is already pending.
         with self._wake_lock, contextlib.suppress(BlockingIOError):
@@ -217,7 +218,7 @@ class PeerSockets:
         if self._wake_reader in readable:
             with contextlib.suppress(BlockingIOError):
                 has_work = _ITERATE in os.read(self._wake_reader, 65536)
-            has_work = self._on_wake(has_work) or has_work
+            has_work = self._on_wake(has_work)
         for peer_id, link in self._links.items():
             if is_idle or link.socket in readable:
                 if link.has_pending and link.flush():
@@ -236,14 +237,14 @@ class PeerSockets:
     def _drain_router(self) -> bool:
         """Pass the ROUTER's messages to the engine. Return whether a full iteration is required."""
         engine, access, malformed = self._engine, self._access, self._engine.malformed
-        # On a leader that accepts updates, `Intake` consumes them without returning them here.
-        has_work = engine.raft.is_leader and not engine.is_exclusive
-        allows = None if access is None else access.allows
-        count_max = _EXCLUSIVE_DRAIN_MAX if engine.is_exclusive and engine.raft.is_leader else _DRAIN_MAX
+        allows, has_work = None if access is None else access.allows, False
+        count_max = self._leader_count_max if engine.raft.is_leader else _DRAIN_MAX
         while True:
             now, wall_seconds = time.monotonic(), time.time()
-            intake = engine.open_intake(now, wall_seconds)
+            intake, waiting_count = engine.open_intake(now, wall_seconds), engine.waiting_count
             requests = intake.drain(self.router, count_max, self._message_size_max, allows)
+            # The intake consumes most updates without returning them.
+            has_work = has_work or engine.waiting_count != waiting_count
             for identity, descriptor in intake.new_connections:
                 limits.mark_authenticated(descriptor, identity)
             if self._must_check_sizes and not cast(int, self.router.getsockopt(zmq.EVENTS)) & zmq.POLLIN:
@@ -343,12 +344,41 @@ class PeerSockets:
     def _update_poll_events(self, link: ZmqRpcSocket) -> None:
         self._poller.register(link.socket, zmq.POLLIN | zmq.POLLOUT if link.has_pending else zmq.POLLIN)
 
-    # --- limits and status ------------------------------------------------------------------------------------------
+    # --- keys, limits and status ------------------------------------------------------------------------------------
 
     def _on_memory_growth(self) -> None:
         """Schedule a check for oversized messages. Called in the memory watchdog's thread."""
         self._must_check_sizes = True
         self.wake(iterate=False)
+
+    def update_keys(self) -> None:
+        """Accept the keys of all members, and this peer's own key unless the cluster has replaced it."""
+        if self._access is not None:
+            keys, members = self._access.keys, {*self._engine.members(time.monotonic())}
+            is_member = any(peer_id == self._settings.id for peer_id, _ in members)
+            keys.members = self._settings.keys_of(members) | (set() if is_member else {keys.public})
+            learners = self._engine.learners(time.monotonic()).items()
+            keys.learners = self._settings.keys_of(learners)
+            self._access.peer_ids = {keys.public: self._settings.id} | {
+                key: peer[0] for peer in [*learners, *members] for key in self._settings.keys_of([peer])
+            }
+            self._access.update_roles()
+            moved, configuration = self._settings.moved_urls, self._engine.raft.configuration
+            if moved and not configuration.is_joint:
+                # Drop the overrides that the cluster has adopted, because a member may move back.
+                for old_url in [
+                    old_url for old_url, new_url in moved.items() if new_url in configuration.urls.values()
+                ]:
+                    del moved[old_url]
+
+    def check_keys(self, now: float) -> None:
+        """Update the accepted keys periodically. Raises PeerFailedError if connections cannot be authenticated."""
+        if self._authenticator is not None and now >= self._next_key_check:
+            self._next_key_check = now + _KEYS_INTERVAL
+            self._authenticator.check()
+            self.update_keys()
+            if self._authenticator.rejected:
+                self._engine.dropped["refused connection"] = self._authenticator.rejected
 
     def enforce_limits(self, now: float) -> float:
         """Evict excess connections and stalled clients. Return the next check time in a flood, else math.inf."""
