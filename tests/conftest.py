@@ -35,7 +35,6 @@ _SLOWEST = (
     "unit/server/test_offline_recovery.py",
     "docs/test_readme.py",
     "simulation/test_simulator.py",
-    "integration/client/test_both_clients.py",
     "integration/client/test_failover.py",
     "unit/server/test_commit_loop.py",
     "simulation/engine/test_replication.py",

@@ -120,6 +120,9 @@ def no_leaks(count_descriptors: bool = True) -> Any:
     zmq.Context.instance()  # opens descriptors that stay open
     with contextlib.closing(zmq.Context.instance().socket(zmq.DEALER)):
         pass
+    # A full collection takes longer than most tests, so let the later ones skip the objects that exist by now.
+    gc.collect()
+    gc.freeze()
     before = _descriptors()
     yield
     gc.collect()
@@ -127,7 +130,7 @@ def no_leaks(count_descriptors: bool = True) -> Any:
     # ZeroMQ closes its sockets in the background.
     while (count_descriptors and _descriptors() > before) or _client_threads():
         assert time.monotonic() < deadline, (before, _descriptors(), _client_threads())
-        time.sleep(0.01)
+        time.sleep(0.002)
 
 
 def _descriptors() -> int:

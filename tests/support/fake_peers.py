@@ -9,6 +9,7 @@ import contextlib
 import socket
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any, TypeAlias
 
@@ -86,11 +87,12 @@ class FakePeer:
         self.url, self.pub_url = (f"tcp://127.0.0.1:{port}" for port in free_ports(2))
         #: The types of received messages, with the frames after the secret.
         self.received: list[tuple[bytes, Frames]] = []
-        #: Whether the peer reads messages without replying.
+        #: While this is set, the peer records messages, but holds back its replies.
         self.silent = False
         self.script: dict[bytes, Script] = {}
         self._peers = peers
         self._streams: dict[tuple[bytes, bytes], list[int]] = {}
+        self._held: deque[tuple[bytes, Frames]] = deque()
         self._to_publish: list[Frames] = []
         self._thread: threading.Thread | None = None
 
@@ -110,7 +112,8 @@ class FakePeer:
 
     def stop(self) -> None:
         if self._thread is not None:
-            self._stopping = True  # the thread notices within 50 ms
+            self._stopping = True
+            self._wake_up()
             self._thread.join()
             self._thread = None
             self._wake.close()
@@ -125,8 +128,11 @@ class FakePeer:
     def publish_frames(self, frames: Frames) -> None:
         if self._thread is not None:
             self._to_publish.append(frames)
-            with contextlib.suppress(BlockingIOError):  # it is already awake
-                self._wake.send(b"\0")
+            self._wake_up()
+
+    def _wake_up(self) -> None:
+        with contextlib.suppress(BlockingIOError):  # it is already awake
+            self._wake.send(b"\0")
 
     # --- in the thread ----------------------------------------------------------------------------------------------
 
@@ -148,6 +154,10 @@ class FakePeer:
                         self._receive_all(router)
                     else:
                         self._woken.recv(1000)
+                while self._held and not self.silent:
+                    identity, message = self._held.popleft()
+                    for reply in self._respond(identity, message):
+                        router.send_multipart([identity, message[0], *reply])
                 published, self._to_publish = self._to_publish, []
                 for frames in published:
                     publisher.send_multipart(frames)
@@ -163,16 +173,12 @@ class FakePeer:
                 identity, *message = router.recv_multipart(zmq.NOBLOCK)
             except zmq.Again:
                 return
-            for reply in self._respond(identity, message):
-                router.send_multipart([identity, message[0], *reply])
+            if message[2] == self._peers.secret:
+                self.received.append((message[1], message[3:]))
+                self._held.append((identity, message))
 
     def _respond(self, identity: bytes, message: Frames) -> list[Frames]:
-        message_id, message_type, secret, *arguments = message
-        if secret != self._peers.secret:
-            return []
-        self.received.append((message_type, arguments))
-        if self.silent:
-            return []
+        message_id, message_type, _, *arguments = message
         if message_type in self.script:
             return self.script[message_type](arguments)
         with self._peers.lock:

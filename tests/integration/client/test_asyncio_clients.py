@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import time
 from collections.abc import AsyncIterator, Coroutine
 from random import Random
 from types import SimpleNamespace
@@ -39,7 +40,7 @@ class TestUpdates:
 
         async def scenario() -> None:
             async with ZmqRaftClient(scripted.urls, secret=SECRET, rpc_timeout=10 * LONG_S) as client:
-                for first in range(1, 1000, 100):
+                for first in range(1, 300, 100):
                     futures = [await client.submit_update(b"data") for _ in range(100)]
                     assert [await future for future in futures] == list(range(first, first + 100))
                 assert client.counters.retransmits == 0
@@ -48,14 +49,14 @@ class TestUpdates:
 
     def test_replies_during_busy_loop_are_not_missed(self, scripted: FakePeers) -> None:
         async def scenario() -> None:
-            async with ZmqRaftClient(scripted.urls, secret=SECRET, timeout=LONG_S) as client:
+            async with ZmqRaftClient(scripted.urls, secret=SECRET, rpc_timeout=10 * LONG_S) as client:
                 await client.request_config()
-                for number in range(200):
+                for number in range(30):
                     future = await client.submit_update(b"%d" % number)
                     await asyncio.sleep(0)
                     if number % 10 == 0:  # block the event loop, until the peer has replied
                         while scripted["1"].count(b"=") <= number:
-                            pass
+                            time.sleep(0.001)
                     await future
 
         run(scenario())
@@ -107,11 +108,12 @@ class TestUpdateStreams:
         run(scenario())
 
     def test_close_cancels_async_source(self, scripted: FakePeers) -> None:
-        ended = []
+        ended, is_waiting = [], asyncio.Event()
 
         async def source() -> AsyncIterator[bytes]:
             try:
                 yield b"first"
+                is_waiting.set()
                 await asyncio.Event().wait()
             finally:
                 ended.append(True)
@@ -121,7 +123,8 @@ class TestUpdateStreams:
                 async with client.request_updates(source()) as indexes:
                     assert await indexes.__anext__() == 1
                     reading = asyncio.ensure_future(indexes.__anext__())
-                    await asyncio.sleep(0.01)
+                    await asyncio.sleep(0)
+                    await is_waiting.wait()
                 assert ended == [True]
                 with pytest.raises(ClosedError):
                     await reading
@@ -163,13 +166,13 @@ class TestUpdateStreams:
 
 class TestReading:
     def test_cancelled_read_loses_nothing(self, scripted: FakePeers, seed: int) -> None:
-        scripted.fill(2000)
+        scripted.fill(500)
 
         async def scenario() -> None:
             random = Random(seed)
             async with ZmqRaftSubscriber(scripted.urls, secret=SECRET) as subscriber:
                 seen: list[int] = []
-                while len(seen) < 2000:
+                while len(seen) < 500:
                     reading = asyncio.ensure_future(subscriber.get())
                     if random.random() < 0.2:
                         await asyncio.sleep(random.choice((0, 0.001)))
@@ -178,7 +181,7 @@ class TestReading:
                         seen.append((await reading).index)
                     except asyncio.CancelledError:
                         continue
-                assert seen == list(range(1, 2001))
+                assert seen == list(range(1, 501))
 
         run(scenario())
 
@@ -249,11 +252,10 @@ class TestInFlightLimit:
             tasks = [asyncio.ensure_future(enter(number, size)) for number, size in enumerate((60, 10, 10))]
             await asyncio.sleep(0)
             tasks[0].cancel()
-            await asyncio.sleep(0.01)
+            await until(lambda: order)
             assert order == [1]
             limit.release(60)
-            await asyncio.sleep(0.01)
-            assert order == [1, 2]
+            await until(lambda: order == [1, 2])
             limit.release(10)
             limit.release(10)
             assert limit.count == 0

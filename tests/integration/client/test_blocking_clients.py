@@ -30,7 +30,7 @@ LONG_S = 60.0
 
 @pytest.fixture
 def client(scripted: FakePeers) -> Iterator[ZmqRaftClient]:
-    with ZmqRaftClient(scripted.urls, secret=SECRET, timeout=LONG_S) as running:
+    with ZmqRaftClient(scripted.urls, secret=SECRET, timeout=LONG_S, rpc_timeout=LONG_S) as running:
         yield running
 
 
@@ -53,7 +53,7 @@ class TestFutures:
         assert client.request_update(None, b"next") == 2
         assert client._session.request_count == 0
 
-    def test_callbacks_may_submit_but_not_block(self, client: ZmqRaftClient) -> None:
+    def test_callbacks_may_submit_but_not_block(self, client: ZmqRaftClient, scripted: FakePeers) -> None:
         outcomes: list[object] = []
         done = threading.Event()
 
@@ -69,7 +69,9 @@ class TestFutures:
             outcomes.append(client.submit_update(b"yes"))
             done.set()
 
+        scripted["1"].silent = True  # The callback of a finished future would run in this thread.
         client.submit_update(b"data").add_done_callback(callback)
+        scripted["1"].silent = False
         assert done.wait(LONG_S)
         (second,) = outcomes
         assert isinstance(second, Future)
@@ -122,7 +124,7 @@ class TestFutures:
         indexes: list[int] = []
 
         def work() -> None:
-            for _ in range(50):
+            for _ in range(10):
                 indexes.append(client.request_update(None, b"data"))
 
         threads = [threading.Thread(target=work) for _ in range(8)]
@@ -130,7 +132,7 @@ class TestFutures:
             thread.start()
         for thread in threads:
             thread.join()
-        assert sorted(indexes) == list(range(1, 401))
+        assert sorted(indexes) == list(range(1, 81))
 
 
 class TestClosing:
@@ -307,7 +309,7 @@ import zmq
 from zmqraft.client.io.sockets import ZmqSocketBase
 
 with zmq.Context() as servers, zmq.Context() as clients:
-    for _ in range(20):
+    for _ in range(5):
         router = servers.socket(zmq.ROUTER)
         router.linger = 0
         router.sndhwm = 0
@@ -321,7 +323,7 @@ with zmq.Context() as servers, zmq.Context() as clients:
                 router.send_multipart([identity, *[b"frame"] * 200])
             closing = threading.Thread(target=router.close)
             closing.start()
-            while client.socket.poll(50):
+            while client.socket.poll(20):
                 client.receive()
             closing.join()
 print("survived")

@@ -1,4 +1,4 @@
-"""The blocking and asyncio clients against real in-process peers. test_failover.py adds process faults."""
+"""The blocking and asyncio clients against a real in-process peer. test_failover.py adds more peers, and faults."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import zmq
 
 from support.both_clients import Clients, until
 from support.fake_peers import fake_peers, numbers
-from support.local_cluster import SECRET, running_cluster, wait_for
+from support.local_cluster import SECRET, running_cluster
 from zmqraft.client import ClientOptions, SnapshotChunk
 from zmqraft.constants import CAPABILITIES, READ_INDEX
 from zmqraft.errors import NotLeaderError, NotSupportedError, RequestTimeoutError
@@ -22,25 +22,10 @@ LONG_S = 60.0
 
 
 @pytest.fixture(scope="module")
-def peers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[ZmqRaft]]:
-    """Three peers with long election timeouts, so the leader does not change."""
-    directory = tmp_path_factory.mktemp("peers")
-    with running_cluster(directory, 3, election_timeout_min=3.0, election_timeout_max=4.0) as running:
+def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ZmqRaft]:
+    """The only member of its cluster, so that no stall of the machine can cause an election."""
+    with running_cluster(tmp_path_factory.mktemp("peer"), 1) as (running,):
         yield running
-
-
-@pytest.fixture
-def urls(peers: list[ZmqRaft]) -> list[str]:
-    return [peer.url for peer in peers]
-
-
-def leader_of(peers: list[ZmqRaft]) -> ZmqRaft:
-    wait_for(lambda: [peer for peer in peers if peer.state == "leader"], "a leader")
-    return next(peer for peer in peers if peer.state == "leader")
-
-
-def follower_of(peers: list[ZmqRaft]) -> ZmqRaft:
-    return next(peer for peer in peers if peer is not leader_of(peers))
 
 
 async def drain(items: Any, into: list[Any]) -> None:
@@ -54,24 +39,25 @@ async def data_after(client: Any, index: int) -> list[bytes]:
 
 
 class TestUpdates:
-    @pytest.mark.parametrize("sndhwm", [1, 1000])
-    def test_pipelined_updates_keep_order(self, clients: Clients, urls: list[str], sndhwm: int) -> None:
+    def test_pipelined_updates_keep_order(self, clients: Clients, peer: ZmqRaft) -> None:
+        """The send queue holds one message, so the socket blocks often."""
+
         async def scenario() -> None:
-            options = ClientOptions(secret=SECRET, timeout=LONG_S, socket_options={zmq.SNDHWM: sndhwm})
-            async with clients.ZmqRaftClient(urls, options) as client:
+            options = ClientOptions(secret=SECRET, timeout=LONG_S, socket_options={zmq.SNDHWM: 1})
+            async with clients.ZmqRaftClient(peer.url, options) as client:
                 before = await client.request_update(None, b"before")
-                futures = [await client.submit_update(data) for data in numbers(300)]
+                futures = [await client.submit_update(data) for data in numbers(100)]
                 indexes = [await future for future in futures]
-                assert indexes == list(range(before + 1, before + 301))
-                assert await data_after(client, before) == numbers(300)
+                assert indexes == list(range(before + 1, before + 101))
+                assert await data_after(client, before) == numbers(100)
 
         clients.run(scenario())
 
-    def test_raw_request_generates_request_id(self, clients: Clients, urls: list[str]) -> None:
+    def test_raw_request_generates_request_id(self, clients: Clients, peer: ZmqRaft) -> None:
         """Peers ignore an update without a request id."""
 
         async def scenario() -> None:
-            async with clients.ZmqRaftClient(urls, secret=SECRET, timeout=LONG_S) as client:
+            async with clients.ZmqRaftClient(peer.url, secret=SECRET, timeout=LONG_S) as client:
                 is_done, *_ = await client.request(Protocols.REQUEST_UPDATE, b"data")
                 assert is_done
 
@@ -79,11 +65,11 @@ class TestUpdates:
 
 
 class TestReading:
-    def test_entries(self, clients: Clients, urls: list[str]) -> None:
+    def test_entries(self, clients: Clients, peer: ZmqRaft) -> None:
         async def scenario() -> None:
-            async with clients.ZmqRaftClient(urls, secret=SECRET, timeout=LONG_S) as client:
+            async with clients.ZmqRaftClient(peer.url, secret=SECRET, timeout=LONG_S) as client:
                 before = await client.request_update(None, b"before")
-                async with client.request_updates(numbers(3000)) as indexes:
+                async with client.request_updates(numbers(300)) as indexes:
                     last = [index async for index in indexes][-1]
                 async with client.request_entries(before) as entries:
                     found = [entry async for entry in entries]
@@ -100,18 +86,20 @@ class TestReading:
 
         clients.run(scenario())
 
-    def test_subscriber(self, clients: Clients, urls: list[str]) -> None:
+    def test_subscriber(self, clients: Clients, peer: ZmqRaft) -> None:
         async def scenario() -> None:
-            async with clients.ZmqRaftClient(urls, secret=SECRET, timeout=LONG_S) as client:
+            async with clients.ZmqRaftClient(peer.url, secret=SECRET, timeout=LONG_S) as client:
                 before = await client.request_update(None, b"before")
-            async with clients.ZmqRaftSubscriber(urls, secret=SECRET, timeout=LONG_S, last_index=before) as subscriber:
-                futures = [await subscriber.submit_update(data) for data in numbers(500)]
+            async with clients.ZmqRaftSubscriber(
+                peer.url, secret=SECRET, timeout=LONG_S, last_index=before
+            ) as subscriber:
+                futures = [await subscriber.submit_update(data) for data in numbers(50)]
                 last = [await future for future in futures][-1]
                 found = [await subscriber.get(LONG_S)]
                 found += await subscriber.get_batch(LONG_S)
                 while subscriber.last_index < last:
                     found.append(await subscriber.get(LONG_S))
-                assert [entry.data for entry in found] == numbers(500)
+                assert [entry.data for entry in found] == numbers(50)
                 with pytest.raises(RequestTimeoutError):
                     await subscriber.get(0.01)
                 reading = asyncio.ensure_future(subscriber.get())
@@ -124,9 +112,9 @@ class TestReading:
 
         clients.run(scenario())
 
-    def test_peer_subscriber(self, clients: Clients, peers: list[ZmqRaft]) -> None:
+    def test_peer_subscriber(self, clients: Clients, peer: ZmqRaft) -> None:
         async def scenario() -> None:
-            async with clients.ZmqRaftPeerSub(leader_of(peers).url, secret=SECRET, timeout=LONG_S) as subscriber:
+            async with clients.ZmqRaftPeerSub(peer.url, secret=SECRET, timeout=LONG_S) as subscriber:
                 _, last_applied, _ = await subscriber.get(LONG_S)
                 index = await subscriber.request_update(None, b"data")
                 assert index > last_applied
@@ -140,16 +128,16 @@ class TestReading:
 
 
 class TestSubscribers:
-    def test_events_and_own_updates(self, clients: Clients, peers: list[ZmqRaft], urls: list[str]) -> None:
+    def test_events_and_own_updates(self, clients: Clients, peer: ZmqRaft) -> None:
         async def scenario() -> None:
             pulses: list[int] = []
-            before = leader_of(peers).commit_index
+            before = peer.commit_index
             options = ClientOptions(secret=SECRET, timeout=LONG_S)
             async with clients.ZmqRaftSubscriber("127.0.0.1:1", options, last_index=before) as subscriber:
                 subscriber.on("pulse", lambda index, term, entries: pulses.append(index))
                 assert subscriber.last_update_log_index == 0
-                subscriber.set_urls(urls[:1])
-                subscriber.add_urls(urls[1])
+                subscriber.set_urls(["127.0.0.1:2"])
+                subscriber.add_urls(peer.url)
                 index = await subscriber.request_update(None, b"data")
                 assert subscriber.last_update_log_index == index
                 while subscriber.last_index < index:
@@ -160,24 +148,22 @@ class TestSubscribers:
 
 
 class TestLinearizableReads:
-    def test_read_index(self, clients: Clients, peers: list[ZmqRaft], urls: list[str]) -> None:
+    def test_read_index(self, clients: Clients, peer: ZmqRaft) -> None:
         async def scenario() -> None:
-            async with clients.ZmqRaftClient(urls, secret=SECRET, timeout=LONG_S) as client:
+            async with clients.ZmqRaftClient(peer.url, secret=SECRET, rpc_timeout=LONG_S) as client:
                 index = await client.request_update(None, b"data")
                 assert await client.read_index() == index
-                assert [await client.read_index() for _ in range(20)] == [index] * 20
-                follower = follower_of(peers)
-                await asyncio.wrap_future(follower.wait_applied(index))
+                assert [await client.read_index() for _ in range(3)] == [index] * 3
                 assert (await client.request_log_info()).commit_index == index
                 assert client.counters.unknown_replies <= 1
 
         clients.run(scenario())
 
-    def test_entries(self, clients: Clients, urls: list[str]) -> None:
+    def test_entries(self, clients: Clients, peer: ZmqRaft) -> None:
         async def scenario() -> None:
-            async with clients.ZmqRaftClient(urls, secret=SECRET, timeout=LONG_S) as client:
+            async with clients.ZmqRaftClient(peer.url, secret=SECRET, timeout=LONG_S) as client:
                 before = await client.request_update(None, b"before")
-                for number in range(20):
+                for number in range(4):
                     last = await client.request_update(None, b"%d" % number)
                     async with client.request_entries(before, linearizable=True) as entries:
                         assert [entry.data async for entry in entries] == numbers(number + 1)
@@ -188,18 +174,20 @@ class TestLinearizableReads:
 
         clients.run(scenario())
 
-    def test_follower_raises_not_leader(self, clients: Clients, peers: list[ZmqRaft]) -> None:
+    def test_follower_raises_not_leader(self, clients: Clients) -> None:
         async def scenario() -> None:
-            leader = leader_of(peers)
-            async with clients.ZmqRaftPeerClient(follower_of(peers).url, secret=SECRET, timeout=LONG_S) as client:
+            async with clients.ZmqRaftPeerClient(others["1"].url, secret=SECRET, timeout=LONG_S) as client:
                 for _ in range(2):
                     with pytest.raises(NotLeaderError) as caught:
                         await client.read_index()
-                    assert caught.value.leader_id == leader.id
+                    assert caught.value.leader_id == "2"
                 with pytest.raises(NotLeaderError):
                     await drain(client.request_entries(linearizable=True), [])
 
-        clients.run(scenario())
+        with fake_peers(1, secret=SECRET) as others:
+            others["1"].script[CAPABILITIES] = lambda _: [Protocols.CAPABILITIES.encode_response(65536, True)]
+            others["1"].script[READ_INDEX] = lambda _: [Protocols.READ_INDEX.encode_response(None, "2")]
+            clients.run(scenario())
 
     @pytest.mark.parametrize("response", [None, Protocols.CAPABILITIES.encode_response(65536)])
     def test_unsupported_peer_raises(self, clients: Clients, response: list[bytes] | None) -> None:

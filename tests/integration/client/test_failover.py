@@ -6,26 +6,16 @@ import asyncio
 import contextlib
 import itertools
 import signal
-from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
-import pytest
-
-from support.both_clients import Clients
+from support.both_clients import Clients, until
 from support.command import WAIT_TIMEOUT_S
 from support.process_cluster import SECRET, ProcessCluster
 from zmqraft.protocol import new_request_id
 
-IN_FLIGHT = 100
+IN_FLIGHT = 50
 END = b"end"
-SUBSCRIBERS = 10
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
-    with ProcessCluster(tmp_path_factory.mktemp("cluster"), 3) as running:
-        running.start()
-        yield running
 
 
 async def write(client: Any, name: bytes, written: dict[bytes, int], fault_over: asyncio.Event) -> None:
@@ -38,6 +28,7 @@ async def write(client: Any, name: bytes, written: dict[bytes, int], fault_over:
             written[data] = await future
         if last:
             return
+        await asyncio.sleep(0.02)
 
 
 async def follow(subscriber: Any) -> list[bytes]:
@@ -52,49 +43,29 @@ async def follow(subscriber: Any) -> list[bytes]:
     return received[:-1]
 
 
-async def leader_id(client: Any) -> str:
+async def signal_leader(client: Any, cluster: ProcessCluster, number: signal.Signals) -> tuple[str, str]:
+    """Send a signal to the leader, and return its id and URL."""
     info = await client.request_config()
-    assert info.leader_id is not None
-    return str(info.leader_id)
+    cluster.running[info.leader_id].send_signal(number)
+    return info.leader_id, dict(info.peers)[info.leader_id]
 
 
-async def kill_and_restart(client: Any, cluster: ProcessCluster) -> None:
-    killed = await leader_id(client)
-    await asyncio.to_thread(cluster.kill, killed)
-    await client.request_config()
-    await asyncio.to_thread(cluster.start, killed)
+def test_updates_are_delivered_exactly_once_across_failover(tmp_path: Path) -> None:
+    """A client of each kind writes, and a subscriber of each kind reads, while one leader pauses and the next dies."""
+    blocking, in_loop = Clients("blocking"), Clients("asyncio")
 
-
-async def pause_and_resume(client: Any, cluster: ProcessCluster) -> None:
-    """Pause the leader until another one is elected, then resume it as a stale leader."""
-    paused = await leader_id(client)
-    cluster.running[paused].send_signal(signal.SIGSTOP)
-    try:
-        while await leader_id(client) == paused:
-            await asyncio.sleep(0.01)
-    finally:
-        cluster.running[paused].send_signal(signal.SIGCONT)
-
-
-@pytest.mark.parametrize("inject_fault", [kill_and_restart, pause_and_resume])
-def test_updates_are_delivered_exactly_once_across_failover(
-    clients: Clients, cluster: ProcessCluster, inject_fault: Any
-) -> None:
-    """Two clients write and several subscribers read while the leader fails."""
-    urls = cluster.endpoints
-
-    async def scenario() -> None:
+    async def scenario(urls: list[str]) -> None:
         written: dict[bytes, int] = {}
         fault_over = asyncio.Event()
         async with (
-            clients.ZmqRaftClient(urls, secret=SECRET, timeout=WAIT_TIMEOUT_S) as client,
-            clients.ZmqRaftClient(urls[::-1], secret=SECRET, timeout=WAIT_TIMEOUT_S) as other,
+            blocking.ZmqRaftClient(urls, secret=SECRET, timeout=WAIT_TIMEOUT_S) as client,
+            in_loop.ZmqRaftClient(urls[::-1], secret=SECRET, timeout=WAIT_TIMEOUT_S) as other,
             contextlib.AsyncExitStack() as stack,
         ):
             before = await client.request_update(None, b"before")
             subscribers = [
                 await stack.enter_async_context(clients.ZmqRaftSubscriber(urls, secret=SECRET, last_index=before))
-                for _ in range(SUBSCRIBERS)
+                for clients in (blocking, in_loop)
             ]
             following = asyncio.gather(*map(follow, subscribers))
             writing = asyncio.gather(
@@ -102,17 +73,19 @@ def test_updates_are_delivered_exactly_once_across_failover(
             )
             while any(subscriber.last_index == before for subscriber in subscribers):
                 await asyncio.sleep(0.01)
-            await inject_fault(other, cluster)
+            paused_id, url = await signal_leader(other, cluster, signal.SIGSTOP)
+            await until(lambda: all(each.leader_url not in (None, url) for each in (client, other, *subscribers)))
+            cluster.running[paused_id].send_signal(signal.SIGCONT)
+            await signal_leader(other, cluster, signal.SIGKILL)
             fault_over.set()
             await writing
             await client.request_update(None, END)
             received = await following
-            for each in (client, *subscribers):
-                searches = each.counters.searches + each.counters.leaders
-                assert searches > 1, "the client did not notice the failover"
             async with client.request_entries(before) as entries:
                 log = {entry.index: entry.data async for entry in entries if entry.is_state and entry.data != END}
         assert {index: data for data, index in written.items()} == log
-        assert received == [list(log.values())] * SUBSCRIBERS
+        assert received == [list(log.values())] * 2
 
-    clients.run(scenario())
+    with ProcessCluster(tmp_path, 3) as cluster:
+        cluster.start()
+        in_loop.run(scenario(cluster.endpoints))

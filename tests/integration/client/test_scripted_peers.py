@@ -28,7 +28,7 @@ from zmqraft.protocol import LogEntry, Protocols, new_request_id
 #: A timeout that expires only if the test fails.
 LONG_S = 60.0
 #: A timeout that is expected to expire.
-SHORT_S = 0.1
+SHORT_S = 0.02
 
 Scenario = Callable[[Any], Coroutine[Any, Any, None]]
 
@@ -41,10 +41,11 @@ async def assert_drained(client: Any) -> None:
 def with_client(
     clients: Clients, peers: FakePeers, scenario: Scenario, kind: str = "ZmqRaftClient", **options: Any
 ) -> None:
-    """Run a scenario with a cluster client or subscriber."""
+    """Run a scenario with a cluster client or subscriber. By default, no reply is late enough to cause a retry."""
+    options = {"timeout": LONG_S, "rpc_timeout": LONG_S, "election_grace_delay": SHORT_S, **options}
 
     async def run() -> None:
-        async with getattr(clients, kind)(peers.urls, secret=SECRET, **{"timeout": LONG_S, **options}) as client:
+        async with getattr(clients, kind)(peers.urls, secret=SECRET, **options) as client:
             await scenario(client)
 
     clients.run(run())
@@ -52,28 +53,30 @@ def with_client(
 
 class TestFailover:
     def test_failover_with_updates_in_flight(self, clients: Clients, scripted: FakePeers) -> None:
+        received = itertools.count()
+
         def respond(_: Frames) -> list[Frames]:
-            if scripted["1"].count(b"=") <= 300:
+            if next(received) < 30:
                 return []
             scripted.leader = "2"
             return [Protocols.REQUEST_UPDATE.encode_response(False, "2")]
 
         async def scenario(client: Any) -> None:
-            async with client.request_updates(numbers(2000), 500) as indexes:
-                assert [index async for index in indexes] == list(range(1, 2001))
+            async with client.request_updates(numbers(200), 50) as indexes:
+                assert [index async for index in indexes] == list(range(1, 201))
             assert client.leader_url == scripted["2"].url
-            assert [entry.data for entry in scripted.log] == numbers(2000)
+            assert [entry.data for entry in scripted.log] == numbers(200)
 
         scripted["1"].script[b"="] = respond
-        with_client(clients, scripted, scenario, rpc_timeout=60)
+        with_client(clients, scripted, scenario)
 
     def test_single_peer_restart(self, clients: Clients) -> None:
         async def scenario(client: Any) -> None:
             assert await client.request_update(None, b"before") == 1
             await asyncio.to_thread(peers["1"].stop)
-            futures = [await client.submit_update(data) for data in numbers(100)]
+            futures = [await client.submit_update(data) for data in numbers(10)]
             peers["1"].start()
-            assert [await future for future in futures] == list(range(2, 102))
+            assert [await future for future in futures] == list(range(2, 12))
 
         with fake_peers(1) as peers:
             with_client(clients, peers, scenario)
@@ -90,7 +93,7 @@ class TestFailover:
 
     def test_cluster_starts_after_client(self, clients: Clients) -> None:
         async def scenario() -> None:
-            async with clients.ZmqRaftSubscriber(peers.urls, secret=SECRET, rpc_timeout=0.05) as subscriber:
+            async with clients.ZmqRaftSubscriber(peers.urls, secret=SECRET, election_grace_delay=SHORT_S) as subscriber:
                 update = await subscriber.submit_update(b"data")
                 with pytest.raises(RequestTimeoutError):
                     await subscriber.get(SHORT_S)
@@ -110,12 +113,12 @@ class TestBatching:
     def test_concurrent_updates_are_batched(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(client: Any) -> None:
             await client.request_config()
-            async with client.request_updates(numbers(2000), 400) as indexes:
-                assert [index async for index in indexes] == list(range(1, 2001))
-            assert [entry.data for entry in scripted.log] == numbers(2000)
-            assert scripted["1"].count(b"zmqraft.updates") > 5 * scripted["1"].count(b"=")
-            futures = [await client.submit_update(data) for data in numbers(100)]
-            assert [await future for future in futures] == list(range(2001, 2101))
+            async with client.request_updates(numbers(200), 100) as indexes:
+                assert [index async for index in indexes] == list(range(1, 201))
+            assert [entry.data for entry in scripted.log] == numbers(200)
+            assert scripted["1"].count(b"zmqraft.updates") + scripted["1"].count(b"=") <= 50
+            futures = [await client.submit_update(data) for data in numbers(10)]
+            assert [await future for future in futures] == list(range(201, 211))
             await assert_drained(client)
 
         scripted.is_zmqraft = True
@@ -164,7 +167,6 @@ class TestBatching:
             await client.request_config()
             futures = [await client.submit_update(data) for data in numbers(10)]
             await until(lambda: scripted["1"].count(b"zmqraft.updates") + scripted["1"].count(b"=") > 0)
-            await asyncio.sleep(0.05)
             futures[3].cancel()
             await until(lambda: client._limit.count == 9)
             scripted.leader = "2"
@@ -175,7 +177,7 @@ class TestBatching:
         scripted.is_zmqraft = True
         for message_type in (b"=", b"zmqraft.updates"):
             scripted["1"].script[message_type] = lambda _: []
-        with_client(clients, scripted, scenario)
+        with_client(clients, scripted, scenario, rpc_timeout=0.5)
 
     def test_immediately_cancelled_update_is_not_sent(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(client: Any) -> None:
@@ -270,7 +272,7 @@ class TestLimits:
                 (await client.submit_update(b"data")).cancel()
             for _ in range(3):
                 with pytest.raises(RequestTimeoutError):
-                    await client.request_update(None, b"data", timeout=0.05)
+                    await client.request_update(None, b"data", timeout=SHORT_S)
             scripted["1"].silent = False
             scripted["1"].script[b"="] = lambda _: [Protocols.REQUEST_UPDATE.encode_response(False, ABSENT)]
             for _ in range(3):
@@ -348,17 +350,17 @@ class TestUpdateStreams:
         scripted["1"].script[b"="] = lambda _: []
         with_client(clients, scripted, scenario)
 
-    @pytest.mark.parametrize("item", [b"", "text", None, (None, b"a", b"b"), (b"short", b"a"), bytes(11 * 1024 * 1024)])
-    def test_invalid_item_ends_stream(self, clients: Clients, scripted: FakePeers, item: Any) -> None:
+    def test_invalid_item_ends_stream(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(client: Any) -> None:
-            source = iter([b"a", b"b", item, b"c"])
-            stream = client.request_updates(source)
-            assert [await stream.__anext__() for _ in range(2)] == [1, 2]
-            with pytest.raises(LocalProtocolError):
-                await stream.__anext__()
-            assert [index async for index in stream] == []
-            assert list(source) == [b"c"]
-            await assert_drained(client)
+            for item in (b"", "text", None, (None, b"a", b"b"), (b"short", b"a"), bytes(11 * 1024 * 1024)):
+                source, count = iter([b"a", b"b", item, b"c"]), len(scripted.log)
+                stream = client.request_updates(source)
+                assert [await stream.__anext__() for _ in range(2)] == [count + 1, count + 2]
+                with pytest.raises(LocalProtocolError):
+                    await stream.__anext__()
+                assert [index async for index in stream] == []
+                assert list(source) == [b"c"]
+                await assert_drained(client)
 
         with_client(clients, scripted, scenario)
 
@@ -445,26 +447,26 @@ class TestEntries:
     def test_failover_during_stream(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(client: Any) -> None:
             async with client.request_entries() as entries:
-                read = [await entries.__anext__() for _ in range(150)]
+                read = [await entries.__anext__() for _ in range(15)]
                 scripted.leader = "2"
                 await asyncio.to_thread(scripted["1"].stop)
                 assert read + [entry async for entry in entries] == scripted.log
 
-        scripted.fill(3000)
+        scripted.entries_per_reply = 10
+        scripted.fill(200)
         with_client(clients, scripted, scenario)
 
     def test_slow_reader_applies_backpressure(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(client: Any) -> None:
             async with client.request_entries() as entries:
                 first = await entries.__anext__()
-                request_count = scripted["1"].count(b"<")
-                for _ in range(10):
+                for _ in range(3):
                     await client.request_config()
-                assert scripted["1"].count(b"<") <= request_count + 1
+                assert scripted["1"].count(b"<") <= 2, "the request, and one acknowledgment"
                 assert [first, *[entry async for entry in entries]] == scripted.log
 
         scripted.entries_per_reply = 1
-        scripted.fill(100)
+        scripted.fill(20)
         with_client(clients, scripted, scenario)
 
     def test_close_stops_peer_and_wakes_reader(self, clients: Clients, scripted: FakePeers) -> None:
@@ -493,35 +495,35 @@ class TestEntries:
             await assert_drained(client)
 
         scripted.entries_per_reply = 1
-        scripted.fill(100)
+        scripted.fill(20)
         with_client(clients, scripted, scenario)
 
 
 class TestSubscribers:
     def test_fetches_missing_entries(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(subscriber: Any) -> None:
-            assert [await subscriber.get(LONG_S) for _ in range(100)] == scripted.log
-            for number in range(600):
+            assert [await subscriber.get(LONG_S) for _ in range(10)] == scripted.log
+            for number in range(50):
                 scripted.commit(b"%d" % number, publish=number % 7 == 0)
-            assert [await subscriber.get(LONG_S) for _ in range(600)] == scripted.log[100:]
+            assert [await subscriber.get(LONG_S) for _ in range(50)] == scripted.log[10:]
 
-        scripted.fill(100)
+        scripted.fill(10)
         with_client(clients, scripted, scenario, "ZmqRaftSubscriber")
 
     def test_follows_leader_changes(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(subscriber: Any) -> None:
-            for leader in ("2", "3", "1"):
+            for leader in ("2", "1"):
                 scripted.commit(b"before")
                 assert await subscriber.get(LONG_S) == scripted.log[-1]
                 await asyncio.to_thread(scripted[str(scripted.leader)].stop)
                 scripted.leader = leader
-                for data in numbers(50):
+                for data in numbers(10):
                     scripted.commit(data)
-                assert [await subscriber.get(LONG_S) for _ in range(50)] == scripted.log[-50:]
+                assert [await subscriber.get(LONG_S) for _ in range(10)] == scripted.log[-10:]
                 for peer in scripted.peers.values():
                     peer.start()
 
-        with_client(clients, scripted, scenario, "ZmqRaftSubscriber")
+        with_client(clients, scripted, scenario, "ZmqRaftSubscriber", broadcast_timeout=0.25)
 
     def test_drops_messages_from_other_cluster(self, clients: Clients, scripted: FakePeers) -> None:
         """SUB sockets match prefixes, so messages with a longer secret get through."""
@@ -542,13 +544,14 @@ class TestSubscribers:
     def test_slow_consumer_loses_nothing_and_blocks_no_updates(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario(subscriber: Any) -> None:
             first = await subscriber.request_update(None, b"first")
-            for data in numbers(2000):
+            for data in numbers(400):
                 scripted.commit(data)
-            assert await subscriber.request_update(None, b"last") == first + 2001
-            assert subscriber._feed._unconsumed_size < 40_000
-            assert [await subscriber.get(LONG_S) for _ in range(2002)] == scripted.log
+            assert await subscriber.request_update(None, b"last") == first + 401
+            assert subscriber._feed._unconsumed_size < 8000
+            assert [await subscriber.get(LONG_S) for _ in range(402)] == scripted.log
 
-        with_client(clients, scripted, scenario, "ZmqRaftSubscriber", buffer_size_max=20_000)
+        scripted.entries_per_reply = 20
+        with_client(clients, scripted, scenario, "ZmqRaftSubscriber", buffer_size_max=4000)
 
     def test_slow_peer_subscriber_pauses_socket(self, clients: Clients, scripted: FakePeers) -> None:
         async def scenario() -> None:

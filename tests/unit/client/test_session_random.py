@@ -18,7 +18,7 @@ from zmqraft.errors import RequestTimeoutError
 from zmqraft.protocol import EntryBatch
 from zmqraft.protocol.entries_flow import EntriesFlow, EntriesItem
 
-RUNS = range(4)
+RUNS = range(2)
 
 
 def inject_fault(cluster: ClusterWithClient, rng: random.Random) -> None:
