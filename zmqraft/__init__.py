@@ -14,6 +14,7 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
+from zmqraft.constants import VERSION
 from zmqraft.errors import (
     AccessDeniedError,
     ClosedError,
@@ -100,7 +101,7 @@ __all__ = [
     "unknown_fields",
 ]
 
-__version__ = "0.2.0"
+__version__ = VERSION
 
 
 def __getattr__(name: str) -> Any:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import enum
 from typing import Final
 
+VERSION: Final = "0.2.0"
+
 #: The largest integer on the wire and on disk. JavaScript represents all integers up to this value exactly.
 INTEGER_MAX: Final = 2**53 - 1
 #: The maximum term increase from one request, because anyone with the secret can send requests. Exhausting the terms

@@ -2,35 +2,43 @@
 
 from __future__ import annotations
 
-import time
 from typing import Any
 
 import pytest
 
-from zmqraft.client import ClusterInfo
-from zmqraft.monitor import checks, dashboard
-from zmqraft.monitor.checks import Cluster, Finding, Peer
+from zmqraft.client import ClusterInfo, LogInfo
+from zmqraft.monitor import dashboard
+from zmqraft.monitor.checks import Finding
 from zmqraft.monitor.dashboard import Dashboard
+from zmqraft.monitor.probe import Cluster
 from zmqraft.server.engine.status import SECONDS
 from zmqraft.utils import PeerResponse
 
 
-def poll(board: Dashboard, now: float, **statuses: dict[str, Any] | None) -> dict[str, Any]:
+@pytest.fixture(autouse=True)
+def findings(monkeypatch: pytest.MonkeyPatch) -> list[Finding]:
+    """What the checks find."""
+    found: list[Finding] = []
+    monkeypatch.setattr(dashboard, "run_checks", lambda _: found)
+    return found
+
+
+def poll(board: Dashboard, now: float, **members: dict[str, Any] | None) -> dict[str, Any]:
     """Complete a round. None stands for a member that is down."""
-    view = board.update({"members": {peer_id: f"tcp://{peer_id}:1" for peer_id in statuses}, "leaders": []}, now)
-    for peer_id, status in statuses.items():
-        assert view is None
-        view = board.update({"id": peer_id, "status": status, "response": PeerResponse()}, now)
-    assert view is not None
-    return view
+    peers = [PeerResponse(peer_id, f"tcp://{peer_id}:1", **(fields or {})) for peer_id, fields in members.items()]
+    board.update(Cluster(peers, {peer.id: peer.url for peer in peers}, probed_at=now))
+    return board.to_json()
 
 
-def member(state: str, index: int, calls: int | None = None, commits: dict[float, int] | None = None) -> dict[str, Any]:
+def member(
+    state: str, index: int, calls: int | None = None, commits: dict[float, int] | None = None, leaders: object = ()
+) -> dict[str, Any]:
     counts = [(commits or {}).get(bound, 0) for bound in (*SECONDS, float("inf"))]
-    status = {"state": state, "commitIndex": index, "commitSeconds": {"counts": counts}}
-    if calls is None:
-        return status
-    return status | {"objects": {"commands": {"Shop.add": {"calls": calls}, "Shop.get": {"calls": calls}}}}
+    status = {"state": state, "commitSeconds": {"counts": counts}, "connections": {}, "leaders": leaders}
+    if calls is not None:
+        status["objects"] = {"commands": {"Shop.add": {"calls": calls}, "Shop.get": {"calls": calls}}}
+    log = LogInfo(state == "Leader", None, 1, 1, index, index, index, 0, 0)
+    return {"config": ClusterInfo(log.is_leader, None, ()), "log": log, "status": status}
 
 
 def test_counts_calls_across_failover_and_restart() -> None:
@@ -61,15 +69,31 @@ def test_latency_covers_last_round() -> None:
     assert poll(board, 2, a=member("Leader", 0, commits=commits))["sample"]["p50"] is None
 
 
-def test_transient_finding_must_last(monkeypatch: pytest.MonkeyPatch) -> None:
-    findings = [Finding("down", (), "lasting", ""), Finding("no leader", (), "transient", "", transient=True)]
-    monkeypatch.setattr(dashboard, "run_checks", lambda _: findings)
+def test_shows_zmq_raft_peer() -> None:
+    (shown,) = poll(Dashboard(), 0, a=member("Leader", 7) | {"status": {}})["members"]
+    assert (shown["status"]["state"], shown["status"]["lastApplied"]) == ("Leader", 7)
+
+
+def test_transient_finding_must_last(findings: list[Finding]) -> None:
+    findings += [Finding("down", (), "lasting", ""), Finding("no leader", (), "transient", "", transient=True)]
     board = Dashboard()
     assert [len(poll(board, now, a=None)["findings"]) for now in range(3)] == [1, 1, 2]
 
 
-@pytest.mark.parametrize(("terms", "count"), [((1, 1, 1, 2), 0), ((1, 2, 3, 4), 1)])
-def test_regained_contact_is_not_an_election(terms: tuple[int, ...], count: int) -> None:
-    status = {"clusterId": "id", "leaders": [("b", term, time.time(), "reason") for term in terms]}
-    peer = Peer("a", "", PeerResponse(ClusterInfo(False, "b", ()), status=status))
-    assert len([*checks._elections(Cluster([peer], {}, {}, "id", ""))]) == count
+def test_leader_own_report_takes_precedence_even_after_it_stops() -> None:
+    a, b, c = (
+        member("Follower", 1, leaders=leaders)
+        for leaders in (
+            [("a", 1, 10.0, "started"), (None, 1, 20.0, "no majority"), ("b", 2, 21.5, "a is silent")],
+            [("a", 1, 10.1, "started"), (None, 1, 20.5, "a is silent"), ("b", 2, 21.0, "a is silent")],
+            [("b", 2, 10.2, "reason unknown to c")],
+        )
+    )
+    board = Dashboard()
+    assert poll(board, 0, c=c)["leaders"] == [(10.2, "b became leader in term 2", "reason unknown to c")]
+    poll(board, 1, a=a, c=c)
+    assert poll(board, 2, a=None, b=b, c=c)["leaders"] == [
+        (21.0, "b became leader in term 2", "a is silent"),
+        (20.0, "a stepped down", "no majority"),
+        (10.0, "a became leader in term 1", "started"),
+    ]

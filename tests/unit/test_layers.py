@@ -20,16 +20,14 @@ ROOT = Path(zmqraft.__file__).parent
 #: The parts of each package, from the lowest layer to the highest. Parts joined by "|" are independent of each other.
 #: "*" stands for all modules that are not listed.
 LAYERS = {
-    "zmqraft": "errors constants _msgpack _accel core protocol api storage|client common|utils server replicated "
-    "asyncio testing|monitor cli|pytest_plugin __main__",
+    "zmqraft": "errors constants _msgpack _accel core protocol api storage|client common|utils server monitor "
+    "replicated asyncio testing cli|pytest_plugin __main__",
     "zmqraft.client": "session arguments io *",
     "zmqraft.replicated": "store node calls * recipes",
     "zmqraft.server": "config engine transport runtime *",
     "zmqraft.server.engine": "peers clients *",
     "zmqraft.storage": "_checksums|_request_index checksums|request_index fs state snapshot log memory recovery",
 }
-#: The only import that points up. The monitor is built on the peers, and an embedded peer starts it for ``www``.
-UPWARD = ("zmqraft.replicated.hosting", "zmqraft.monitor")
 
 
 def module_name(path: Path) -> str:
@@ -54,7 +52,6 @@ GRAPH = {
     module: set(imports(path.read_text(encoding="utf-8"), module_name(path.with_name("__init__.py"))))
     for module, path in MODULES.items()
 }
-GRAPH[UPWARD[0]].remove(UPWARD[1])
 
 
 def points_down(source: str, target: str) -> bool:
@@ -75,8 +72,7 @@ def test_imports_point_down(module: str) -> None:
 
 
 def test_no_import_cycles() -> None:
-    # The root only re-exports `replicated`, and imports it lazily.
-    graphlib.TopologicalSorter(GRAPH | {"zmqraft": GRAPH["zmqraft"] - {"zmqraft.replicated"}}).prepare()
+    graphlib.TopologicalSorter(GRAPH).prepare()
 
 
 def test_compiled_modules_import_only_the_lowest_layers() -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import click
 
-from zmqraft.cli.doctor.probe import probe_cluster
 from zmqraft.cli.options import ClusterAddress, cluster_options
 from zmqraft.cli.output import notice
 from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient
@@ -24,8 +23,8 @@ def bootstrap(address: ClusterAddress) -> None:
 
     Fails if any reachable peer has data. Takes effect once, and changes no settings.
     """
-    cluster = probe_cluster(address)
-    if with_data := [peer.id for peer in cluster.peers if peer.response.log and peer.response.log.last_index]:
+    cluster = address.probe()
+    if with_data := [peer.id for peer in cluster.peers if peer.log and peer.log.last_index]:
         raise RequestError(f"a cluster already exists, with data on {names(with_data)}; see zmqraft doctor")
     if not cluster.unadmitted:
         raise RequestError("no reachable peer is waiting to be bootstrapped; see zmqraft doctor")

@@ -20,6 +20,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from types import FrameType
 from typing import Any, NoReturn, TypeVar
@@ -30,6 +31,7 @@ from zmqraft.cli.output import describe_version, is_terminal, notice
 from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient, ZmqRaftSubscriber
 from zmqraft.errors import RequestError, ZmqRaftError
 from zmqraft.monitor import web_monitor
+from zmqraft.monitor.source import source_of
 from zmqraft.protocol import LogEntry
 from zmqraft.replicated import KeyValue, Observer
 from zmqraft.server.config.settings import WebMonitorSettings
@@ -215,7 +217,7 @@ def _show_dashboard(directory: Path, signals: SignalGuard) -> NoReturn:
         signals.wait_for(lambda: time.monotonic() >= end, "", math.inf)
 
     with (
-        web_monitor(www, lambda: observer),
+        web_monitor(www, partial(source_of, observer)),
         cluster,
         observer,
         ZmqRaftClient(list(cluster.urls.values()), secret=cluster.secret, timeout=_STEP_TIMEOUT_S) as client,

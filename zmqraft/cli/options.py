@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import functools
 import os
-from collections.abc import Callable, Collection, Sequence
+import shlex
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -14,9 +15,10 @@ import click
 from zmqraft.cli.output import configure_logging
 from zmqraft.constants import PORT_DEFAULT
 from zmqraft.errors import ConfigurationError, RequestTimeoutError
+from zmqraft.monitor.probe import Cluster, probe_cluster
 from zmqraft.protocol.outgoing import Failure, Problem
 from zmqraft.protocol.request_id import request_id_from_text
-from zmqraft.protocol.url import parse_url, split_key
+from zmqraft.protocol.url import NO_KEY, parse_url, split_key, with_key
 from zmqraft.server.config.loading import (
     NAMESPACE_DEFAULT,
     env_for_clients,
@@ -27,6 +29,7 @@ from zmqraft.server.config.loading import (
     with_env_defaults,
 )
 from zmqraft.server.config.settings import PeerAddress
+from zmqraft.utils.monitor import query_peer
 
 _URL_DEFAULT = f"tcp://127.0.0.1:{PORT_DEFAULT}"
 #: Default configuration file names, looked up in the working directory.
@@ -98,6 +101,18 @@ class ClusterAddress:
     def credentials(self) -> dict[str, Any]:
         """The keyword arguments that authenticate a client."""
         return {"secret": self.secret, "keys": self.keys}
+
+    def probe(self, members: Mapping[str, str] | None = None) -> Cluster:
+        """Run the cluster probe. With the ``members`` from an earlier probe, it does not depend on `urls`."""
+        query = functools.partial(query_peer, timeout=self.timeout, fail_fast=True, **self.credentials)
+        members = members or {}
+        cluster = probe_cluster((*self.urls, *members.values()), {**self.configured_urls, **members}, query)
+        configured = self.with_spares(cluster.members).configured_urls
+        # Members may keep their unencrypted URLs until all clients have keys.
+        plain = {peer.id: with_key(peer.plain, NO_KEY) for peer in self.configured_peers if peer.plain is not None}
+        configured |= dict(plain.items() & cluster.members.items())
+        option = f"-u {shlex.quote(self.urls[0])}" if self.config is None else f"-c {shlex.quote(self.config[0])}"
+        return replace(cluster, configured=configured, option=option)
 
     def credentials_hint(self, problem: str | None) -> str | None:
         """Return a hint if ``problem`` may be due to missing credentials, since peers ignore a wrong secret."""

@@ -16,8 +16,8 @@ from typing import Any
 import click
 import msgpack
 
-import zmqraft
 from zmqraft._accel import EXTENSIONS, PURE_REASON
+from zmqraft.constants import VERSION
 
 #: The standard attributes of a log record. Other attributes come from ``extra`` and become JSON fields.
 _LOG_ATTRIBUTES = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
@@ -104,7 +104,7 @@ def notice(text: str) -> None:
 def describe_version() -> str:
     """Return the version and the build: compiled, or pure Python with the reason."""
     build = "compiled" if EXTENSIONS else f"pure Python: {PURE_REASON}"
-    return f"zmqraft {zmqraft.__version__} ({build})"
+    return f"zmqraft {VERSION} ({build})"
 
 
 def encode_data(data: bytes, encoding: str = "text") -> dict[str, str]:

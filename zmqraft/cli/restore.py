@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import itertools
 import secrets
-from collections.abc import Iterable, Mapping
+import socket
+from collections.abc import Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import click
@@ -12,9 +14,8 @@ import click
 from zmqraft.cli.archive import before_option, read_members, replay, state_before
 from zmqraft.cli.options import peer_options
 from zmqraft.cli.output import notice
-from zmqraft.cli.status import listening
 from zmqraft.errors import ConfigurationError
-from zmqraft.protocol.url import split_key
+from zmqraft.protocol.url import host_and_port, split_key
 from zmqraft.replicated.node.manifests import MEMBERS
 from zmqraft.replicated.node.restore import RESTORED
 from zmqraft.replicated.node.sessions import SESSIONS
@@ -23,6 +24,7 @@ from zmqraft.server.config.settings import Settings
 from zmqraft.server.runtime.offline import check_restored_id, restore_offline
 
 _ORIGIN_SIZE = 8
+_CONNECT_TIMEOUT_S = 2.0
 
 
 @click.command()
@@ -80,3 +82,18 @@ def _check_stopped(members: Mapping[str, str], settings: Settings) -> None:
             "still accept writes that the restored one would lack. Stop ALL peers, move ALL of their data directories "
             "away, and retry. If you want a separate copy, as for staging, or if that process is no peer, pass --copy"
         )
+
+
+def listening(urls: Sequence[str]) -> list[str]:
+    """Return the URLs that accept a TCP connection. Nothing is sent to them."""
+
+    def is_listening(url: str) -> bool:
+        try:
+            # The kernel accepts the connection even if the peer is busy.
+            socket.create_connection(host_and_port(url), _CONNECT_TIMEOUT_S).close()
+        except OSError:
+            return False
+        return True
+
+    with ThreadPoolExecutor(len(urls) or 1) as executor:
+        return [url for url, is_up in zip(urls, executor.map(is_listening, urls), strict=True) if is_up]

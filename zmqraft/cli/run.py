@@ -25,13 +25,15 @@ from zmqraft.cli.options import peer_options
 from zmqraft.cli.output import notice
 from zmqraft.errors import ClosedError, CorruptionError, PeerFailedError, StorageError, ZmqRaftError
 from zmqraft.monitor import web_monitor
+from zmqraft.monitor.source import Source
 from zmqraft.server.config.settings import Settings
+from zmqraft.server.runtime.builder import build_peer
+from zmqraft.server.runtime.peer import ZmqRaft
 from zmqraft.storage import OS_FILE_SYSTEM, DiskSpace, is_disk_full
 
 if TYPE_CHECKING:
     from zmqraft.replicated import Replicated
     from zmqraft.replicated.node.node import Node
-    from zmqraft.server.runtime.peer import ZmqRaft
 
 logger = logging.getLogger(__name__)
 
@@ -78,7 +80,7 @@ def run_peer(settings: Settings, make_objects: Callable[[], Sequence[Replicated]
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, supervisor.stop)
     # Health checks must also respond while the peer is starting or waiting for disk space.
-    with web_monitor(settings.webmonitor, lambda: supervisor.owner), _watchdog(lambda: supervisor.peer):
+    with web_monitor(settings.webmonitor, lambda: supervisor.source), _watchdog(lambda: supervisor.peer):
         return _run_until_stopped(supervisor, settings)
 
 
@@ -152,8 +154,7 @@ class _Supervisor:
 
     def __init__(self, settings: Settings, make_objects: Callable[[], Sequence[Replicated]]) -> None:
         self.is_stopping = False
-        #: The running peer, or the node that hosts its objects.
-        self.owner: ZmqRaft | Node | None = None
+        self.source = Source()
         self.peer: ZmqRaft | None = None
         self._settings = settings
         self._make_objects = make_objects
@@ -169,17 +170,17 @@ class _Supervisor:
 
     def run_once(self) -> BaseException | None:
         """Run the peer until it stops. Return its error if it failed after starting."""
-        from zmqraft.server.runtime.builder import build_peer
-
         owner: ZmqRaft | Node
         try:
             if objects := self._make_objects():
-                from zmqraft.replicated.hosting import host
+                from zmqraft.replicated.hosting import NodeSource, host
 
                 owner, peer = host(self._settings, objects, stopped=lambda: self.is_stopping)
                 owner.claim_start()
+                source: Source = NodeSource(owner)
             else:
                 owner = peer = build_peer(self._settings, stopped=lambda: self.is_stopping)
+                source = Source(lambda: peer)
         except ClosedError:
             # A signal arrived during log repair.
             return None
@@ -187,7 +188,7 @@ class _Supervisor:
         try:
             with contextlib.closing(owner):
                 owner.start()
-                self.owner, self.peer = owner, peer
+                self.source, self.peer = source, peer
                 if not self._announced:
                     click.echo(peer.url)
                     _notify_systemd(b"READY=1")
@@ -205,7 +206,7 @@ class _Supervisor:
             if peer.error is None:
                 raise
         finally:
-            self.owner = self.peer = None
+            self.source, self.peer = Source(), None
         return peer.error
 
     def wait_for_space(self) -> bool:

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import json
 import os
+import select
 import sys
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import replace
 from datetime import datetime
 from typing import Any
 
@@ -20,13 +21,12 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from zmqraft.asyncio import ZmqRaftPeerClient
 from zmqraft.cli.options import ClusterAddress, cluster_options
 from zmqraft.cli.output import Output, is_terminal
-from zmqraft.client.session.requests import IdleTimeout
-from zmqraft.errors import RequestError
-from zmqraft.monitor.cluster import watch
+from zmqraft.monitor.dashboard import INTERVAL, TIMEOUT, Dashboard, role
+from zmqraft.monitor.probe import Cluster
 from zmqraft.protocol.url import split_key
+from zmqraft.utils import PeerResponse
 
 # Missing on Windows, where `top` prints the table once.
 with contextlib.suppress(ImportError):
@@ -35,9 +35,8 @@ with contextlib.suppress(ImportError):
 
 _COLUMNS = ("id", "url", "state", "term", "applied", "lag", "commits/s", "sync", "round trip", "free disk")
 _NUMBERS_FROM = 3
-_MEMBERS_TIMEOUT_S = IdleTimeout(1.0)
-#: Number of polls before the table is printed once. Rates need two samples.
-_ROUNDS = 2
+#: Seconds to wait for a key before checking the probe.
+_KEY_TIMEOUT = 0.05
 #: Maximum length of a detail, in characters. Longer values, such as histograms, would fill the terminal.
 _DETAIL_SIZE_MAX = 50
 _HELP = "q quit   p pause   s sort by the next column   i inspect the next peer"
@@ -51,117 +50,62 @@ def top(cluster: ClusterAddress) -> int:
     Press p to pause, s to sort by the next column, i to inspect a peer, and q to quit. If the output is not a terminal,
     samples the cluster for a second and prints the table once.
     """
-    is_live = is_terminal() and sys.stdin.isatty() and "termios" in globals()
-    # The default event loop on Windows does not work with ZeroMQ.
-    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
-        return runner.run(_show(cluster) if is_live else _print(cluster))
+    return _show(cluster) if is_terminal() and sys.stdin.isatty() and "termios" in globals() else _print(cluster)
 
 
-@dataclass
-class _Member:
-    """The latest status of one member."""
+class _Screen(Dashboard):
+    """Renders the dashboard as text."""
 
-    url: str
-    status: Mapping[str, Any] | None = None
-    error: str = ""
-    #: Commits per second since the previous sample.
-    commits: float | None = None
-    #: Mean sync duration since the previous sample, in seconds.
-    sync: float | None = None
-    updated_at: float = 0.0
-
-    def update(self, response: Mapping[str, Any], now: float) -> None:
-        self.error = response.get("error", "")
-        if "status" not in response:
-            return
-        previous, status = self.status, response["status"]
-        if previous is not None:
-            self.commits = (status["commitIndex"] - previous["commitIndex"]) / (now - self.updated_at)
-            if "syncSeconds" in status and "syncSeconds" in previous:
-                new, old = status["syncSeconds"], previous["syncSeconds"]
-                count = sum(new["counts"]) - sum(old["counts"])
-                self.sync = (new["sum"] - old["sum"]) / count if count > 0 else None
-        self.status, self.updated_at = status, now
-
-
-class _Dashboard:
-    """The state and rendering of the table."""
-
-    def __init__(self) -> None:
-        self.members: dict[str, _Member] = {}
-        #: Recent leader changes, newest first; see `merge_leader_changes`.
-        self.changes: Sequence[tuple[float, str, str]] = ()
-        self.sorted_by = 0
-        self.inspected: str | None = None
-        self.is_paused = False
-
-    def update(self, event: Mapping[str, Any]) -> None:
-        """Apply an event from `watch`."""
-        if "members" in event:
-            self.changes = event["leaders"]
-            urls = event["members"]
-            self.members = {peer_id: self.members.get(peer_id, _Member(url)) for peer_id, url in urls.items()}
-        else:
-            self.members[event["id"]].update(event, time.monotonic())
-
-    def _leader(self) -> tuple[str, Mapping[str, Any]] | None:
-        leaders = [
-            (member.status["currentTerm"], peer_id, member.status)
-            for peer_id, member in self.members.items()
-            if member.status is not None and not member.error and member.status["state"] == "Leader"
-        ]
-        return max(leaders, key=lambda leader: leader[:2])[1:] if leaders else None
+    sorted_by = 0
+    inspected: str | None = None
+    is_paused = False
 
     def title(self) -> str:
         """Return the leader and the number of responsive peers."""
-        leader = self._leader()
-        up = sum(member.status is not None and not member.error for member in self.members.values())
-        text = "no leader" if leader is None else f"leader: {leader[0]} (term {leader[1]['currentTerm']})"
-        return f"{text}; {up} of {len(self.members)} peers up"
+        leader = self.cluster.leader
+        text = "no leader" if leader is None else f"leader: {leader[0].id} (term {leader[1].term})"
+        return f"{text}; {len(self.cluster.up)} of {len(self.cluster.members)} peers up"
 
     def history(self) -> list[str]:
         """Return a line for each recent leader change."""
         return [
             f"{datetime.fromtimestamp(seconds).isoformat(' ', 'seconds')}  {what}: {reason}"
-            for seconds, what, reason in self.changes
+            for seconds, what, reason in self.leader_changes()
         ]
 
     def rows(self) -> list[tuple[str, ...]]:
-        """Return a row for each member, in order."""
-        leader = self._leader()
-        rows = [self._row(peer_id, member, leader) for peer_id, member in sorted(self.members.items())]
-        rows.sort(key=lambda row: row[self.sorted_by][0])
+        """Return a row for each peer, in order."""
+        rows = sorted(map(self._row, self.cluster.peers), key=lambda row: row[self.sorted_by][0])
         return [tuple(text for _, text in row) for row in rows]
 
-    def _row(
-        self, peer_id: str, member: _Member, leader: tuple[str, Mapping[str, Any]] | None
-    ) -> list[tuple[Any, str]]:
+    def _row(self, peer: PeerResponse) -> list[tuple[Any, str]]:
         """Return the cells of a row as (sort key, text). Numbers sort in descending order."""
-        status, (address, _) = member.status, split_key(member.url)
-        if status is None or member.error:
-            return [(peer_id, peer_id), (address, address), (2, member.error or "waiting"), *[(0.0, "")] * 7]
-        lag = None if leader is None else max(leader[1]["commitIndex"] - status["lastApplied"], 0)
-        follower = {} if leader is None else leader[1].get("followers", {}).get(peer_id, {})
+        log, leader, old, address = peer.log, self.cluster.leader, self.previous(peer), split_key(peer.url)[0]
+        if log is None:
+            return [(peer.id, peer.id), (address, address), (2, peer.error), *[(0.0, "")] * 7]
+        follower = {} if leader is None else leader[0].status.get("followers", {}).get(peer.id, {})
         return [
-            (peer_id, peer_id),
+            (peer.id, peer.id),
             (address, address),
-            (int(status["state"] != "Leader"), status["state"].lower()),
-            _number(status["currentTerm"]),
-            _number(status["lastApplied"]),
-            _number(lag),
-            _number(member.commits),
-            _number(member.sync, _milliseconds),
+            (int(not log.is_leader), role(peer).lower()),
+            _number(log.term),
+            _number(log.last_applied),
+            _number(None if leader is None else max(leader[1].commit_index - log.last_applied, 0)),
+            _number(self.rate(old.log.commit_index, log.commit_index) if old and old.log else None),
+            _number(peer.status.get("recentSyncSeconds"), _milliseconds),
             _number(follower.get("roundTripSeconds"), _milliseconds),
-            _number(status.get("diskFree"), _size),
+            _number(peer.status.get("diskFree"), _size),
         ]
 
-    def sort_by_next(self) -> None:
-        self.sorted_by = (self.sorted_by + 1) % len(_COLUMNS)
-
-    def inspect_next(self) -> None:
-        """Show the details of the next peer, or hide the details after the last peer."""
-        ids = [None, *sorted(self.members)]
-        self.inspected = ids[(ids.index(self.inspected) + 1) % len(ids)] if self.inspected in ids else None
+    def on_key(self, key: str) -> None:
+        """Handle the keys in `_HELP`, other than q."""
+        if key in ("p", " "):
+            self.is_paused = not self.is_paused
+        elif key == "s":
+            self.sorted_by = (self.sorted_by + 1) % len(_COLUMNS)
+        elif key == "i":
+            ids = [None, *(peer.id for peer in self.cluster.peers)]
+            self.inspected = ids[(ids.index(self.inspected) + 1) % len(ids)] if self.inspected in ids else None
 
     def render(self) -> Group:
         """Render the full screen."""
@@ -180,9 +124,8 @@ class _Dashboard:
             table,
             Text(),
         ]
-        member = self.members.get(self.inspected or "")
-        if member is not None:
-            details = [Text(line) for line in _details(member.status or {"error": member.error})]
+        if peer := next((peer for peer in self.cluster.peers if peer.id == self.inspected), None):
+            details = [Text(line) for line in _details(peer.status or {"error": peer.error})]
             parts += [Columns(details, padding=(0, 3), column_first=True), Text()]
         return Group(*parts, *map(Text, self.history()))
 
@@ -207,83 +150,41 @@ def _milliseconds(seconds: float) -> str:
     return f"{seconds * 1000:.1f} ms"
 
 
-@contextlib.asynccontextmanager
-async def _watching(cluster: ClusterAddress) -> AsyncIterator[AsyncIterator[dict[str, Any]]]:
-    """Watch all members. Until the member list is available, watch the URLs that the user gave."""
-    members = {split_key(url)[0]: url for url in cluster.urls}
-    async with contextlib.AsyncExitStack() as stack:
-        clients = [
-            await stack.enter_async_context(ZmqRaftPeerClient(url, **cluster.credentials)) for url in cluster.urls
-        ]
-
-        async def find_members() -> dict[str, str]:
-            nonlocal members
-            requests = [asyncio.ensure_future(client.request_config(timeout=_MEMBERS_TIMEOUT_S)) for client in clients]
-            for response in asyncio.as_completed(requests):
-                with contextlib.suppress(RequestError):
-                    info = await response
-                    members = dict(info.peers)
-                    if info.leader_id is not None:
-                        break
-            for request in requests:
-                request.cancel()
-            await asyncio.gather(*requests, return_exceptions=True)
-            return members
-
-        events = watch(find_members, lambda _, url: ZmqRaftPeerClient(url, **cluster.credentials))
-        yield await stack.enter_async_context(contextlib.aclosing(events))
-
-
-async def _print(cluster: ClusterAddress) -> int:
-    """Print the table after two polls. Return 1 if a peer does not respond, like ``zmqraft status``."""
-    dashboard, rounds = _Dashboard(), 0
-    async with _watching(cluster) as events:
-        async for event in events:
-            rounds += "members" in event
-            if rounds > _ROUNDS:
-                break
-            dashboard.update(event)
-    output = Output()
-    output.line(dashboard.title())
-    output.table(_COLUMNS, dashboard.rows(), _NUMBERS_FROM)
-    for line in ("", *dashboard.history()) if dashboard.changes else ():
+def _print(address: ClusterAddress) -> int:
+    """Print the table once. Return 1 if a peer does not respond, like ``zmqraft status``."""
+    screen, output = _Screen(), Output()
+    # Rates need two samples.
+    screen.update(address.probe())
+    time.sleep(INTERVAL)
+    screen.update(address.probe())
+    output.line(screen.title())
+    output.table(_COLUMNS, screen.rows(), _NUMBERS_FROM)
+    for line in ("", *history) if (history := screen.history()) else ():
         output.line(line)
-    return 1 if any(member.error for member in dashboard.members.values()) else 0
+    return 1 if any(peer.error for peer in screen.cluster.peers) else 0
 
 
-async def _show(cluster: ClusterAddress) -> int:
-    """Draw the table every second, until the user quits."""
-    dashboard, keys = _Dashboard(), asyncio.Queue[str]()
-    asyncio.get_running_loop().add_reader(0, lambda: keys.put_nowait(os.read(0, 1).decode(errors="replace") or "q"))
-    with _cbreak_mode(), Live(screen=True, auto_refresh=False) as live:
-        watcher = asyncio.ensure_future(_follow(cluster, dashboard, live))
-        try:
-            while True:
-                key_press = asyncio.ensure_future(keys.get())
-                await asyncio.wait([key_press, watcher], return_when=asyncio.FIRST_COMPLETED)
-                if watcher.done():
-                    watcher.result()
-                key = await key_press
-                if key in ("q", "\x1b"):
-                    return 0
-                if key in ("p", " "):
-                    dashboard.is_paused = not dashboard.is_paused
-                elif key == "s":
-                    dashboard.sort_by_next()
-                elif key == "i":
-                    dashboard.inspect_next()
-                live.update(dashboard.render(), refresh=True)
-        finally:
-            watcher.cancel()
-            await asyncio.wait([watcher])
+def _show(address: ClusterAddress) -> int:
+    """Draw the table after each probe and each key, until the user quits."""
+    screen, address = _Screen(), replace(address, timeout=min(address.timeout, TIMEOUT))
+    probe: Future[Cluster] | None = None
+    with ThreadPoolExecutor(1) as executor, _cbreak_mode(), Live(screen=True, auto_refresh=False) as live:
+        while (key := _read_key()) not in ("q", "\x1b"):
+            shown = screen.cluster
+            screen.on_key(key)
+            if probe is not None and probe.done():
+                screen.update(probe.result())
+                probe = None
+            if probe is None and not screen.is_paused and time.monotonic() >= screen.cluster.probed_at + INTERVAL:
+                probe = executor.submit(address.probe, screen.cluster.members)
+            if key or screen.cluster is not shown:
+                live.update(screen.render(), refresh=True)
+    return 0
 
 
-async def _follow(cluster: ClusterAddress, dashboard: _Dashboard, live: Live) -> None:
-    async with _watching(cluster) as events:
-        async for event in events:
-            if not dashboard.is_paused:
-                dashboard.update(event)
-                live.update(dashboard.render(), refresh=True)
+def _read_key() -> str:
+    """Return the next key, or "" if none is pressed soon. The end of the input counts as q."""
+    return (os.read(0, 1).decode(errors="replace") or "q") if select.select([0], [], [], _KEY_TIMEOUT)[0] else ""
 
 
 @contextlib.contextmanager

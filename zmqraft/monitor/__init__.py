@@ -15,7 +15,7 @@ from zmqraft.errors import ConfigurationError
 if TYPE_CHECKING:
     from zmqraft.monitor.app import monitor
     from zmqraft.monitor.metrics import PeerCollector
-    from zmqraft.monitor.source import AnyPeer
+    from zmqraft.monitor.source import Source
     from zmqraft.server.config.settings import WebMonitorSettings
 
 __all__ = ["PeerCollector", "monitor"]
@@ -31,7 +31,7 @@ def __getattr__(name: str) -> Any:
 
 
 def web_monitor(
-    settings: WebMonitorSettings, get_peer: Callable[[], AnyPeer | None]
+    settings: WebMonitorSettings, get_source: Callable[[], Source]
 ) -> contextlib.AbstractContextManager[object]:
     """Return a context manager that serves the monitor if that is enabled, or raise ConfigurationError."""
     if not settings.enable:
@@ -42,4 +42,4 @@ def web_monitor(
         raise ConfigurationError(
             f"the web monitor needs the package {error.name}: pip install 'zmqraft[monitor]', or run without it"
         ) from error
-    return serving(settings, get_peer)
+    return serving(settings, get_source)

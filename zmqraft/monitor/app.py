@@ -14,7 +14,6 @@ from typing import Final
 
 from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import choose_encoder
-from prometheus_client.registry import Collector
 from starlette.applications import Starlette
 from starlette.concurrency import run_in_threadpool
 from starlette.requests import Request
@@ -22,11 +21,12 @@ from starlette.responses import JSONResponse, PlainTextResponse, Response, Strea
 from starlette.routing import Route
 from starlette.types import Receive, Scope, Send
 
-from zmqraft.errors import ZmqRaftError
-from zmqraft.monitor.cluster import watch, web_url
-from zmqraft.monitor.dashboard import Dashboard
+from zmqraft.errors import RequestError, ZmqRaftError
+from zmqraft.monitor.dashboard import INTERVAL, TIMEOUT, Dashboard
 from zmqraft.monitor.metrics import PeerCollector
-from zmqraft.monitor.source import AnyPeer, Source
+from zmqraft.monitor.source import Monitored, Source, source_of
+from zmqraft.protocol import Protocols
+from zmqraft.server.runtime.peer import PeerProperties
 
 __all__ = ["make_app", "monitor"]
 
@@ -55,7 +55,7 @@ _CONTENT_SECURITY_POLICY: Final = (
 )
 
 
-def monitor(peer: AnyPeer) -> Starlette:
+def monitor(peer: PeerProperties | Monitored) -> Starlette:
     """Create a read-only ASGI application with the dashboard, metrics and health checks of a peer.
 
     ``/`` is a dashboard of all members, ``/metrics`` is the Prometheus endpoint, and ``/livez`` and ``/readyz`` are the
@@ -71,20 +71,20 @@ def monitor(peer: AnyPeer) -> Starlette:
     Returns:
         A Starlette application, to mount or to serve directly.
     """
-    return make_app(lambda: peer)
+    source = source_of(peer)
+    return make_app(lambda: source)
 
 
-def make_app(get_peer: Callable[[], AnyPeer | None]) -> Starlette:
-    """Like `monitor`, for a peer that can be replaced. ``get_peer`` returns None while it is starting."""
-    source = Source(get_peer)
+def make_app(source: Callable[[], Source]) -> Starlette:
+    """Like `monitor`, for a peer that can be replaced. ``source`` is called for each request."""
     # Endpoints that may block are plain functions, which Starlette runs in threads.
     return Starlette(
         routes=[
             Route("/", _dashboard),
             Route("/cluster", _EventStream(partial(_cluster, source)), methods=["GET"]),
-            Route("/metrics", partial(_metrics, PeerCollector(source))),
-            Route("/livez", partial(_health_check, source.liveness_error)),
-            Route("/readyz", partial(_health_check, source.readiness_error)),
+            Route("/metrics", partial(_metrics, source)),
+            Route("/livez", partial(_health_check, lambda: source().liveness_error())),
+            Route("/readyz", partial(_health_check, lambda: source().readiness_error())),
             # Used by zmq-raft's web monitor.
             Route("/monitor", _EventStream(partial(_peer_status, source), cross_origin=True), methods=["GET"]),
             Route("/status", partial(_status, source)),
@@ -145,44 +145,49 @@ class _EventStream:
             await asyncio.sleep(1)
 
 
-async def _cluster(source: Source) -> AsyncIterator[str]:
+async def _cluster(source: Callable[[], Source]) -> AsyncIterator[str]:
     """Yield the events for the dashboard."""
     dashboard = Dashboard()
-    async with contextlib.aclosing(watch(partial(run_in_threadpool, source.members), source.connect)) as events:
-        async for event in events:
-            if (view := dashboard.update(event, time.monotonic())) is not None:
-                yield f"data: {json.dumps(view)}\n\n"
+    while True:
+        dashboard.update(await run_in_threadpool(source().probe, TIMEOUT))
+        yield f"data: {json.dumps(dashboard.to_json())}\n\n"
+        await asyncio.sleep(dashboard.cluster.probed_at + INTERVAL - time.monotonic())
 
 
-async def _peer_status(source: Source) -> AsyncIterator[str]:
+async def _peer_status(source: Callable[[], Source]) -> AsyncIterator[str]:
     """Yield the status of the peer every second, in the format of zmq-raft's web monitor."""
     while True:
         with contextlib.suppress(ZmqRaftError):
-            status = await run_in_threadpool(source.status)
+            status = await run_in_threadpool(source().status)
             public = {name: value for name, value in status.items() if name in _PUBLIC_FIELDS}
             yield f"id: {status['id']}\ndata: {json.dumps(public)}\n\n"
         await asyncio.sleep(1)
 
 
-def _status(source: Source, request: Request) -> Response:
-    return JSONResponse({"peers": list(source.members().items())})
+def _status(source: Callable[[], Source], request: Request) -> Response:
+    return JSONResponse({"peers": list(source().members().items())})
 
 
-async def _peer(source: Source, lookups: asyncio.Semaphore, request: Request) -> Response:
+async def _peer(source: Callable[[], Source], lookups: asyncio.Semaphore, request: Request) -> Response:
     if (peer_id := request.query_params.get("id")) is None:
         return PlainTextResponse("the parameter id is missing\n", 400)
-    if (url := (await run_in_threadpool(source.members)).get(peer_id)) is None:
+    if (url := (await run_in_threadpool(source().members)).get(peer_id)) is None:
         return PlainTextResponse(f"{peer_id} is not a member\n", 404)
-    async with lookups, source.connect(peer_id, url) as client:
-        www = await web_url(client)
-    if www is None:
+    try:
+        async with lookups:
+            return JSONResponse({"id": peer_id, "url": await run_in_threadpool(_web_url, source(), peer_id, url)})
+    except RequestError:
         return PlainTextResponse(f"{peer_id} does not respond, or has no web monitor\n", 503)
-    return JSONResponse({"id": peer_id, "url": www})
 
 
-def _metrics(collector: Collector, request: Request) -> Response:
+def _web_url(source: Source, peer_id: str, url: str) -> str:
+    with source.connect(peer_id, url) as client:
+        return str(client.request(Protocols.REQUEST_WEB_MONITOR_URL, timeout=TIMEOUT)[0])
+
+
+def _metrics(source: Callable[[], Source], request: Request) -> Response:
     registry = CollectorRegistry()
-    registry.register(collector)
+    registry.register(PeerCollector(source()))
     encode, content_type = choose_encoder(request.headers.get("accept", ""))
     return Response(encode(registry), media_type=content_type)
 

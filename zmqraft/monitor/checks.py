@@ -9,14 +9,13 @@ from __future__ import annotations
 import re
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import timedelta
-from functools import cached_property
 from typing import Any, Final
 
-from zmqraft.client import LogInfo
-from zmqraft.protocol.outgoing import Problem
+from zmqraft.monitor.probe import Cluster
+from zmqraft.protocol.outgoing import Failure
 from zmqraft.protocol.url import split_key, with_key
 from zmqraft.server.engine.peers.identities import STATE_MACHINE_REMEDY, Rejection
 from zmqraft.utils import PeerResponse
@@ -37,8 +36,6 @@ _INCIDENT_WINDOW_S: Final = 600.0
 _SLOW_CALLS_MIN: Final = 10
 #: Maximum log size before compaction is recommended, in bytes.
 _LOG_SIZE_MAX: Final = 10**9
-#: Finding kinds for peers that reject this client but may be serving other clients.
-_AUTH_FAILURES: Final = ("keys needed", "no keys", "wrong key")
 #: The remedy for each ``failure`` in the status of a link between two members.
 _LINK_REMEDIES: Final = {
     "unresolved": "Check DNS and /etc/hosts on the host of {source}.",
@@ -48,44 +45,50 @@ _LINK_REMEDIES: Final = {
 }
 _LINK_REMEDY_DEFAULT: Final = "Check that {source} can reach {target} at this address, and check both peers' logs."
 #: The remedy for peers that disagree on the cluster ID. Either side may have acknowledged writes that the other lacks.
-OTHER_CLUSTER_REMEDY: Final = (
+_OTHER_CLUSTER_REMEDY: Final = (
     "Check the addresses. If they are correct, delete nothing: first back up each cluster (zmqraft backup while the "
     "other one is stopped, or copy a stopped peer's data), and decide which one to keep. After a restore, that means "
     "to keep or abandon the restore. Then stop ALL peers of the cluster that you give up, move their data directories "
     "away, and restart them with the full list of peers"
 )
 _RESOLVE_SPLIT: Final = "First resolve the peers that belong to another cluster."
-#: The message and remedy for each kind of connection failure.
-CONNECTION_FAILURES: Final = {
-    "not running": (
-        "{id} is not running, or is still starting: nothing is listening at {url}.",
-        "Start it with the same command as before. If it crashed, the last line of its log has the reason.",
-    ),
-    "unknown host": (
+#: libzmq does not distinguish a refused connection from a missing route.
+_NOT_RUNNING: Final = (
+    "not running",
+    "{id} is not running, or is still starting: nothing is listening at {url}.",
+    "Start it as before. If it crashed, the last line of its log has the reason. If it is up, check the network.",
+)
+#: The kind, message and remedy of the finding for a diagnosis of `Connection.diagnose`.
+_CONNECTION_FAILURES: Final = {
+    Failure.REFUSED: _NOT_RUNNING,
+    Failure.LOST: _NOT_RUNNING,
+    Failure.UNRESOLVED: (
+        "unknown host",
         "The host name of {id} does not resolve: {url}.",
         "Check the URL, and DNS on this host.",
     ),
-    "unreachable": (
+    Failure.TIMED_OUT: (
+        "unreachable",
         "The host of {id} is unreachable: {url} does not respond.",
         "Check that the host is up, and that no firewall blocks the port.",
     ),
-    "frozen": (
+    Failure.NO_HANDSHAKE: (
+        "frozen",
         "{id} accepts connections at {url} but sends no handshake: it is frozen, or another service uses the port.",
         "Check which process listens there. If it is {id}, it is suspended or its host is overloaded: restart it.",
     ),
-    "connection closed": (
+    Failure.HUNG_UP: (
+        "connection closed",
         "{id} accepts connections at {url} and closes them without a response.",
-        "If {id} is behind a proxy or a forwarded port, check that it is running.",
+        "Check which process listens there. If it is a proxy or a forwarded port, check that {id} is running.",
     ),
-    "other service": (
-        "Another service is listening at {url}, the URL of {id}.",
-        "Stop that service, and start {id}.",
-    ),
-    "no keys": (
+    Failure.NO_KEYS: (
+        "no keys",
         "{id} does not use encryption, but this client does.",
         "Set keys in the configuration file of {id}, and restart it.",
     ),
-    "keys needed": (
+    Failure.KEYS_NEEDED: (
+        "keys needed",
         "{id} accepts only encrypted connections, but no key was given.",
         "Use --keys FILE, or set keys in the configuration file.",
     ),
@@ -108,129 +111,10 @@ class Finding:
     state: object = None
 
 
-@dataclass(frozen=True)
-class Peer:
-    """A peer and its response. ``failure`` explains a missing response, if the cause is known."""
-
-    id: str
-    url: str
-    response: PeerResponse
-    failure: Finding | None = None
-
-    @property
-    def status(self) -> Mapping[str, Any]:
-        """The status of the peer; empty if it has none."""
-        return self.response.status or {}
-
-
 def names(ids: Iterable[str]) -> str:
     """Return "a", "a and b", or "a, b and c"."""
     *most, last = sorted(ids)
     return f"{', '.join(most)} and {last}" if most else last
-
-
-@dataclass(frozen=True)
-class Cluster:
-    """The state of a cluster at one point in time."""
-
-    #: All probed peers, including non-members.
-    peers: Sequence[Peer]
-    #: URLs by peer ID, according to the cluster.
-    members: Mapping[str, str]
-    #: URLs by peer ID, according to the configuration file.
-    configured: Mapping[str, str]
-    #: The cluster ID, or None if no zmqraft peer responded.
-    id: str | None
-    #: The command-line option that selects the cluster, such as "-c cluster.yaml".
-    option: str
-    #: Whether the findings are for readers who are not authenticated.
-    is_public: bool = False
-
-    def quote(self, detail: str) -> str:
-        """Return the end of a sentence that cites an error text or a file path, if the reader may see it."""
-        return " (zmqraft doctor has the details)" if self.is_public else f": {detail}"
-
-    @cached_property
-    def reachable(self) -> list[Peer]:
-        """The responding peers of this cluster. zmq-raft peers match any cluster."""
-        return [peer for peer in self.peers if peer.response.config and peer.response.cluster_id in (None, self.id)]
-
-    @cached_property
-    def foreign_ids(self) -> set[str]:
-        """The IDs of the responding peers that belong to another cluster."""
-        return {peer.id for peer in self.peers if peer.response.config and peer not in self.reachable}
-
-    @cached_property
-    def up(self) -> list[Peer]:
-        """The reachable members."""
-        return [peer for peer in self.reachable if peer.id in self.members]
-
-    @cached_property
-    def unadmitted(self) -> list[Peer]:
-        """The reachable members that started without data and may not vote yet."""
-        return [peer for peer in self.up if peer.status.get("admission")]
-
-    @cached_property
-    def zmqraft_peers(self) -> list[Peer]:
-        """The reachable peers that run zmqraft, not zmq-raft."""
-        return [peer for peer in self.reachable if peer.status]
-
-    @cached_property
-    def objects(self) -> dict[str, Mapping[str, Any]]:
-        """The status of the replicated objects on the reachable members, by ID."""
-        return {peer.id: peer.status["objects"] for peer in self.up if "objects" in peer.status}
-
-    @property
-    def leader_objects(self) -> Mapping[str, Any] | None:
-        """The status of the replicated objects on the leader, if any."""
-        return None if self.leader is None else self.objects.get(self.leader[0].id)
-
-    @property
-    def restore_wait(self) -> str | None:
-        """Why the leader of a restored cluster serves no requests yet, or None."""
-        return (self.leader_objects or {}).get("restoreWaitsFor")
-
-    @property
-    def quorum(self) -> int:
-        """The size of a majority."""
-        return len(self.members) // 2 + 1
-
-    @cached_property
-    def leader(self) -> tuple[Peer, LogInfo] | None:
-        """The leader with the highest term, and its log state."""
-        logs = [(peer, peer.response.log) for peer in self.up if peer.response.log is not None]
-        leaders = [(peer, log) for peer, log in logs if log.is_leader]
-        return max(leaders, key=lambda leader: leader[1].term, default=None)
-
-
-def find_members(responses: Iterable[PeerResponse]) -> tuple[str | None, dict[str, str]]:
-    """Return the ID and members of the cluster that most peers belong to, or ``(None, {})`` without responses."""
-    # The (is leader, term, members) that each peer reports, by cluster ID.
-    clusters: dict[str | None, list[tuple[bool, int, tuple[tuple[str, str], ...]]]] = defaultdict(list)
-    last_indexes: dict[str | None, int] = defaultdict(int)
-    for response in responses:
-        if response.config is not None and response.log is not None:
-            clusters[response.cluster_id].append((response.log.is_leader, response.log.term, response.config.peers))
-            last_indexes[response.cluster_id] = max(last_indexes[response.cluster_id], response.log.last_index)
-    # zmq-raft peers have no cluster ID, so they match any cluster.
-    unknown = clusters.pop(None, [])
-    # A peer that has started a new cluster must not outvote the only peer with data.
-    cluster_id, reports = max(
-        clusters.items(), key=lambda cluster: (len(cluster[1]), last_indexes[cluster[0]]), default=(None, [])
-    )
-    *_, members = max([*reports, *unknown], default=((),))
-    return cluster_id, dict(members)
-
-
-def explain_no_response(peer_id: str, url: str, connection: str, response: PeerResponse) -> Finding | None:
-    """Return why a peer does not respond, if known. ``connection`` is a key of `CONNECTION_FAILURES`, or ""."""
-    if connection:
-        message, remedy = (text.format(id=peer_id, url=split_key(url)[0]) for text in CONNECTION_FAILURES[connection])
-        return Finding(connection, (peer_id,), message, remedy)
-    if isinstance(response.problem, Problem) and response.problem.failure.is_key_error:
-        message, _, remedy = response.problem.partition(": ")
-        return Finding("wrong key", (peer_id,), f"{peer_id}: {message}.", f"{remedy[0].upper()}{remedy[1:]}.")
-    return None
 
 
 def run_checks(cluster: Cluster) -> list[Finding]:
@@ -273,14 +157,14 @@ def run_checks(cluster: Cluster) -> list[Finding]:
 
 def _quorum(cluster: Cluster) -> Iterator[Finding]:
     if not cluster.reachable and any(
-        peer.failure is None or peer.failure.kind in _AUTH_FAILURES for peer in cluster.peers
+        peer.failure not in _CONNECTION_FAILURES or peer.failure.is_key_error for peer in cluster.peers
     ):
         return  # The cluster may be healthy and only reject this client.
     if cluster.unadmitted and cluster.leader is None:
         return  # See `_admission`.
     up, count = len(cluster.up) - len(cluster.unadmitted), len(cluster.members)
     missing = [peer_id for peer_id in cluster.members if peer_id not in {peer.id for peer in cluster.up}]
-    is_split = any(peer.id in missing and peer.response.config is not None for peer in cluster.peers)
+    is_split = any(peer.id in missing and peer.config is not None for peer in cluster.peers)
     if missing and up < cluster.quorum:
         yield Finding(
             "no quorum",
@@ -321,9 +205,7 @@ def _restore(cluster: Cluster) -> Iterator[Finding]:
 
 def _admission(cluster: Cluster) -> Iterator[Finding]:
     empty = [peer.id for peer in cluster.unadmitted]
-    logs = [
-        (peer.response.log.last_index, peer.id) for peer in cluster.up if peer.response.log and peer.id not in empty
-    ]
+    logs = [(peer.log.last_index, peer.id) for peer in cluster.up if peer.log and peer.id not in empty]
     has_data = any(index for index, _ in logs)
     if has_data and len(cluster.members) - len(empty) < cluster.quorum:
         yield Finding(
@@ -429,7 +311,7 @@ def _links(cluster: Cluster) -> Iterator[Finding]:
     leader, _ = cluster.leader
     for peer in targets:
         follower = leader.status.get("followers", {}).get(peer.id)
-        is_leader = peer.response.log is not None and peer.response.log.is_leader
+        is_leader = peer.log is not None and peer.log.is_leader
         if (leader.id, peer.id) in broken:
             continue
         if (
@@ -451,9 +333,19 @@ def _links(cluster: Cluster) -> Iterator[Finding]:
 
 
 def _unresponsive(cluster: Cluster) -> Iterator[Finding]:
-    unresponsive = [peer for peer in cluster.peers if peer.response.config is None and peer.id in cluster.members]
-    yield from (peer.failure for peer in unresponsive if peer.failure is not None)
-    unresponsive = [peer for peer in unresponsive if peer.failure is None]
+    unresponsive = []
+    for peer in cluster.peers:
+        if peer.config is not None or peer.id not in cluster.members:
+            continue
+        if peer.failure in _CONNECTION_FAILURES:
+            kind, *texts = _CONNECTION_FAILURES[peer.failure]
+            message, remedy = (text.format(id=peer.id, url=split_key(peer.url)[0]) for text in texts)
+            yield Finding(kind, (peer.id,), message, remedy)
+        elif peer.failure is not None and peer.failure.is_key_error:
+            message, _, remedy = str(peer.problem).partition(": ")
+            yield Finding("wrong key", (peer.id,), f"{peer.id}: {message}.", f"{remedy[0].upper()}{remedy[1:]}.")
+        else:
+            unresponsive.append(peer)
     if unresponsive and not cluster.reachable:
         yield Finding(
             "no response",
@@ -480,25 +372,25 @@ def _unresponsive(cluster: Cluster) -> Iterator[Finding]:
             )
 
 
-def _wrong_secret_senders(peer: Peer) -> list[str]:
+def _wrong_secret_senders(peer: PeerResponse) -> list[str]:
     """Return the IDs of the peers that recently sent a wrong secret to ``peer``. "" stands for clients."""
     return [name for name, seconds in peer.status["wrongSecrets"].items() if seconds < _WRONG_SECRET_WINDOW_S]
 
 
 def _other_cluster(cluster: Cluster) -> Iterator[Finding]:
-    last_index = max((peer.response.log.last_index for peer in cluster.reachable if peer.response.log), default=0)
+    last_index = max((peer.log.last_index for peer in cluster.reachable if peer.log), default=0)
     for peer in cluster.peers:
-        if peer.response.config is None or peer in cluster.reachable:
+        if peer.config is None or peer in cluster.reachable:
             continue
         message = f"{peer.id} belongs to another cluster."
-        if peer.response.log is not None and peer.response.log.last_index > last_index:
+        if peer.log is not None and peer.log.last_index > last_index:
             # The other peers may have started a new cluster after losing their data.
-            message += f" Its log is longer: {peer.response.log.last_index} entries, not {last_index}."
-        yield Finding("other cluster", (peer.id,), message, f"{OTHER_CLUSTER_REMEDY}.")
+            message += f" Its log is longer: {peer.log.last_index} entries, not {last_index}."
+        yield Finding("other cluster", (peer.id,), message, f"{_OTHER_CLUSTER_REMEDY}.")
 
 
 def _multiple_leaders(cluster: Cluster) -> Iterator[Finding]:
-    leaders = [peer.id for peer in cluster.reachable if peer.response.log is not None and peer.response.log.is_leader]
+    leaders = [peer.id for peer in cluster.reachable if peer.log is not None and peer.log.is_leader]
     if len(leaders) > 1:
         yield Finding(
             "several leaders",
@@ -512,7 +404,7 @@ def _multiple_leaders(cluster: Cluster) -> Iterator[Finding]:
 
 def _non_members(cluster: Cluster) -> Iterator[Finding]:
     for peer in cluster.reachable:
-        leader_id = None if peer.response.log is None else peer.response.log.leader_id
+        leader_id = None if peer.log is None else peer.log.leader_id
         # Former members can have their own leader.
         if peer.id not in cluster.members and (leader_id is None or leader_id in cluster.members):
             address = with_key(f"{split_key(peer.url)[0]}/{peer.id}", split_key(peer.url)[1])
@@ -610,10 +502,10 @@ def _outliers(values: Mapping[str, object]) -> Iterator[tuple[tuple[str, ...], t
 
 def _clocks(cluster: Cluster) -> Iterator[Finding]:
     # The local clock counts toward the median.
-    ahead = sorted([0.0, *(peer.response.ahead_s for peer in cluster.zmqraft_peers)])
+    ahead = sorted([0.0, *(peer.ahead_s for peer in cluster.zmqraft_peers)])
     typical = ahead[len(ahead) // 2]
     for peer in cluster.zmqraft_peers:
-        difference = peer.response.ahead_s - typical
+        difference = peer.ahead_s - typical
         if abs(difference) > _CLOCK_SKEW_MAX_S:
             amount = timedelta(seconds=round(abs(difference)))
             yield Finding(
@@ -681,7 +573,7 @@ def _lag(cluster: Cluster) -> Iterator[Finding]:
         return
     commit_index = cluster.leader[1].commit_index
     for peer in cluster.up:
-        log = peer.response.log
+        log = peer.log
         if log is not None and commit_index - log.last_applied > _LAG_MAX:
             yield Finding(
                 "behind",

@@ -1,133 +1,129 @@
-"""Derives what the dashboard shows from the responses of the members, without I/O.
+"""Derives what the dashboards show from a series of cluster probes, without I/O.
 
-The dashboard has no login, and gets nothing but the result of `Dashboard.update`. That must not contain application
+The web page has no login, and gets nothing but the result of `Dashboard.to_json`. That must not contain application
 data, error texts, file paths or the addresses of clients.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any, Final
 
-from zmqraft.monitor.checks import Cluster, Finding, Peer, explain_no_response, find_members, run_checks
-from zmqraft.protocol.outgoing import Failure, Problem
+from zmqraft.monitor.checks import Finding, run_checks
+from zmqraft.monitor.probe import Cluster
 from zmqraft.protocol.url import split_key
 from zmqraft.server.engine.status import SECONDS
 from zmqraft.utils import PeerResponse
 
 #: The fields of the status that are passed on as they are.
-_FIELDS: Final = (
-    "commitIndex",
-    "compactionWaitsFor",
-    "currentTerm",
-    "diskFree",
-    "followers",
-    "lastApplied",
-    "leaderSeconds",
-    "logSize",
-    "recentSyncSeconds",
-    "state",
-)
-#: The doctor's names for connection failures.
-_CONNECTIONS: Final = {
-    Failure.UNRESOLVED: "unknown host",
-    Failure.REFUSED: "not running",
-    Failure.LOST: "not running",
-    Failure.TIMED_OUT: "unreachable",
-    Failure.NO_HANDSHAKE: "frozen",
-    Failure.HUNG_UP: "connection closed",
-}
+_FIELDS: Final = ("compactionWaitsFor", "diskFree", "followers", "leaderSeconds", "logSize", "recentSyncSeconds")
+#: Seconds between probes.
+INTERVAL: Final = 1.0
+#: The timeout of a probe's requests in seconds. A hung member delays each update by this much.
+TIMEOUT: Final = 2.0
 #: The number of rounds after which a transient finding is confirmed.
 _RECHECK_ROUNDS: Final = 2
-
-
-@dataclass(frozen=True)
-class _Reading:
-    """The counters of one member at one time."""
-
-    time: float
-    #: The number of calls, or without objects the commit index of a leader.
-    count: int | None
-    #: The bucket counts of the commit latency.
-    commits: Sequence[int]
-
-    @classmethod
-    def of(cls, status: Mapping[str, Any], now: float) -> _Reading:
-        count = status["commitIndex"] if status["state"] == "Leader" else None
-        if "objects" in status:
-            # One entry holds the effects of many calls, and a query has none.
-            count = sum(each["calls"] for each in status["objects"]["commands"].values())
-        return cls(now, count, status.get("commitSeconds", {}).get("counts", ()))
+#: Number of leader changes to report.
+_CHANGES_MAX: Final = 10
 
 
 class Dashboard:
-    """Turns each round of `~zmqraft.monitor.cluster.watch` into one update of the page."""
+    """What a series of probes shows. ``zmqraft top`` renders it as text, and the web page from `to_json`."""
 
     def __init__(self) -> None:
-        self._round: Mapping[str, Any] = {}
-        self._events: dict[str, Mapping[str, Any]] = {}
-        self._readings: dict[str, _Reading] = {}
-        self._previous: dict[str, _Reading] = {}
+        self.cluster = self._previous = Cluster([], {})
+        # The ``leaders`` field of each peer's latest status. A peer that is down has the reason why it stepped down.
+        self._leaders: dict[str, Sequence[tuple[str | None, int, float, str]]] = {}
         self._recent_findings: deque[list[Finding]] = deque([[]] * _RECHECK_ROUNDS, _RECHECK_ROUNDS)
 
-    def update(self, event: Mapping[str, Any], now: float) -> dict[str, Any] | None:
-        """Take an event at a monotonic time in seconds. If it completes a round, return the JSON for the page."""
-        if "members" in event:
-            self._round, self._events = event, {}
-            self._previous, self._readings = self._readings, {}
-        else:
-            self._events[event["id"]] = event
-            if event.get("status"):
-                self._readings[event["id"]] = _Reading.of(event["status"], now)
-        urls = self._round["members"]
-        if len(self._events) < len(urls):
-            return None
+    def update(self, cluster: Cluster) -> None:
+        """Take the result of the next probe."""
+        self._previous, self.cluster = self.cluster, cluster
+        self._leaders |= {peer.id: peer.status["leaders"] for peer in cluster.zmqraft_peers}
+
+    def previous(self, peer: PeerResponse) -> PeerResponse | None:
+        """Return a peer's response to the previous probe, if it has responded."""
+        return next((old for old in self._previous.reachable if old.id == peer.id), None)
+
+    def rate(self, old: int, new: int) -> float | None:
+        """Return the increase of a counter per second since the previous probe, or None if a restart has reset it."""
+        return (new - old) / (self.cluster.probed_at - self._previous.probed_at) if old <= new else None
+
+    def leader_changes(self) -> list[tuple[float, str, str]]:
+        """Return the latest leader changes as (Unix time, event, reason), newest first.
+
+        A leader's own report takes precedence, and is the only source of the reason why it stepped down.
+        """
+        merged: dict[tuple[int, bool], tuple[bool, float, str, str]] = {}
+        for peer_id, history in self._leaders.items():
+            was_leader = False
+            for leader_id, term, seconds, reason in history:
+                is_self = leader_id == peer_id
+                if leader_id is not None:
+                    change = (not is_self, seconds, f"{leader_id} became leader in term {term}", reason)
+                    merged[term, True] = min(change, merged.get((term, True), change))
+                elif was_leader:
+                    merged[term, False] = (False, seconds, f"{peer_id} stepped down", reason)
+                was_leader = is_self
+        return sorted((change[1:] for change in merged.values()), reverse=True)[:_CHANGES_MAX]
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the event for the page. Call this once after each `update`."""
+        findings, earlier = run_checks(replace(self.cluster, is_public=True)), self._recent_findings[0]
+        self._recent_findings.append(findings)
         return {
-            "members": [_member(self._events[peer_id], url) for peer_id, url in urls.items()],
-            "leaders": self._round["leaders"],
+            "members": [_member(peer) for peer in self.cluster.peers],
+            "leaders": self.leader_changes(),
             "findings": [
                 {"message": each.message, "remedy": each.remedy, "blocksWrites": each.blocks_writes}
-                for each in self._findings(urls)
+                for each in findings
+                if not each.transient or each in earlier
             ],
             "sample": self._sample(),
         }
 
-    def _findings(self, urls: Mapping[str, str]) -> list[Finding]:
-        peers = [_peer(peer_id, url, self._events[peer_id]["response"]) for peer_id, url in urls.items()]
-        cluster_id, members = find_members(peer.response for peer in peers)
-        findings = run_checks(Cluster(peers, members or urls, {}, cluster_id, "-c FILE", is_public=True))
-        earlier = self._recent_findings[0]
-        self._recent_findings.append(findings)
-        return [finding for finding in findings if not finding.transient or finding in earlier]
-
     def _sample(self) -> dict[str, float | None]:
-        """Return the throughput and latency since the previous round. Each member counts its own time as leader."""
+        """Return the throughput and latency since the previous probe. Each member counts its own time as leader."""
         rates, commits = [], [0] * (len(SECONDS) + 1)
-        for peer_id in self._readings.keys() & self._previous.keys():
-            old, new = self._previous[peer_id], self._readings[peer_id]
-            # A restart resets the counters.
-            if old.count is not None and new.count is not None and old.count <= new.count:
-                rates.append((new.count - old.count) / (new.time - old.time))
-            for bucket, (before, after) in enumerate(zip(old.commits, new.commits, strict=False)):
-                commits[bucket] += max(after - before, 0)
+        for new in self.cluster.reachable:
+            if (old := self.previous(new)) is None:
+                continue
+            before, after = _count(old), _count(new)
+            if before is not None and after is not None and (rate := self.rate(before, after)) is not None:
+                rates.append(rate)
+            histograms = (peer.status.get("commitSeconds", {}).get("counts", ()) for peer in (old, new))
+            for bucket, (old_count, new_count) in enumerate(zip(*histograms, strict=False)):
+                commits[bucket] += max(new_count - old_count, 0)
         return {"rate": sum(rates) if rates else None, "p50": _quantile(commits, 0.5), "p99": _quantile(commits, 0.99)}
 
 
-def _member(event: Mapping[str, Any], url: str) -> dict[str, Any]:
-    member = {"id": event["id"], "url": split_key(url)[0], "status": None}
-    if (status := event.get("status")) is not None:
-        member["status"] = {name: status.get(name) for name in _FIELDS} | {
-            "connections": sum(status["connections"].values()) if "connections" in status else None,
-            "revision": status.get("objects", {}).get("revision"),
+def role(peer: PeerResponse) -> str:
+    """Return the ``state`` of a responding peer. A zmq-raft peer only tells whether it is the leader."""
+    return str(peer.status.get("state", "Leader" if peer.log and peer.log.is_leader else "Follower"))
+
+
+def _count(peer: PeerResponse) -> int | None:
+    """Return the number of calls, or without objects the commit index of a leader."""
+    if "objects" in peer.status:
+        # One entry holds the effects of many calls, and a query has none.
+        return sum(each["calls"] for each in peer.status["objects"]["commands"].values())
+    return peer.log.commit_index if peer.log and peer.log.is_leader else None
+
+
+def _member(peer: PeerResponse) -> dict[str, Any]:
+    member: dict[str, Any] = {"id": peer.id, "url": split_key(peer.url)[0], "status": None}
+    if (log := peer.log) is not None:
+        member["status"] = {name: peer.status.get(name) for name in _FIELDS} | {
+            "state": role(peer),
+            "currentTerm": log.term,
+            "commitIndex": log.commit_index,
+            "lastApplied": log.last_applied,
+            "connections": sum(peer.status["connections"].values()) if peer.status else None,
+            "revision": peer.status.get("objects", {}).get("revision"),
         }
     return member
-
-
-def _peer(peer_id: str, url: str, response: PeerResponse) -> Peer:
-    connection = _CONNECTIONS.get(response.problem.failure, "") if isinstance(response.problem, Problem) else ""
-    return Peer(peer_id, url, response, explain_no_response(peer_id, url, connection, response))
 
 
 def _quantile(counts: Sequence[int], fraction: float) -> float | None:

@@ -9,10 +9,11 @@ from typing import Any, Final
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-import zmqraft
+from zmqraft.constants import VERSION
 from zmqraft.errors import ZmqRaftError
-from zmqraft.monitor.source import AnyPeer, Source
+from zmqraft.monitor.source import Monitored, Source, source_of
 from zmqraft.server.engine.status import ENTRIES, SECONDS
+from zmqraft.server.runtime.peer import PeerProperties
 
 __all__ = ["PeerCollector"]
 
@@ -83,8 +84,8 @@ class PeerCollector(Collector):
         peer: A blocking or asyncio ``Peer``, ``Observer`` or ``ZmqRaft``. It need not be running yet.
     """
 
-    def __init__(self, peer: AnyPeer | Source) -> None:
-        self._source = peer if isinstance(peer, Source) else Source(lambda: peer)
+    def __init__(self, peer: PeerProperties | Monitored | Source) -> None:
+        self._source = peer if isinstance(peer, Source) else source_of(peer)
 
     def describe(self) -> list[Metric]:
         """Return no metrics, so that registration does not trigger a collection."""
@@ -114,7 +115,7 @@ class _Families:
         self._peer_id = peer_id
 
     def from_status(self, status: Mapping[str, Any]) -> Iterator[Metric]:
-        yield self._family(GaugeMetricFamily, "info", "The zmqraft version.", {(zmqraft.__version__,): 1}, "version")
+        yield self._family(GaugeMetricFamily, "info", "The zmqraft version.", {(VERSION,): 1}, "version")
         yield self.gauge("has_leader", "Whether a leader is known.", status["leaderId"] is not None)
         yield self.gauge("is_leader", "Whether this peer is the leader.", status["state"] == "Leader")
         for name, text, key in _GAUGES:

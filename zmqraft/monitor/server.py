@@ -15,7 +15,7 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from zmqraft.errors import ConfigurationError
 from zmqraft.monitor.app import make_app
-from zmqraft.monitor.source import AnyPeer
+from zmqraft.monitor.source import Source
 from zmqraft.server.config.settings import WebMonitorSettings
 from zmqraft.storage.fs.file_system import call_after_fork
 
@@ -69,12 +69,12 @@ def _limited_protocol() -> type[asyncio.Protocol]:
 
 
 @contextlib.contextmanager
-def serving(settings: WebMonitorSettings, get_peer: Callable[[], AnyPeer | None]) -> Iterator[None]:
+def serving(settings: WebMonitorSettings, get_source: Callable[[], Source]) -> Iterator[None]:
     """Serve the monitor in a background thread while the context is active.
 
     Args:
         settings: The address and TLS settings.
-        get_peer: Returns the peer, or None while it is starting.
+        get_source: Returns the source for the current peer.
 
     Raises:
         ConfigurationError: The address cannot be bound, or the TLS settings are invalid.
@@ -86,7 +86,7 @@ def serving(settings: WebMonitorSettings, get_peer: Callable[[], AnyPeer | None]
         reason = "is missing; set it, and webmonitor.bind.key, or set webmonitor.bind.proto to http behind a proxy"
         raise bind.error("cert", reason)
     config = uvicorn.Config(
-        make_app(get_peer),
+        make_app(get_source),
         loop="asyncio",
         lifespan="off",
         http=_limited_protocol(),

@@ -9,16 +9,21 @@ import time
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
-from typing import Final, cast
+from typing import Any, Final, cast
 
 from zmqraft.client.arguments import ClientOptions
 from zmqraft.client.io.io_thread import IoThread
+from zmqraft.client.session.requests import IdleTimeout
+from zmqraft.constants import PEER_STATUS
 from zmqraft.monitor import web_monitor
+from zmqraft.monitor.source import NO_LEADER, Source, see_log
+from zmqraft.protocol import Protocols
+from zmqraft.protocol.url import urls_with_keys
 from zmqraft.replicated.calls import (
     value_types,
 )
 from zmqraft.replicated.node.member import Member
-from zmqraft.replicated.node.node import Node, NodeConfig, SessionDriver
+from zmqraft.replicated.node.node import Node, NodeConfig, Phase, SessionDriver
 from zmqraft.replicated.node.requests import CallSession
 from zmqraft.replicated.node.worker import ThreadWorker
 from zmqraft.replicated.store.catalog import Catalog, Objects, named
@@ -36,6 +41,8 @@ _SWITCH_INTERVAL: Final = 0.001
 #: The size of a member's log files, in bytes. An entry holds many calls, so by count alone a file would grow to 1 GiB.
 #: Compaction deletes only whole files, and a restart verifies all that remain.
 _LOG_FILE_SIZE: Final = 32 * 1024 * 1024
+#: The number of abandoned threads at which the liveness check fails. Only a restart ends them.
+_ABANDONED_THREADS_MAX: Final = 8
 
 
 class RealPlatform:
@@ -61,6 +68,66 @@ class RealPlatform:
         return IoThread(session, self.options)
 
 
+class NodeSource(Source):
+    """What the monitor knows about a node. An observer or a standby worker has no `ZmqRaft` in its process."""
+
+    def __init__(self, node: Node) -> None:
+        super().__init__(lambda: cast("ZmqRaft | None", node.peer))
+        self._node = node
+        self._members = dict(node.config.peers)
+
+    @property
+    def peer_id(self) -> str:
+        return self._node.id
+
+    def _client_arguments(self, peer_id: str, url: str) -> tuple[str, dict[str, Any]]:
+        options = cast(RealPlatform, self._node.platform).options
+        return self._node.config.local_urls.get(peer_id, url), {"options": options}
+
+    def _link_urls(self, members: dict[str, str]) -> dict[str, str]:
+        if self._node.peer is None:
+            return urls_with_keys(members.items(), self._node.config.peers)
+        return super()._link_urls(members)
+
+    def status(self) -> dict[str, Any]:
+        """Fetch the status. A standby worker requests it from the process that runs the peer."""
+        node = self._node
+        if node.peer is not None or node.phase is not Phase.RUNNING:
+            return super().status()
+        if node.config.open_peer is not None and (url := node.config.peers.get(node.id)) is not None:
+            with self.connect(node.id, url) as client:
+                frames = client.submit_message(PEER_STATUS, timeout=IdleTimeout(self.timeout)).result()
+            return dict(Protocols.PEER_STATUS.decode_response(frames)[0])
+        index = node.replica.state.position.log_index
+        return {"state": "Observer", "id": node.id, "leaderId": None, "lastApplied": index}
+
+    def liveness_error(self) -> str | None:
+        node = self._node
+        if (reason := super().liveness_error()) is not None:
+            return reason
+        if node.phase in (Phase.FAILED, Phase.CLOSED):
+            return "the peer is closed" if node.phase is Phase.CLOSED else f"the peer has failed{see_log(node.error)}"
+        if node.member is not None and (threads := node.member.abandoned_threads) >= _ABANDONED_THREADS_MAX:
+            return f"{threads} threads still run aborted commands or queries; see zmqraft doctor"
+        return None
+
+    def readiness_error(self) -> str | None:
+        node, raft = self._node, self._get_raft()
+        if node.phase is Phase.NEW:
+            return "the peer is starting"
+        if (reason := self.liveness_error()) is not None:
+            return reason
+        if node.replica.failure is not None:
+            return "the replica has failed; see zmqraft doctor"
+        if node.member is not None and node.member.restore_wait is not None:
+            return "the restored cluster is waiting for a majority of its peers; see zmqraft doctor"
+        if raft is not None and (reason := self._catch_up_error(raft)) is not None:
+            return reason
+        if not node.is_ready:
+            return NO_LEADER if node.started.done() else "the objects have not caught up yet"
+        return None
+
+
 def catalog_of(objects: Objects, types: Iterable[type] = ()) -> Catalog:
     """Describe the objects of an application, and the built-in one. Raises TypeError or ValueError."""
     if LOCKS in (by_name := named(objects)):
@@ -76,7 +143,7 @@ def member_node(settings: Settings, catalog: Catalog, limits: ObjectLimits | Non
         settings = replace(settings, data=replace(settings.data, compact=replace(compact, keep_files=0)))
 
     def monitor() -> contextlib.AbstractContextManager[object] | None:
-        return web_monitor(settings.webmonitor, lambda: node) if serves_monitor else None
+        return web_monitor(settings.webmonitor, lambda: source) if serves_monitor else None
 
     def open_peer(member: Member, stopped: Callable[[], bool]) -> ZmqRaft:
         log = partial(open_log, data_size_max=max(_LOG_FILE_SIZE, 2 * settings.max_log_entry_data_size))
@@ -91,6 +158,7 @@ def member_node(settings: Settings, catalog: Catalog, limits: ObjectLimits | Non
     config = NodeConfig(settings.id, urls, settings.secret, open_peer, settings.local_urls, limits)
     options = ClientOptions(secret=settings.secret, keys=settings.keys)
     node = Node(config, catalog, RealPlatform(options))
+    source = NodeSource(node)
     return node
 
 

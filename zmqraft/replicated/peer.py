@@ -23,7 +23,7 @@ from zmqraft.replicated.calls import (
     client_arguments,
     client_options,
 )
-from zmqraft.replicated.hosting import RealPlatform, catalog_of, member_node
+from zmqraft.replicated.hosting import NodeSource, RealPlatform, catalog_of, member_node
 from zmqraft.replicated.locks import Locking
 from zmqraft.replicated.node.call_queue import COMMAND, QUERY
 from zmqraft.replicated.node.messages import DROP, RETURNED, decode_refusal
@@ -173,6 +173,9 @@ class PeerBase(CallerBase):
     @property
     def _options(self) -> ClientOptions:
         return cast(RealPlatform, self._node.platform).options
+
+    def _monitor_source(self) -> NodeSource:
+        return NodeSource(self._node)
 
     def _attach(self, node: Node, wait: bool, timeout: float | None) -> None:
         CallerBase.__init__(self, timeout)

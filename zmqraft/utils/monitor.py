@@ -3,20 +3,27 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping
-from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping
+from concurrent import futures
+from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from zmqraft.client import ClusterInfo, LogInfo, ZmqRaftPeerClient
 from zmqraft.errors import RequestError, RequestTimeoutError
 from zmqraft.protocol import Protocols
+from zmqraft.protocol.outgoing import Failure, Problem
+from zmqraft.protocol.url import split_key
 
 __all__ = ["NO_RESPONSE", "PeerResponse", "query_peers"]
 
-#: `PeerResponse.error` after a timeout.
+#: `PeerResponse.error` after a timeout or a failure of the connection.
 NO_RESPONSE = "no response"
+#: The failures that a busy peer cannot cause, so that there is no point in waiting for it.
+_CONCLUSIVE = (Failure.UNRESOLVED, Failure.REFUSED, Failure.TIMED_OUT, Failure.KEYS_NEEDED, Failure.NO_KEYS)
+#: Seconds between checks of a connection.
+_CHECK_INTERVAL = 0.02
 
 
 @dataclass(frozen=True)
@@ -24,39 +31,38 @@ class PeerResponse:
     """The state that one peer reports.
 
     Attributes:
+        id: Its ID, or its address if the ID is unknown.
+        url: The URL that was queried.
         config: Its members and its leader. None after an error.
         log: Its log indexes. None after an error.
         error: Why the query failed, or "".
-        problem: After a timeout, the last failure of the connection, if any.
-        status: See docs/monitoring.md, "Status". None for a zmq-raft peer, or if it was not requested.
+        problem: The diagnosis of the connection, if there was no response.
+        status: See docs/monitoring.md, "Status". Empty after an error, and for a zmq-raft peer.
         ahead_s: Offset of its wall clock from the local one, in seconds. 0 if within the round-trip time.
     """
 
+    id: str
+    url: str
     config: ClusterInfo | None = None
     log: LogInfo | None = None
     error: str = ""
     problem: str | None = None
-    status: Mapping[str, Any] | None = None
+    status: Mapping[str, Any] = field(default_factory=dict)
     ahead_s: float = 0.0
 
     @property
     def cluster_id(self) -> str | None:
         """The cluster id from `status`, or None."""
-        return None if self.status is None else self.status["clusterId"]
+        return self.status.get("clusterId")
 
-
-def clock_offset(clock: float, sent_at: float) -> float:
-    """Return `PeerResponse.ahead_s` for a response that has just arrived. Both arguments are Unix times."""
-    return max(clock - time.time(), 0.0) + min(clock - sent_at, 0.0)
+    @property
+    def failure(self) -> Failure | None:
+        """The kind of `problem`, if known."""
+        return self.problem.failure if isinstance(self.problem, Problem) else None
 
 
 def query_peers(
-    urls: Iterable[str],
-    secret: bytes | str = b"",
-    timeout: float = 1.0,
-    *,
-    keys: str | Path | None = None,
-    with_status: bool = False,
+    urls: Iterable[str], secret: bytes | str = b"", timeout: float = 1.0, *, keys: str | Path | None = None
 ) -> dict[str, PeerResponse]:
     """Query peers concurrently.
 
@@ -65,7 +71,6 @@ def query_peers(
         secret: The cluster's secret.
         timeout: Timeout of each request, in seconds.
         keys: Path of the key file, if the cluster uses keys.
-        with_status: Whether to request `PeerResponse.status`, too.
 
     Returns:
         The response of each peer, by URL. A failed query is reported in `PeerResponse.error`.
@@ -73,27 +78,53 @@ def query_peers(
     Raises:
         ConfigurationError: A URL is invalid.
     """
+    query = partial(query_peer, timeout=timeout, secret=secret, keys=keys)
+    return {peer.url: peer for peer in query_all([urls] if isinstance(urls, str) else [*urls], query)}
 
-    def query_status(peer: ZmqRaftPeerClient) -> tuple[Mapping[str, Any] | None, float]:
-        # zmq-raft peers report no cluster id, and would ignore the status request.
-        _, _, _, cluster_id, *_ = peer.request(Protocols.REQUEST_CONFIGURATION, False)
-        if cluster_id is None:
-            return None, 0.0
-        sent_at = time.time()
-        (status,) = peer.request(Protocols.PEER_STATUS)
-        return status, clock_offset(status["clock"], sent_at)
 
-    def query(url: str) -> PeerResponse:
-        with ZmqRaftPeerClient(url, secret=secret, keys=keys, timeout=timeout) as peer:
-            try:
-                config, log = peer.request_config(), peer.request_log_info()
-                status, ahead_s = query_status(peer) if with_status else (None, 0.0)
-                return PeerResponse(config, log, status=status, ahead_s=ahead_s)
-            except RequestTimeoutError as error:
-                return PeerResponse(error=NO_RESPONSE, problem=error.problem)
-            except RequestError as error:
-                return PeerResponse(error=str(error))
+def query_all(urls: list[str], query: Callable[[str], PeerResponse]) -> list[PeerResponse]:
+    """Call ``query`` for all URLs concurrently."""
+    with futures.ThreadPoolExecutor(len(urls) or 1) as executor:
+        return [*executor.map(query, urls)]
 
-    urls = [urls] if isinstance(urls, str) else list(urls)
-    with ThreadPoolExecutor(len(urls) or 1) as executor:
-        return dict(zip(urls, executor.map(query, urls), strict=True))
+
+def query_peer(url: str, timeout: float, *, fail_fast: bool = False, **options: Any) -> PeerResponse:
+    """Query one peer over a new connection, with these client options.
+
+    With ``fail_fast``, do not wait for a peer that is evidently down, and leave it to the caller to log the reason.
+
+    Returns:
+        The response. A failed query is reported in `PeerResponse.error`.
+    """
+    address = split_key(url)[0]
+    if fail_fast:
+        # A reconnect would discard the diagnosis.
+        options["rpc_timeout"] = 2 * timeout
+    with ZmqRaftPeerClient(url, timeout=timeout, **options) as client:
+        try:
+            config = _config_or_diagnosis(client, timeout) if fail_fast else client.request_config()
+            log = client.request_log_info()
+            # zmq-raft peers report no cluster id, and would ignore the status request.
+            _, _, _, cluster_id, *_ = client.request(Protocols.REQUEST_CONFIGURATION, False)
+            if cluster_id is None:
+                return PeerResponse(address, url, config, log)
+            sent_at = time.time()
+            (status,) = client.request(Protocols.PEER_STATUS)
+            ahead_s = max(status["clock"] - time.time(), 0.0) + min(status["clock"] - sent_at, 0.0)
+            return PeerResponse(status["id"], url, config, log, status=status, ahead_s=ahead_s)
+        except RequestTimeoutError as error:
+            return PeerResponse(address, url, error=NO_RESPONSE, problem=error.problem)
+        except RequestError as error:
+            return PeerResponse(address, url, error=str(error))
+
+
+def _config_or_diagnosis(client: ZmqRaftPeerClient, timeout: float) -> ClusterInfo:
+    """Request the configuration. Raise RequestTimeoutError after the timeout, or once the diagnosis is conclusive."""
+    response, deadline = client.submit_config(timeout=2 * timeout), time.monotonic() + timeout
+    while not futures.wait([response], _CHECK_INTERVAL).done:
+        connection = client._driver.dealer
+        if connection is not None and (connection.failure in _CONCLUSIVE or time.monotonic() > deadline):
+            error = RequestTimeoutError(NO_RESPONSE)
+            error.problem = connection.explain(connection.diagnose())
+            raise error
+    return response.result()

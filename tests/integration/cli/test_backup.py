@@ -38,7 +38,7 @@ from support.process import ZMQRAFT, Process
 from support.process_cluster import SECRET
 from zmqraft import ConfigurationError, HistoryLostError, KeyValue, LeaseLostError, Peer, Replicated, command
 from zmqraft.cli import archive
-from zmqraft.cli.status import listening
+from zmqraft.cli.restore import listening
 from zmqraft.client import SnapshotChunk
 from zmqraft.errors import RequestTimeoutError
 from zmqraft.protocol.url import split_key
@@ -169,7 +169,7 @@ def test_restored_peer_waits_for_majority(embedded: Cluster, tmp_path: Path, cap
     assert not (tmp_path / "again").exists()
 
     result = run_command("status", "--timeout", str(WAIT_TIMEOUT_S))
-    assert (result.returncode, b"different clusters" in result.stderr) == (1, True)
+    assert (result.returncode, b"belongs to another cluster" in result.stderr) == (1, True)
     result = run_command("doctor", "--json", "--timeout", str(WAIT_TIMEOUT_S))
     remedies = {each["problem"]: each["remedy"] for each in map(json.loads, result.stdout.splitlines())}
     assert "abandon the restore" in remedies["other cluster"]

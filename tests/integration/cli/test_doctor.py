@@ -1,247 +1,100 @@
-"""``zmqraft doctor`` diagnoses broken clusters of real processes."""
+"""``zmqraft doctor`` diagnoses broken clusters. Most checks run on modified copies of one real probe."""
 
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import json
 import re
-import signal
 import socket
-import sys
 import time
-from collections.abc import Container, Mapping
+from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
-import zmqraft
-from support import totals
-from support.command import WAIT_TIMEOUT_S, free_ports, printed, run_command
-from support.local_cluster import RELAXED_TIMEOUTS, SECRET, running_cluster, wait_for
-from support.process import running_peer
-from support.process_cluster import ProcessCluster
-from zmqraft.cli.doctor.probe import probe_cluster
+import pytest
+
+from support.command import WAIT_TIMEOUT_S, free_ports, printed, run_command, write_config
+from support.local_cluster import SECRET, cluster_settings, running_cluster, wait_for
+from zmqraft.cli import doctor
 from zmqraft.cli.options import ClusterAddress
 from zmqraft.monitor.checks import Finding, run_checks
-from zmqraft.protocol import Protocols
-from zmqraft.server.config.validation import camel_case
-from zmqraft.utils import PeerResponse
+from zmqraft.monitor.probe import Cluster, probe_cluster
+from zmqraft.protocol.url import host_and_port
+from zmqraft.server import build_peer
+from zmqraft.server.config.loading import load_settings
+from zmqraft.server.config.settings import DataSettings
+from zmqraft.utils import PeerResponse, monitor
 
 #: Findings that a busy test machine can cause.
 _BUSY = {"slow disk", "disk filling", "many elections"}
-#: Gives a peer an old version, a wrong clock and a slow disk.
-_FAULTY_SITECUSTOMIZE = """
-import os
-import time
-import zmqraft
-now, fdatasync = time.time, os.fdatasync
-time.time = lambda: now() - 3600
-os.fdatasync = lambda handle: time.sleep(0.5) or fdatasync(handle)
-zmqraft.__version__ = "0.0.9"
-"""
 
 
-class Reconfigurable(ProcessCluster):
-    """A cluster in which a peer can get another configuration."""
-
-    command = (sys.executable, totals.__file__)
-
-    def restart(self, peer_id: str, environment: Mapping[str, str] | None = None, **settings: Any) -> None:
-        """Kill a peer, and start it with other settings."""
-        if peer_id in self.running:
-            self.kill(peer_id)
-        self.configure(peer_id, **settings)
-        self.start(peer_id, env=environment)
-
-    def status(self, peer_id: str) -> dict[str, Any]:
-        with self.peer_client(peer_id) as client:
-            (status,) = client.request(Protocols.PEER_STATUS, timeout=WAIT_TIMEOUT_S)
-            return dict(status)
+@pytest.fixture(autouse=True)
+def _recheck_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(doctor, "_RECHECK_DELAY_S", 0)
 
 
-def problems(*arguments: str | Path, status: int = 1, except_for: Container[str] = _BUSY) -> dict[str, list[str]]:
-    """Run the command, and return the peers with each problem."""
-    result = run_command("doctor", "--json", *arguments)
-    findings = [json.loads(line) for line in result.stdout.splitlines()]
-    assert result.stderr == b""
-    assert result.returncode == (status if findings else 0)
-    assert all(finding["message"] and finding["remedy"] for finding in findings)
-    found: dict[str, list[str]] = {}
-    for finding in findings:
-        if finding["problem"] not in except_for:
-            found.setdefault(finding["problem"], []).extend(finding["peers"])
-    return {problem: sorted(set(peers)) for problem, peers in found.items()}
+def expect(problems: Mapping[str, list[str]], *arguments: str | Path, status: int = 1) -> None:
+    """Run the command until it reports exactly these peers for each problem. The timeout grows for a slow machine."""
+    timeout = 0.1
+
+    def matches() -> bool:
+        nonlocal timeout
+        timeout = min(1.5 * timeout, WAIT_TIMEOUT_S / 10)
+        result = run_command("doctor", "--json", "--timeout", str(timeout), *arguments)
+        findings = [json.loads(line) for line in result.stdout.splitlines()]
+        assert all(finding["message"] and finding["remedy"] for finding in findings)
+        found: dict[str, list[str]] = {}
+        for each in findings:
+            if each["problem"] not in _BUSY:
+                found[each["problem"]] = sorted({*found.get(each["problem"], ()), *each["peers"]})
+        print(result)
+        return found == problems and result.returncode == (status if findings else 0)
+
+    wait_for(matches, f"the findings {problems}")
 
 
 def test_successive_failures(tmp_path: Path) -> None:
-    relaxed = {camel_case(name): round(value * 1000) for name, value in RELAXED_TIMEOUTS.items()}
-    data = {"path": str(tmp_path / "data"), "appendIdToPath": True}
-    with Reconfigurable(tmp_path, 3, data=data, **relaxed) as cluster:
-        config = cluster.config
-        cluster.start()
+    first, _, third = settings = cluster_settings(tmp_path, 3)
+    config = write_config(tmp_path, first.peer_urls, secret=SECRET.decode())
+    with contextlib.ExitStack() as stack:
+        peers = [stack.enter_context(build_peer(each)) for each in settings]
+        expect({}, "-c", config)
+        summary = re.compile(rb"Leader: \d\. 3 of 3 members are up\.")
+        wait_for(lambda: summary.match(run_command("doctor", "-c", config).stdout), "the summary")
 
-        def put(value: str) -> str:
-            result = run_command("log", "append", "-c", config, value)
-            assert result.returncode == 0, result
-            return result.stdout.decode().strip()
+        peers[2].close()
+        at_risk = {"quorum at risk": ["3"]}
+        expect(at_risk | {"not running": ["3"]}, "-c", config)
+        # With the members of an earlier probe, `zmqraft top` outlives the peer that it has started with.
+        address = ClusterAddress((peers[2].url,), SECRET, WAIT_TIMEOUT_S)
+        assert [peer.id for peer in address.probe(dict(first.peer_urls)).up] == ["1", "2"]
+        # The kernel accepts connections for a process that is suspended, or that waits for an HTTP request.
+        with socket.create_server(host_and_port(peers[2].url)):
+            expect(at_risk | {"frozen": ["3"]}, "-c", config)
 
-        put("1")
-        assert problems("-c", config) == {}
-        leader = next(peer_id for peer_id in cluster.ids if cluster.status(peer_id)["state"] == "Leader")
-        faulty, other = (peer_id for peer_id in cluster.ids if peer_id != leader)
+        third.data.directory.chmod(0o755)
+        with build_peer(replace(third, request_id_cache_max=12_345)):
+            expect({"different settings": ["3"], "exposed files": ["3"]}, "-c", config)
+        with build_peer(replace(third, data=DataSettings(tmp_path / "empty"), secret=b"another")):
+            expect(at_risk | {"wrong secret": ["3"]}, "-c", config)
+        with build_peer(replace(third, data=DataSettings(tmp_path / "alone"), peers=third.peers[2:])) as alone:
+            for _ in range(peers[0].commit_index + 20):
+                alone.update(b"data")
+            expect(at_risk | {"other cluster": ["3"]}, "-c", config)
+            wait_for(lambda: b"Its log is longer" in run_command("doctor", "-c", config).stdout, "the warning")
 
-        cluster.running[faulty].send_signal(signal.SIGSTOP)
-        assert problems("-c", config) == {"quorum at risk": [faulty], "frozen": [faulty]}
-        cluster.kill(faulty)
-        assert problems("-c", config) == {"quorum at risk": [faulty], "not running": [faulty]}
-
-        # The next peer has several problems at once.
-        index = put("2")
-        cluster.restart(faulty)
-        wait_for(lambda: cluster.status(faulty)["lastApplied"] >= int(index), "the last entry")
-        cluster.kill(faulty)
-        (tmp_path / "data" / faulty).chmod(0o755)
-        (tmp_path / "sitecustomize.py").write_text(_FAULTY_SITECUSTOMIZE)
-        path = f"{tmp_path}:{Path(zmqraft.__file__).parents[1]}"
-        cluster.restart(faulty, {"PYTHONPATH": path}, electionTimeoutMax=5000)
-        assert problems("-c", config) == {
-            "different settings": [faulty],
-            "clock": [faulty],
-            "old version": [faulty],
-            "exposed files": [faulty],
-        }
-
-        put("3")
-        wait_for(lambda: cluster.status(faulty)["recentSyncSeconds"], "a sync")
-        assert faulty in problems("-c", config, except_for=())["slow disk"]
-
+        peers[1].close()
+        expect({"no quorum": ["2", "3"], "not running": ["2", "3"]}, "-c", config, status=3)
         # With a wrong secret, doctor cannot tell whether the cluster is available.
-        assert problems("-c", config, "-k", "wrong") == {"no response": cluster.ids}
-
-        data["path"] = str(tmp_path / "other")
-        cluster.restart(faulty, data=data, secret="another")
-        wait_for(lambda: faulty in cluster.status(leader)["wrongSecrets"], "a poll")
-        assert problems("-c", config) == {"quorum at risk": [faulty], "wrong secret": [faulty]}
-
-        data["path"] = str(tmp_path / "third")
-        cluster.restart(faulty, data=data, peers=[[faulty, cluster.urls[faulty]]])
-        assert problems("-c", config) == {"quorum at risk": [faulty], "other cluster": [faulty]}
-
-        cluster.kill(other)
-        assert problems("-c", config, status=3) == {
-            "no quorum": sorted([faulty, other]),
-            "not running": [other],
-            "other cluster": [faulty],
-        }
-
-
-def test_second_cluster_with_shorter_log(tmp_path: Path) -> None:
-    urls = {peer_id: f"tcp://127.0.0.1:{port}" for peer_id, port in zip("abc", free_ports(3), strict=True)}
-    alone, others, config = (tmp_path / f"{name}.json" for name in ("alone", "others", "cluster"))
-    for path, ids in ((alone, "a"), (others, "bc"), (config, "abc")):
-        peers = [{"id": peer_id, "url": urls[peer_id]} for peer_id in ids]
-        data = {"path": str(tmp_path), "appendIdToPath": True}
-        path.write_text(json.dumps({"raft": {"peers": peers, "data": data}}))
-    with running_peer(alone, "a"):
-        printed("log", "append", "-u", urls["a"], input=b"1\n2\n3\n4\n5\n")
-        with running_peer(others, "b"), running_peer(others, "c"):
-            printed("log", "append", "-u", urls["b"], input=b"1\n")
-            found = run_command("doctor", "-c", config).stdout.decode()
-            assert "Its log is longer: 6 entries" in found.partition("a belongs to another cluster")[2]
-
-
-def test_findings_from_peer_status(tmp_path: Path) -> None:
-    """Probe a healthy cluster once, then run the checks on modified copies of the responses."""
-    with running_cluster(tmp_path, 3, **RELAXED_TIMEOUTS) as peers:
-        wait_for(lambda: all(peer.last_applied for peer in peers), "the first entry")
-        # An alias of a member's URL.
-        url = peers[0].url.replace("127.0.0.1", "localhost")
-        address = ClusterAddress((url,), SECRET, WAIT_TIMEOUT_S)
-        healthy = probe_cluster(address)
-        shown = run_command("doctor", "-u", url, "-k", SECRET.decode()).stdout.decode()
-        leader = peers[0].leader_id
-    assert shown.startswith(f"Leader: {leader}. 3 of 3 members are up.")
-    assert {finding.kind for finding in run_checks(healthy)} <= _BUSY
-    follower = next(peer.id for peer in healthy.peers if peer.id != leader)
-
-    def findings(peer_id: str, log: Mapping[str, Any] | None = None, **status: Any) -> list[Finding]:
-        """Return the findings after overriding fields in a peer's status or log info."""
-        changed = []
-        for peer in healthy.peers:
-            quiet = {**peer.status, "diskFree": None, "recentSyncSeconds": None, "leaders": []}
-            response = dataclasses.replace(peer.response, status=quiet)
-            if peer.id == peer_id:
-                assert response.log is not None
-                new_log = dataclasses.replace(response.log, **(log or {}))
-                response = dataclasses.replace(response, log=new_log, status={**quiet, **status})
-            changed.append(dataclasses.replace(peer, response=response))
-        return run_checks(dataclasses.replace(healthy, peers=changed))
-
-    def found(peer_id: str, **changes: Any) -> set[tuple[str, tuple[str, ...]]]:
-        return {(each.kind, each.peers) for each in findings(peer_id, **changes)}
-
-    assert found(leader) == set()
-    (keys,) = findings(leader, authorizedKeys="some")  # the others have none
-    assert "set keys in the configuration file" in keys.remedy
-    followers = next(peer for peer in healthy.peers if peer.id == leader).status["followers"]
-    for name, value, kind in [("contactSeconds", 60, "partitioned"), ("hasLostData", True, "lost data")]:
-        changed = {**followers, follower: {**followers[follower], name: value}}
-        assert found(leader, followers=changed) == {(kind, (follower,))}
-    now = time.time()
-    for name, value, kind, about in [
-        ("diskShortage", "0 KiB are free", "disk full", (follower,)),
-        ("diskFree", 10**8, "disk filling", (follower,)),
-        ("recentSyncSeconds", 0.5, "slow disk", (follower,)),
-        ("logSize", 10**10, "large log", (follower,)),
-        ("authorizedKeys", "others", "different keys", (follower,)),
-        ("wrongSecrets", {"": 1.0}, "client with a wrong secret", (follower,)),
-        ("leaders", [["1", term, now, "no heartbeat from 2"] for term in range(4)], "many elections", ()),
-    ]:
-        assert found(follower, **{name: value}) == {(kind, about)}
-    # A wiped member whose list has only former members must not be told to start them, or to bootstrap.
-    lost = {"state": "bootstrapping", "waitingFor": ["former"], "message": "waiting for former"}
-    (outdated,) = findings(follower, admission=lost)
-    assert "current members as its peers" in outdated.remedy
-    assert found(leader, log={"is_leader": False}) == {("no leader", ())}
-    assert found(follower, log={"last_applied": -20_000}) == {("behind", (follower,))}
-    hanging = [
-        peer if peer.id == leader else dataclasses.replace(peer, response=PeerResponse()) for peer in healthy.peers
-    ]
-    kinds = {finding.kind for finding in run_checks(dataclasses.replace(healthy, peers=hanging))}
-    assert kinds - _BUSY == {"unresponsive", "no quorum"}
-    members = {peer.id: peer.url for peer in healthy.peers if peer.id != follower}
-    kinds = {
-        finding.kind
-        for finding in run_checks(dataclasses.replace(healthy, members=members, configured=healthy.members))
-    }
-    assert kinds - _BUSY == {"two members", "not a member", "outdated file"}
-
-
-def test_former_members_restart_after_recovery(tmp_path: Path) -> None:
-    with ProcessCluster(tmp_path, 3) as cluster:
-        cluster.start()
-        with cluster.client() as client:
-            cluster.wait_applied(client.request_update(None, b"data"))
-        cluster.stop()
-        assert run_command("data", "recover", "-c", cluster.config, "-y", "2").returncode == 0
-        cluster.start()
-        with cluster.peer_client("1") as old, cluster.peer_client("2") as survivor:
-            wait_for(lambda: survivor.request_log_info().is_leader, "the survivor")
-            wait_for(lambda: old.request_log_info().leader_id in ("1", "3"), "the old members")
-        assert "2" in problems("-c", cluster.config)["several leaders"]
-
-
-def test_silent_service_on_peer_port() -> None:
-    """A web server, for example, waits for a request."""
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        result = run_command("doctor", "-u", f"127.0.0.1:{server.getsockname()[1]}", "--timeout", "0.5")
-    assert "it is frozen, or another service uses the port" in result.stdout.decode()
+        expect({"no response": [peers[0].url]}, "-u", peers[0].url, "-k", "wrong")
 
 
 def test_missing_and_wrong_keys(tmp_path: Path) -> None:
     """One peer has no keys, and one has the wrong key."""
-    ports = free_ports(3)
-    urls = [f"127.0.0.1:{port}" for port in ports]
+    urls = [f"127.0.0.1:{port}" for port in free_ports(3)]
     assert run_command("init", tmp_path / "right", *urls).returncode == 0
     config = tmp_path / "right/cluster.yaml"
     right = config.read_text()
@@ -253,8 +106,124 @@ def test_missing_and_wrong_keys(tmp_path: Path) -> None:
         for peer_id, (name, text) in configs.items():
             (tmp_path / name).mkdir(exist_ok=True)
             (tmp_path / name / "cluster.yaml").write_text(text)
-            stack.enter_context(running_peer(tmp_path / name / "cluster.yaml", peer_id))
-        assert problems("-c", config, status=3) == {"not admitted": ["a"], "no keys": ["b"], "wrong key": ["c"]}
-        assert problems("-u", urls[0]) == {"keys needed": [f"tcp://{urls[0]}"]}
+            stack.enter_context(build_peer(load_settings(tmp_path / name / "cluster.yaml", id=peer_id)))
+        expect({"not admitted": ["a"], "no keys": ["b"], "wrong key": ["c"]}, "-c", config, status=3)
+        expect({"keys needed": [f"tcp://{urls[0]}"]}, "-u", urls[0])
+        assert b"accepts only encrypted connections" in run_command("status", "-u", urls[0], "--timeout", "1e9").stderr
     (tmp_path / "right/keys/admin").chmod(0o644)
-    assert problems("-c", config) == {"exposed files": []}
+    expect({"exposed files": []}, "-c", config)
+
+
+@pytest.mark.parametrize("shift", [-3600, 3600])
+def test_measures_clock_offset(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, shift: int) -> None:
+    monkeypatch.setattr(monitor, "time", SimpleNamespace(time=lambda: time.time() - shift))
+    with build_peer(cluster_settings(tmp_path, 1)[0]) as peer:
+        response = monitor.query_peer(peer.url, WAIT_TIMEOUT_S, secret=SECRET)
+    assert response.ahead_s == pytest.approx(shift, abs=WAIT_TIMEOUT_S)
+
+
+@pytest.fixture(scope="module")
+def healthy(tmp_path_factory: pytest.TempPathFactory) -> Cluster:
+    """The probe of a healthy cluster, whose peers are renamed to "leader", "a" and "b"."""
+    probes: list[Cluster] = []
+    with running_cluster(tmp_path_factory.mktemp("healthy"), 3) as peers:
+        # An alias of a member's URL.
+        address = ClusterAddress((peers[0].url.replace("127.0.0.1", "localhost"),), SECRET, WAIT_TIMEOUT_S)
+
+        def is_healthy() -> bool:
+            probes.append(cluster := address.probe())
+            has_data = all(peer.log and peer.log.last_applied for peer in cluster.peers)
+            return has_data and {finding.kind for finding in run_checks(cluster)} <= _BUSY
+
+        wait_for(is_healthy, "a healthy cluster")
+    cluster = probes[-1]
+    assert [peer.id for peer in cluster.up] == [peer.id for peer in cluster.peers] == ["1", "2", "3"]
+    quiet: dict[str, Any] = {"diskFree": None, "recentSyncSeconds": None, "leaders": [], "followers": {}, "links": {}}
+    ordered = sorted(cluster.peers, key=lambda peer: not (peer.log and peer.log.is_leader))
+    renamed = [
+        replace(peer, id=name, status={**peer.status, **quiet}, log=peer.log and replace(peer.log, leader_id="leader"))
+        for name, peer in zip(("leader", "a", "b"), ordered, strict=True)
+    ]
+    return replace(cluster, peers=renamed, members={peer.id: peer.url for peer in renamed})
+
+
+def findings(cluster: Cluster, peer_id: str, **changes: Any) -> list[Finding]:
+    """Return the findings after overriding fields of a peer's status, of its log info, or of the response itself."""
+    peer = next(peer for peer in cluster.peers if peer.id == peer_id)
+    assert peer.log is not None
+    status = {name: changes.pop(name, value) for name, value in peer.status.items()}
+    log = replace(peer.log, **changes.pop("log", {}))
+    changed = replace(peer, status=status, log=log, **changes)
+    return run_checks(replace(cluster, peers=[changed if each is peer else each for each in cluster.peers]))
+
+
+def elections(*terms: int) -> list[tuple[str, int, float, str]]:
+    return [("leader", term, time.time() + 24 * 3600, "no heartbeat") for term in terms]
+
+
+CASES: list[tuple[str | None, list[str], str, dict[str, Any]]] = [
+    (None, [], "a", {}),
+    ("no leader", [], "leader", {"log": {"is_leader": False}}),
+    ("several leaders", ["leader", "a"], "a", {"log": {"is_leader": True}}),
+    ("partitioned", ["a"], "leader", {"followers": {"a": {"contactSeconds": 60, "hasLostData": False}}}),
+    ("lost data", ["a"], "leader", {"followers": {"a": {"contactSeconds": 0, "hasLostData": True}}}),
+    ("behind", ["a"], "a", {"log": {"last_applied": -20_000}}),
+    ("disk full", ["a"], "a", {"diskShortage": "0 KiB are free"}),
+    ("disk filling", ["a"], "a", {"diskFree": 10**8}),
+    ("slow disk", ["a"], "a", {"recentSyncSeconds": 0.5}),
+    ("large log", ["a"], "a", {"logSize": 10**10}),
+    ("different keys", ["a"], "a", {"authorizedKeys": "others"}),
+    ("old version", ["a"], "a", {"version": "0.0.9"}),
+    ("clock", ["a"], "a", {"ahead_s": -3600}),
+    ("client with a wrong secret", ["a"], "a", {"wrongSecrets": {"": 1.0}}),
+    ("many elections", [], "a", {"leaders": elections(1, 2, 3, 4)}),
+    # A follower has regained contact with the same leader.
+    (None, [], "a", {"leaders": elections(1, 1, 1, 2)}),
+]
+
+
+@pytest.mark.parametrize(("kind", "about", "peer_id", "changes"), CASES, ids=[str(case[0]) for case in CASES])
+def test_finding(healthy: Cluster, kind: str | None, about: list[str], peer_id: str, changes: dict[str, Any]) -> None:
+    found = [(each.kind, [*each.peers]) for each in findings(healthy, peer_id, **changes)]
+    assert found == ([] if kind is None else [(kind, about)])
+
+
+def test_remedies(healthy: Cluster) -> None:
+    (keys,) = findings(healthy, "a", authorizedKeys="some")  # the others have none
+    assert "set keys in the configuration file" in keys.remedy
+    # A wiped member whose list has only former members must not be told to start them, or to bootstrap.
+    lost = {"state": "bootstrapping", "waitingFor": ["former"], "message": "waiting for former"}
+    (outdated,) = findings(healthy, "a", admission=lost)
+    assert "current members as its peers" in outdated.remedy
+
+
+def test_hung_peers_and_non_members(healthy: Cluster) -> None:
+    leader, *followers = healthy.peers
+    hung = replace(healthy, peers=[leader, *(PeerResponse(peer.id, peer.url) for peer in followers)])
+    assert {finding.kind for finding in run_checks(hung)} == {"unresponsive", "no quorum"}
+    smaller = replace(healthy, members={peer.id: peer.url for peer in healthy.peers[:2]})
+    kinds = {finding.kind for finding in run_checks(replace(smaller, configured=healthy.members))}
+    assert kinds == {"two members", "not a member", "outdated file"}
+
+
+def test_probe_prefers_urls_that_respond_and_omits_former_members(healthy: Cluster) -> None:
+    first, second, third = sorted(healthy.peers, key=lambda peer: peer.status["id"])
+    responses = {"tcp://moved:1": first, second.url: second}
+    queried = []
+
+    def query(url: str) -> PeerResponse:
+        queried.append(url)
+        return replace(responses[url], url=url) if url in responses else PeerResponse(url, url)
+
+    known = {"1": "tcp://moved:1", "2": "tcp://outdated:1", "former": "tcp://former:1"}
+    cluster = probe_cluster(known.values(), known, query)
+    assert {peer.id: peer.url for peer in cluster.peers} == {"1": "tcp://moved:1", "2": second.url, "3": third.url}
+    assert first.url not in queried
+
+
+def test_new_cluster_does_not_outvote_peer_with_data(healthy: Cluster) -> None:
+    old, new, _ = healthy.peers
+    assert new.log is not None
+    new = replace(new, status={**new.status, "clusterId": "new"}, log=replace(new.log, last_index=0))
+    responses = {new.url: new, old.url: old}
+    assert probe_cluster(responses, {}, lambda url: responses.get(url, PeerResponse(url, url))).id == healthy.id

@@ -16,9 +16,10 @@ import pytest
 from support.command import WAIT_TIMEOUT_S, free_url
 from support.local_cluster import wait_for
 from zmqraft import Client, CommandError, KeyValue, ObjectLimits, Peer, Replicated, command, query
-from zmqraft.cli.doctor.probe import probe_cluster
 from zmqraft.cli.options import ClusterAddress
-from zmqraft.monitor.checks import Cluster, Finding, run_checks
+from zmqraft.monitor.checks import Finding, run_checks
+from zmqraft.monitor.probe import Cluster
+from zmqraft.replicated.node import node
 from zmqraft.replicated.store import timers
 
 #: Findings that a busy test machine can cause.
@@ -101,7 +102,7 @@ class Hosts(contextlib.ExitStack):
         return self.enter_context(self._peers[peer_id])
 
     def probe(self) -> Cluster:
-        cluster = probe_cluster(ClusterAddress((*self.urls.values(),), b"s", WAIT_TIMEOUT_S))
+        cluster = ClusterAddress((*self.urls.values(),), b"s", WAIT_TIMEOUT_S).probe()
         assert PRIVATE not in json.dumps([*cluster.objects.values()])
         public = run_checks(dataclasses.replace(cluster, is_public=True))
         assert [each.kind for each in public] == [each.kind for each in run_checks(cluster)]
@@ -126,7 +127,8 @@ def findings(cluster: Cluster) -> list[Finding]:
 
 
 @pytest.fixture
-def hosts(tmp_path: Path) -> Iterator[Hosts]:
+def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hosts]:
+    monkeypatch.setattr(node, "_ORPHANS_INTERVAL", 0.05)
     with Hosts(tmp_path) as started:
         yield started
 

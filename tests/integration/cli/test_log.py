@@ -171,9 +171,9 @@ def test_status_reports_unresponsive_peers(config: Path) -> None:
     result = run_command("status", "-c", config, "-u", url_of(config), "-u", silent, "--timeout", "1e9")
     assert (result.returncode, result.stderr) == (1, b"")
     _, first, second = result.stdout.decode().splitlines()
-    assert (first.endswith(NO_RESPONSE), second.split()[2]) == (True, "leader")
+    assert (first.split()[2], second.endswith(NO_RESPONSE)) == ("leader", True)
     result = run_command("status", "-u", "127.0.0.1:1", "-u", "127.0.0.1:2", "--json")
-    expected = [{"id": "?", "url": f"tcp://127.0.0.1:{port}", "error": NO_RESPONSE} for port in (1, 2)]
+    expected = [{"id": url, "url": url, "error": NO_RESPONSE} for url in ("tcp://127.0.0.1:1", "tcp://127.0.0.1:2")]
     assert [json.loads(line) for line in result.stdout.splitlines()] == expected
 
 

@@ -15,7 +15,6 @@ from support.logs import batch_of, make_entry, read_all
 from zmqraft.server import build_peer
 from zmqraft.server.config.loading import load_settings
 from zmqraft.storage import FileLog, RaftPersistence
-from zmqraft.utils import NO_RESPONSE
 
 
 @pytest.fixture
@@ -63,7 +62,7 @@ def test_recover_then_add_member(survivor: Path) -> None:
 def test_quorum_loss_names_missing_members(survivor: Path) -> None:
     with build_peer(load_settings(survivor, id="a")):
         info = run_command("status", "-c", survivor)
-        expected = f"cannot accept writes: 1 of 3 members available, 2 required; unavailable: b ({NO_RESPONSE}), c ("
+        expected = "cannot accept writes: 1 of 3 members available, 2 required. Restart b and c"
         assert expected in info.stderr.decode()
         append = run_command("log", "append", "-c", survivor, "data")
         assert_fails_in_one_line(

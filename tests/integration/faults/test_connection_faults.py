@@ -23,7 +23,6 @@ from support.command import WAIT_TIMEOUT_S, free_ports
 from support.local_cluster import SECRET, cluster_settings, running_cluster, wait_for
 from support.process import run_python
 from zmqraft import Client, KeyValue, Observer, Peer
-from zmqraft.cli.doctor.probe import probe_cluster
 from zmqraft.cli.options import ClusterAddress
 from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient, ZmqRaftSubscriber
 from zmqraft.errors import RequestTimeoutError
@@ -297,7 +296,7 @@ def test_doctor_reports_unreachable_member(tmp_path: Path, dns: Resolver) -> Non
         stack.enter_context(build_peer(settings[0]))
         address = ClusterAddress((peers[1].url,), SECRET, WAIT_TIMEOUT_S)
         text = "1 cannot reach 2, although both are up: tcp://gone.test:1 has a host name that does not resolve"
-        wait_for(lambda: any(text in each.message for each in run_checks(probe_cluster(address))), "the finding")
+        wait_for(lambda: any(text in each.message for each in run_checks(address.probe())), "the finding")
 
 
 @pytest.mark.parametrize("sockets_max", [1, 2])

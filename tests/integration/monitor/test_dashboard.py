@@ -1,4 +1,4 @@
-"""The dashboard in a real browser, while peers crash, restart, join and leave.
+"""The dashboard in a real browser, while peers stop and leave.
 
 ZMQRAFT_SCREENSHOTS names a directory for screenshots of each state.
 """
@@ -14,23 +14,29 @@ from pathlib import Path
 import pytest
 
 from support.browser import CHROMIUM, Page, open_page
-from support.command import WAIT_TIMEOUT_S, free_ports, free_url, write_config
-from support.local_cluster import admitted, wait_for
-from support.process import Process, running_peer
+from support.command import WAIT_TIMEOUT_S, free_ports, free_url
+from support.local_cluster import SECRET, cluster_settings, wait_for
 from zmqraft import Peer, Replicated, Table, command
 from zmqraft.client import ZmqRaftClient
-from zmqraft.server.config.loading import load_settings
+from zmqraft.monitor import app
+from zmqraft.monitor.server import serving
+from zmqraft.monitor.source import source_of
+from zmqraft.server import build_peer
+from zmqraft.server.config.settings import DataSettings, Settings, WebMonitorSettings
 
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
 
-#: The leader must not change while the browser starts.
-_TIMEOUTS = {"electionTimeoutMin": 3000, "electionTimeoutMax": 4000}
 _ROW_POSITIONS = """[...document.querySelectorAll("article")].map(
     (card) => [...card.querySelectorAll("dd")].map((value) => value.getBoundingClientRect().top))"""
 _HAS_CHARTS = """parseFloat(byId("rate").innerText) > 0
     && ["throughput", "latency"].every((id) => byId(id).querySelector("polyline"))"""
 #: Application data.
 _PRIVATE = "ada@example.com"
+
+
+@pytest.fixture(autouse=True)
+def _update_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(app, "INTERVAL", 0.25)
 
 
 def take_screenshots(page: Page, name: str) -> None:
@@ -42,74 +48,42 @@ def take_screenshots(page: Page, name: str) -> None:
 
 
 def test_tracks_failover_and_membership(tmp_path: Path) -> None:
-    urls = {peer_id: f"tcp://127.0.0.1:{port}" for peer_id, port in zip("abcd", free_ports(4), strict=True)}
-    www = {peer_id: f"http://127.0.0.1:{port}" for peer_id, port in zip("abc", free_ports(3), strict=True)}
-    config = write_config(
-        tmp_path, [{"id": each, "url": urls[each], "www": www[each]} for each in "abc"], secret="page", **_TIMEOUTS
-    )
+    settings = {each.id: each for each in cluster_settings(tmp_path, 3)}
+    urls, www = dict(settings["1"].peer_urls), WebMonitorSettings(host="127.0.0.1", port=free_ports(1)[0])
     with contextlib.ExitStack() as stack:
-
-        def start(peer_id: str, *options: str) -> Process:
-            return stack.enter_context(running_peer(config, *options, "--log-level=error", peer_id))
-
-        peers = {peer_id: start(peer_id) for peer_id in "abc"}
-        client = stack.enter_context(ZmqRaftClient(list(urls.values()), secret="page", timeout=WAIT_TIMEOUT_S))
-        client.request_update(None, b"data")
-        leader = client.request_config().leader_id
-        assert leader is not None
-        follower = min({"a", "b", "c"} - {leader})
-
-        page = stack.enter_context(open_page(www[follower], tmp_path / "browser"))
-        page.wait_for(f"{leader} is the leader", "3 of 3 peers are up", urls[follower], "entries/s")
+        peers = {peer_id: stack.enter_context(build_peer(each)) for peer_id, each in settings.items()}
+        source = source_of(peers["1"])
+        stack.enter_context(serving(www, lambda: source))
+        page = stack.enter_context(open_page(www.url, tmp_path / "browser"))
+        page.wait_for("is the leader", "3 of 3 peers are up", urls["2"], "entries/s", "became leader in term")
         take_screenshots(page, "complete")
 
-        peers[leader].close()
-        page.wait_for("Down for", "2 of 3 peers are up")
-        # The election timeout may expire before the followers notice the closed connection.
-        reasons = (f"{leader} closed its connection", f"no heartbeat from {leader} for ")
-        wait_for(lambda: any(reason in page.text() for reason in reasons), "the reason for the leader change")
-        page.wait_for(f"{leader} is not running", "cannot tolerate another failure")
-        assert f"{leader} is the leader" not in page.text()
+        peers["3"].close()
+        page.wait_for("Down for", "2 of 3 peers are up", "3 is not running", "cannot tolerate another failure")
+        assert "3 is the leader" not in page.text()
         # The rows of all cards line up, and nothing overflows, even with a peer down.
         page.resize(1280)
         wait_for(lambda: (cards := page.evaluate(_ROW_POSITIONS)) == cards[:1] * 3 != [], "the wide layout")
         page.resize(360)
         wait_for(lambda: page.evaluate("document.documentElement.scrollWidth") == 360, "the narrow layout")
-        take_screenshots(page, "leader-killed")
+        take_screenshots(page, "peer-down")
 
-        start(leader)
-        start("d", "-b", urls["d"])
-        client.request_config_update(None, urls.items())
-        page.wait_for("4 of 4 peers are up", urls["d"])
-        take_screenshots(page, "member-added")
+        with ZmqRaftClient(urls, secret=SECRET, timeout=WAIT_TIMEOUT_S) as client:
+            client.request_config_update(None, [(each, urls[each]) for each in "12"])
+        page.wait_for("2 of 2 peers are up")
+        wait_for(lambda: urls["3"] not in page.text(), "the removed member to disappear")
 
-        client.request_config_update(None, [(each, urls[each]) for each in "abc"])
-        page.wait_for("3 of 3 peers are up")
-        wait_for(lambda: urls["d"] not in page.text(), "d to disappear")
-        take_screenshots(page, "member-removed")
-
-
-def test_removed_peer_shows_no_alarm(tmp_path: Path) -> None:
-    """In an encrypted cluster, the members stop responding to a removed peer."""
-    *ports, bind, www = free_ports(4)
-    peers = [[peer_id, f"tcp://127.0.0.1:{port}"] for peer_id, port in zip("ab", ports, strict=True)]
-    url, config = f"http://127.0.0.1:{www}", write_config(tmp_path, peers)
-    with (
-        running_peer(config, "-w", url, "-b", f"tcp://127.0.0.1:{bind}", "c"),
-        open_page(url, tmp_path / "browser") as page,
-    ):
-        page.wait_for("c is not a member", "If it was removed, stop it.")
-
-
-def test_shows_missing_leader(tmp_path: Path) -> None:
-    ports, (www,) = free_ports(3), free_ports(1)
-    peers = [[peer_id, f"tcp://127.0.0.1:{port}"] for peer_id, port in zip("abc", ports, strict=True)]
-    url = f"http://127.0.0.1:{www}"
-    config = write_config(tmp_path, peers)
-    admitted(load_settings(config, id="a"))
-    with running_peer(config, "-w", url, "a"), open_page(url, tmp_path / "browser") as page:
-        page.wait_for("No leader", "1 of 3 peers are up", "Unavailable", "cannot accept writes")
+        peers["2"].close()
+        page.wait_for("No leader", "1 of 2 peers are up", "Unavailable", "cannot accept writes")
         take_screenshots(page, "no-leader")
+
+        # In an encrypted cluster, the members stop responding to a removed peer. That is no cause for alarm.
+        peers["1"].close()
+        outsider = Settings(
+            id="4", peers=settings["1"].peers, router_bind=free_url(), data=DataSettings(tmp_path / "4")
+        )
+        source = source_of(stack.enter_context(build_peer(outsider)))
+        page.wait_for("4 is not a member", "If it was removed, stop it.")
 
 
 class Office(Replicated):

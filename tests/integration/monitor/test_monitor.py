@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
 import re
@@ -11,7 +12,7 @@ import subprocess
 import threading
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -20,19 +21,18 @@ import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
-import zmqraft
+import zmqraft.asyncio
 from support.command import WAIT_TIMEOUT_S, free_ports, write_config
-from support.local_cluster import RELAXED_TIMEOUTS, admitted, cluster_settings, running_cluster, wait_for
+from support.local_cluster import admitted, cluster_settings, running_cluster, wait_for
 from support.process import running_peer
 from zmqraft import Replicated, command
-from zmqraft.monitor import PeerCollector
+from zmqraft.monitor import PeerCollector, app
 from zmqraft.monitor import source as source_module
-from zmqraft.monitor.cluster import Changes, merge_leader_changes
 from zmqraft.monitor.server import serving
-from zmqraft.monitor.source import AnyPeer
-from zmqraft.server import build_peer
+from zmqraft.monitor.source import Monitored, Source, source_of
+from zmqraft.replicated import hosting
+from zmqraft.server import ZmqRaft, build_peer
 from zmqraft.server.config.settings import WebMonitorSettings
-from zmqraft.server.transport.connection_limits import connected_hosts
 
 ROOT = Path(__file__).parents[3]
 
@@ -40,7 +40,7 @@ ROOT = Path(__file__).parents[3]
 @pytest.fixture(autouse=True)
 def _wait_for_status(monkeypatch: pytest.MonkeyPatch) -> None:
     """By default, the monitor reports a peer that stalls for less than a second as down."""
-    monkeypatch.setattr(source_module, "_TIMEOUT_S", WAIT_TIMEOUT_S)
+    monkeypatch.setattr(Source, "timeout", WAIT_TIMEOUT_S)
 
 
 def get(url: str) -> tuple[int, str]:
@@ -54,10 +54,11 @@ def get(url: str) -> tuple[int, str]:
 
 
 @contextlib.contextmanager
-def served(get_peer: Callable[[], AnyPeer | None]) -> Iterator[str]:
+def served(peer: ZmqRaft | Monitored | None) -> Iterator[str]:
     """Serve the monitor of a peer, and yield its URL."""
     settings = WebMonitorSettings(host="127.0.0.1", port=free_ports(1)[0])
-    with serving(settings, get_peer):
+    source = Source() if peer is None else source_of(peer)
+    with serving(settings, lambda: source):
         yield settings.url
 
 
@@ -72,35 +73,15 @@ def values(text: str) -> dict[str, float]:
 
 
 def test_leader_and_follower_metrics(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, 3, **RELAXED_TIMEOUTS) as peers:
-        index = peers[0].update(b"data").result(WAIT_TIMEOUT_S) or peers[0].commit_index
-        for peer in peers:
-            peer.wait_applied(index).result(WAIT_TIMEOUT_S)
-            with served(lambda peer=peer: peer) as url:  # type: ignore[misc]
-                status, text = get(f"{url}/metrics")
-            assert status == 200
-            found = values(text)
-            is_leader = peer.leader_id == peer.id
-            assert (found["zmqraft_up"], found["zmqraft_has_leader"], found["zmqraft_is_leader"]) == (1, 1, is_leader)
-            assert found["zmqraft_applied_index"] >= index
-            assert found["zmqraft_sync_seconds_count"] > 0
-            assert text.count('zmqraft_follower_match_index{follower="') == (2 if is_leader else 0)
+    def summary(peer: ZmqRaft) -> tuple[float, ...]:
+        (registry := CollectorRegistry()).register(PeerCollector(peer))
+        found = values(text := generate_latest(registry).decode())
+        has_applied = found["zmqraft_applied_index"] > 0 and found["zmqraft_sync_seconds_count"] > 0
+        followers = text.count('zmqraft_follower_match_index{follower="')
+        return found["zmqraft_is_leader"], followers, found["zmqraft_has_leader"], has_applied
 
-
-def test_leader_own_report_takes_precedence() -> None:
-    unknown = "reason unknown to c"
-    changes: dict[str, Changes] = {
-        "a": [("a", 1, 10.0, "started"), (None, 1, 20.0, "no majority"), ("b", 2, 21.5, "a is silent")],
-        "b": [("a", 1, 10.1, "started"), (None, 1, 20.5, "a is silent"), ("b", 2, 21.0, "a is silent")],
-        "c": [("b", 2, 10.2, unknown)],
-    }
-    assert merge_leader_changes(changes) == [
-        (21.0, "b became leader in term 2", "a is silent"),
-        (20.0, "a stepped down", "no majority"),
-        (10.0, "a became leader in term 1", "started"),
-    ]
-    del changes["a"], changes["b"]
-    assert merge_leader_changes(changes) == [(10.2, "b became leader in term 2", unknown)]
+    with running_cluster(tmp_path, 3) as peers:
+        wait_for(lambda: sorted(map(summary, peers)) == [(0, 0, 1, 1), (0, 0, 1, 1), (1, 2, 1, 1)], "the metrics")
 
 
 def test_every_metric_is_documented(tmp_path: Path) -> None:
@@ -156,11 +137,11 @@ def test_commands_counted_by_name_and_outcome(tmp_path: Path) -> None:
 
 
 def test_abandoned_threads_fail_liveness(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(source_module, "_ABANDONED_THREADS_MAX", 2)
+    monkeypatch.setattr(hosting, "_ABANDONED_THREADS_MAX", 2)
     purse, limits = Purse(), zmqraft.ObjectLimits(command_timeout=1)
     peer = zmqraft.Peer("a", {"a": f"127.0.0.1:{free_ports(1)[0]}"}, purse, data_dir=tmp_path, secret="", limits=limits)
     RELEASED.clear()
-    with peer, served(lambda: peer) as url:
+    with peer, served(peer) as url:
         for status in (200, 503):
             with pytest.raises(zmqraft.CommandError, match="aborted"):
                 peer.apply(purse.block)
@@ -175,7 +156,7 @@ def test_abandoned_threads_fail_liveness(tmp_path: Path, monkeypatch: pytest.Mon
 def test_observer_is_ready_while_it_has_a_leader(tmp_path: Path) -> None:
     peers = {"a": f"127.0.0.1:{free_ports(1)[0]}"}
     observer = zmqraft.Observer(peers, Purse(), secret="", wait=False)
-    with served(lambda: observer) as url:
+    with served(observer) as url:
         assert get(f"{url}/readyz") == (503, "the peer is starting\n")
         with observer:
             assert get(f"{url}/readyz") == (503, "the objects have not caught up yet\n")
@@ -188,7 +169,7 @@ def test_observer_is_ready_while_it_has_a_leader(tmp_path: Path) -> None:
 
 def test_live_but_not_ready_without_quorum(tmp_path: Path) -> None:
     settings = [admitted(each) for each in cluster_settings(tmp_path, 3)]
-    with build_peer(settings[0]) as peer, served(lambda: peer) as url:
+    with build_peer(settings[0]) as peer, served(peer) as url:
         assert get(f"{url}/livez") == (200, "ok\n")
         assert get(f"{url}/readyz") == (503, "no leader is known; a quorum may be unavailable\n")
         with build_peer(settings[1]):
@@ -197,9 +178,9 @@ def test_live_but_not_ready_without_quorum(tmp_path: Path) -> None:
 
 def test_liveness_fails_when_stalled_or_stopped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(source_module, "_STALL_TIMEOUT_S", 0.1)
-    monkeypatch.setattr(source_module, "_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(Source, "timeout", 0.1)
     end = threading.Event()
-    with running_cluster(tmp_path, 1) as peers, served(lambda: peers[0]) as url:
+    with running_cluster(tmp_path, 1) as peers, served(peers[0]) as url:
         peers[0].call_soon(lambda: end.wait(WAIT_TIMEOUT_S) and None)
         wait_for(lambda: get(f"{url}/livez")[0] == 503, "a failed liveness check")
         assert "its disk may be stalled" in get(f"{url}/livez")[1]
@@ -208,6 +189,19 @@ def test_liveness_fails_when_stalled_or_stopped(tmp_path: Path, monkeypatch: pyt
         wait_for(lambda: get(f"{url}/livez")[0] == 200, "liveness")
         peers[0].close()
         assert get(f"{url}/livez") == (503, "the peer has stopped\n")
+
+
+def test_asyncio_peer_is_live_before_its_start(tmp_path: Path) -> None:
+    peer = zmqraft.asyncio.build_peer(cluster_settings(tmp_path, 1)[0])
+    source = source_of(peer)
+
+    async def run() -> None:
+        async with peer:
+            assert source.status()["id"] == "1"
+
+    assert (source.liveness_error(), source.readiness_error()) == (None, "the peer is starting")
+    asyncio.run(run())
+    assert source.liveness_error() == "the peer has stopped"
 
 
 def test_run_serves_monitor(tmp_path: Path) -> None:
@@ -223,7 +217,7 @@ def test_standby_worker_reports_peer_metrics(tmp_path: Path) -> None:
     with (
         zmqraft.Peer("a", peers, purses[0], data_dir=tmp_path, secret="") as first,
         zmqraft.Peer("a", peers, purses[1], data_dir=tmp_path, secret="") as second,
-        served(lambda: second) as url,
+        served(second) as url,
     ):
         first.apply(purses[0].pay)
         found = values(get(f"{url}/metrics")[1])
@@ -231,17 +225,20 @@ def test_standby_worker_reports_peer_metrics(tmp_path: Path) -> None:
         assert get(f"{url}/livez") == get(f"{url}/readyz") == (200, "ok\n")
 
 
-def test_zmq_raft_monitor_endpoints(tmp_path: Path) -> None:
+def test_zmq_raft_monitor_endpoints(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """zmq-raft's page requests the members, then the URL of each monitor, then its events."""
     settings = cluster_settings(tmp_path, 2)
     www = WebMonitorSettings(enable=True, host="127.0.0.1", port=free_ports(1)[0])
     with (
         build_peer(settings[0]) as first,
         build_peer(replace(settings[1], webmonitor=www)),
-        served(lambda: first) as url,
+        served(first) as url,
     ):
         assert json.loads(get(f"{url}/status")[1]) == {"peers": [list(peer) for peer in settings[0].peer_urls]}
+        monkeypatch.setattr(app, "TIMEOUT", WAIT_TIMEOUT_S)
         assert json.loads(get(f"{url}/peer?id=2")[1]) == {"id": "2", "url": www.url}
+        # A peer without a monitor ignores the request.
+        monkeypatch.setattr(app, "TIMEOUT", 0.01)
         assert [get(f"{url}/peer{query}")[0] for query in ("?id=1", "?id=x", "")] == [503, 404, 400]
         with urllib.request.urlopen(f"{url}/monitor", timeout=WAIT_TIMEOUT_S) as response:
             assert response.headers["Access-Control-Allow-Origin"] == "*"
@@ -256,8 +253,21 @@ def first_event(url: str, containing: bytes) -> Any:
         return json.loads(next(line for line in lines if containing in line).removeprefix(b"data:"))
 
 
-def test_viewers_are_limited_and_share_sockets(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, 1) as (peer,), served(lambda: peer) as url, contextlib.ExitStack() as viewers:
+def test_viewers_are_limited_and_share_one_producer(monkeypatch: pytest.MonkeyPatch) -> None:
+    producers: set[object] = set()
+
+    async def produce(source: object) -> AsyncIterator[str]:
+        producers.add(token := object())
+        try:
+            while True:
+                yield "data: 1\n\n"
+                await asyncio.sleep(0.05)
+        finally:
+            producers.remove(token)
+
+    monkeypatch.setattr(app, "_cluster", produce)
+    monkeypatch.setattr(app, "_VIEWERS_MAX", 3)
+    with served(None) as url, contextlib.ExitStack() as viewers:
 
         def view() -> Any:
             try:
@@ -265,18 +275,17 @@ def test_viewers_are_limited_and_share_sockets(tmp_path: Path) -> None:
             except urllib.error.HTTPError as error:
                 return viewers.enter_context(error)
 
-        responses = [view() for _ in range(40)]
-        assert [response.status for response in responses] == [200] * 32 + [503] * 8
-        assert all(any(b"Leader" in line for line in response) for response in responses[:32])
-        wait_for(lambda: connected_hosts(peer.engine.dropped).total() == 1, "one shared connection")
-        assert get(f"{url}/livez")[0] == 200
+        responses = [view() for _ in range(4)]
+        assert [response.status for response in responses] == [200, 200, 200, 503]
+        assert all(b"data: 1\n" in response for response in responses[:3])
+        assert (len(producers), get(f"{url}/livez")[0]) == (1, 200)
         viewers.close()
-        wait_for(lambda: not connected_hosts(peer.engine.dropped), "no connection without viewers")
-        assert first_event(f"{url}/cluster", b"Leader")
+        wait_for(lambda: not producers, "the end of the producer")
+        assert first_event(f"{url}/cluster", b"data") == 1
 
 
 def test_idle_connections_are_evicted() -> None:
-    with served(lambda: None) as url, contextlib.ExitStack() as stack:
+    with served(None) as url, contextlib.ExitStack() as stack:
         address = ("127.0.0.1", int(url.rpartition(":")[2]))
         idle = [stack.enter_context(socket.create_connection(address, WAIT_TIMEOUT_S)) for _ in range(130)]
         assert get(f"{url}/livez")[0] == 200
@@ -284,7 +293,7 @@ def test_idle_connections_are_evicted() -> None:
 
 
 def test_events_omit_client_addresses(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, 1) as (peer,), served(lambda: peer) as url:
+    with running_cluster(tmp_path, 1) as (peer,), served(peer) as url:
         peer.update(b"data").result(WAIT_TIMEOUT_S)
         for path in ("monitor", "cluster"):
             event = json.dumps(first_event(f"{url}/{path}", b"Leader")).replace(peer.url, "")
@@ -329,7 +338,7 @@ def test_health_checks_omit_exception_messages(tmp_path: Path) -> None:
     def fail() -> None:
         raise ValueError("application data")
 
-    with build_peer(cluster_settings(tmp_path, 1)[0]) as peer, served(lambda: peer) as url:
+    with build_peer(cluster_settings(tmp_path, 1)[0]) as peer, served(peer) as url:
         peer.call_soon(fail)
         wait_for(lambda: peer.error, "the failure")
         assert get(f"{url}/livez") == (503, "the peer has stopped with ValueError; see its log\n")

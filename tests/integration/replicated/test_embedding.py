@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import errno
 from pathlib import Path
 from typing import Any
@@ -14,7 +13,7 @@ from support.command import WAIT_TIMEOUT_S, free_ports
 from support.local_cluster import key_of_peer, running_cluster, wait_for
 from support.process import run_python
 from zmqraft import KeyValue, Peer
-from zmqraft.monitor.source import Source
+from zmqraft.monitor.source import source_of
 
 
 @pytest.mark.parametrize("has_keys", [False, True])
@@ -26,18 +25,13 @@ def test_works_without_reaching_advertised_address(tmp_path: Path, has_keys: boo
         options["keys"] = tmp_path / "keys" / "a"
         url += f"?key={key_of_peer(options['keys']).public}"
 
-    async def monitored_leader(source: Source) -> str | None:
-        async with source.connect("a", url) as client:
-            return (await client.request_log_info(timeout=WAIT_TIMEOUT_S)).leader_id
-
     active, standby = (Peer("a", {"a": url}, store, bind=f"0.0.0.0:{bound}", **options) for store in stores)
     with active, standby:
         wait_for(lambda: active.ready and standby.ready, "both workers")
         for peer, store in zip((active, standby), stores, strict=True):
             peer.apply(store.put, "large", bytes(100_000))
             peer.refresh()
-        assert asyncio.run(monitored_leader(Source(lambda: active))) == "a"
-        assert asyncio.run(monitored_leader(Source(lambda: standby))) == "a"
+            assert [member.id for member in source_of(peer).probe(WAIT_TIMEOUT_S).up] == ["a"]
 
 
 def test_leaves_global_context_and_random_generator_alone(tmp_path: Path) -> None:

@@ -33,7 +33,7 @@ from zmqraft import (
 from zmqraft.client import ZmqRaftClient, ZmqRaftSubscriber
 from zmqraft.client.io.driver import Driver
 from zmqraft.errors import CorruptionError
-from zmqraft.monitor.source import Source
+from zmqraft.monitor.source import source_of
 from zmqraft.protocol.url import split_key, with_key
 from zmqraft.replicated.hosting import host
 from zmqraft.replicated.node.member import Member
@@ -542,7 +542,7 @@ def test_migration_to_keys(tmp_path: Path) -> None:
         assert observed.total == 4
         # While the peer is slow to respond, the monitor falls back to the settings.
         members = {peer_id: f"{url}?key=none" for peer_id, url in plain.items()}
-        wait_for(lambda: Source(lambda: peer).members() == members, "the unencrypted addresses")
+        wait_for(lambda: source_of(peer).members() == members, "the unencrypted addresses")
 
 
 def test_moved_cluster(tmp_path: Path) -> None:
@@ -554,7 +554,7 @@ def test_moved_cluster(tmp_path: Path) -> None:
             for total in (1, 2):
                 peer, shop = cluster.start()
                 peer.apply(shop.add)
-                assert Source(lambda peer=peer: peer).members() == cluster.urls
+                assert source_of(peer).members() == cluster.urls
                 wait_for(lambda total=total: observer.ready and observed.total == total, "the observer")
             peer.close()
             wait_for(lambda: not observer.ready, "the loss of contact")

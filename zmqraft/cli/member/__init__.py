@@ -143,12 +143,12 @@ def _resolve_ids(change: MemberChange, cluster: ClusterAddress) -> MemberChange:
     """Fill in or verify the IDs of new members. Under a wrong ID, a member would replicate the log but never vote."""
     unnamed = [url for peer_id, url in change.added if peer_id == split_key(url)[0]]
     timeout = cluster.timeout if unnamed else min(_PROBE_TIMEOUT_S, cluster.timeout)
-    responses = query_peers([url for _, url in change.added], timeout=timeout, with_status=True, **cluster.credentials)
+    responses = query_peers([url for _, url in change.added], timeout=timeout, **cluster.credentials)
     ids = {}
     for peer_id, url in change.added:
         address, response = split_key(url)[0], responses[url]
         # zmq-raft peers report no status. Their ID defaults to their URL.
-        ids[url] = (response.status or {"id": peer_id})["id"]
+        ids[url] = response.status.get("id", peer_id)
         if url in unnamed and response.config is None:
             raise ConfigurationError(f"{address}: {response.error}; start the new peer first, or add /ID to its URL")
         if url not in unnamed and ids[url] != peer_id:

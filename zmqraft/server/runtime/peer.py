@@ -19,12 +19,11 @@ from queue import SimpleQueue
 from random import Random
 from typing import Any, NamedTuple, TypeVar
 
-import zmqraft
 from zmqraft._accel import EXTENSIONS, EXTENSIONS_DISABLED, PURE_REASON
 from zmqraft.api import LogBase, PersistenceBase, ReadyEmitter, StateMachineBase
 from zmqraft.client.arguments import Bytes, check_integer
 from zmqraft.client.io.io_thread import check_native_threads
-from zmqraft.constants import PEER_STATUS, REQUEST_BROADCAST_URL
+from zmqraft.constants import PEER_STATUS, REQUEST_BROADCAST_URL, VERSION
 from zmqraft.errors import ClosedError, PeerFailedError, RemoteProtocolError, ZmqRaftError
 from zmqraft.protocol import EntryBatch, Protocols
 from zmqraft.server.config.settings import Settings
@@ -643,7 +642,7 @@ class _RealPlatform:
         return {
             "url": self._settings.url,
             "label": self._settings.label,
-            "version": zmqraft.__version__,
+            "version": VERSION,
             "clock": time.time(),
             "diskFree": disk_free,
             "exposed": exposed_files(self._settings),

@@ -1,18 +1,20 @@
-"""``zmqraft doctor``: diagnose a cluster. `probe` collects the state for `zmqraft.monitor.checks`."""
+"""``zmqraft doctor``: diagnose a cluster. The checks are in `zmqraft.monitor.checks`."""
 
 from __future__ import annotations
 
+import contextlib
 import time
 from pathlib import Path
 
 import click
 
-from zmqraft.cli.doctor.probe import probe_cluster
 from zmqraft.cli.options import ClusterAddress, cluster_options, json_option
-from zmqraft.cli.output import Output, configure_logging
-from zmqraft.errors import ConfigurationError
+from zmqraft.cli.output import Output
+from zmqraft.errors import ConfigurationError, ZmqRaftError
 from zmqraft.monitor.checks import Finding, run_checks
 from zmqraft.protocol.keys import check_private
+from zmqraft.server.config.loading import load_settings
+from zmqraft.storage import OS_FILE_SYSTEM, DiskSpace
 
 _STATUS_UNAVAILABLE = 3
 #: Delay before the second probe, which confirms transient findings, in seconds.
@@ -29,8 +31,6 @@ def doctor(cluster: ClusterAddress, as_json: bool) -> int:
 
     Exits with 0 if the cluster is healthy, 1 if there are problems, and 3 if it cannot accept writes.
     """
-    # The findings are more specific than the warnings that the clients would log.
-    configure_logging("critical")
     summary, findings = _diagnose(cluster)
     output = Output()
     if as_json:
@@ -52,12 +52,25 @@ def _diagnose(address: ClusterAddress) -> tuple[str, list[Finding]]:
             return "No peer was contacted.", [
                 Finding("exposed files", (), message, f"Run: chmod go-rwx {address.keys}")
             ]
-    cluster = probe_cluster(address)
+    cluster = address.probe()
     findings = run_checks(cluster)
     if any(finding.transient for finding in findings):
         time.sleep(_RECHECK_DELAY_S)
-        previous, cluster = findings, probe_cluster(address)
+        previous, cluster = findings, address.probe()
         findings = [finding for finding in run_checks(cluster) if not finding.transient or finding in previous]
     leader = "No leader" if cluster.leader is None else f"Leader: {cluster.leader[0].id}"
     summary = f"{leader}. {len(cluster.up)} of {len(cluster.members)} members are up."
-    return summary if findings else f"{summary} No problems found.", findings
+    return summary if findings else f"{summary} No problems found.", [_refine(each, address) for each in findings]
+
+
+def _refine(finding: Finding, address: ClusterAddress) -> Finding:
+    """Say why a peer has stopped, if its data directory is on this host and shows the cause."""
+    if finding.kind == "not running" and address.config is not None:
+        (peer_id,), (path, namespace) = finding.peers, address.config
+        with contextlib.suppress(ZmqRaftError, OSError):
+            directory = load_settings(path, namespace=namespace, id=peer_id).data.directory
+            if (shortage := DiskSpace(OS_FILE_SYSTEM, str(directory)).shortage()) is not None:
+                message = f"{peer_id} is not running, and its disk is nearly full: {shortage}."
+                remedy = "Free up disk space. zmqraft run then resumes automatically."
+                return Finding("disk full", finding.peers, message, remedy)
+    return finding

@@ -1,0 +1,136 @@
+"""The cluster probe behind ``zmqraft status``, ``top``, ``doctor`` and the dashboard.
+
+It finds the members and queries each one, including zmq-raft peers. `zmqraft.monitor.checks` interprets the result.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Any
+
+from zmqraft.client import LogInfo
+from zmqraft.utils.monitor import PeerResponse, query_all
+
+
+@dataclass(frozen=True)
+class Cluster:
+    """The state of a cluster at one point in time."""
+
+    #: All probed peers, including non-members, sorted by ID.
+    peers: Sequence[PeerResponse]
+    #: URLs by peer ID, according to the cluster.
+    members: Mapping[str, str]
+    #: The cluster ID, or None if no zmqraft peer responded.
+    id: str | None = None
+    #: The monotonic time at which the probe started.
+    probed_at: float = 0.0
+    #: URLs by peer ID, according to the configuration file.
+    configured: Mapping[str, str] = field(default_factory=dict)
+    #: The command-line option that selects the cluster, such as "-c cluster.yaml".
+    option: str = "-c FILE"
+    #: Whether the findings are for readers who are not authenticated.
+    is_public: bool = False
+
+    def quote(self, detail: str) -> str:
+        """Return the end of a sentence that cites an error text or a file path, if the reader may see it."""
+        return " (zmqraft doctor has the details)" if self.is_public else f": {detail}"
+
+    @cached_property
+    def reachable(self) -> list[PeerResponse]:
+        """The responding peers of this cluster. zmq-raft peers match any cluster."""
+        return [peer for peer in self.peers if peer.config and peer.cluster_id in (None, self.id)]
+
+    @cached_property
+    def foreign_ids(self) -> set[str]:
+        """The IDs of the responding peers that belong to another cluster."""
+        return {peer.id for peer in self.peers if peer.config and peer not in self.reachable}
+
+    @cached_property
+    def up(self) -> list[PeerResponse]:
+        """The reachable members."""
+        return [peer for peer in self.reachable if peer.id in self.members]
+
+    @cached_property
+    def unadmitted(self) -> list[PeerResponse]:
+        """The reachable members that started without data and may not vote yet."""
+        return [peer for peer in self.up if peer.status.get("admission")]
+
+    @cached_property
+    def zmqraft_peers(self) -> list[PeerResponse]:
+        """The reachable peers that run zmqraft, not zmq-raft."""
+        return [peer for peer in self.reachable if peer.status]
+
+    @cached_property
+    def objects(self) -> dict[str, Mapping[str, Any]]:
+        """The status of the replicated objects on the reachable members, by ID."""
+        return {peer.id: peer.status["objects"] for peer in self.up if "objects" in peer.status}
+
+    @property
+    def leader_objects(self) -> Mapping[str, Any] | None:
+        """The status of the replicated objects on the leader, if any."""
+        return None if self.leader is None else self.objects.get(self.leader[0].id)
+
+    @property
+    def restore_wait(self) -> str | None:
+        """Why the leader of a restored cluster serves no requests yet, or None."""
+        return (self.leader_objects or {}).get("restoreWaitsFor")
+
+    @property
+    def quorum(self) -> int:
+        """The size of a majority."""
+        return len(self.members) // 2 + 1
+
+    @cached_property
+    def leader(self) -> tuple[PeerResponse, LogInfo] | None:
+        """The leader with the highest term, and its log state."""
+        logs = [(peer, peer.log) for peer in self.up if peer.log is not None]
+        leaders = [(peer, log) for peer, log in logs if log.is_leader]
+        return max(leaders, key=lambda leader: leader[1].term, default=None)
+
+
+def probe_cluster(seeds: Iterable[str], known: Mapping[str, str], query: Callable[[str], PeerResponse]) -> Cluster:
+    """Query some peers, and then the other members that they report.
+
+    Args:
+        seeds: The URLs to start with.
+        known: The URLs of the presumed members, by ID. They count as the members if no peer responds.
+        query: Queries one URL; see `zmqraft.utils.monitor.query_peer`.
+
+    Returns:
+        The cluster that most of the seeds belong to.
+    """
+    started_at, urls = time.monotonic(), [*dict.fromkeys(seeds)]
+    responses = query_all(urls, query)
+    cluster_id, members = _find_members(responses)
+    ids = {url: peer_id for peer_id, url in (*known.items(), *members.items())}
+    found = {ids.get(peer.url, peer.id) for peer in responses if peer.config}
+    responses += query_all([url for name, url in members.items() if name not in found and url not in urls], query)
+    # A peer can have several URLs, such as an outdated one in a file. The one that responds takes precedence.
+    peers = {ids.get(peer.url, peer.id): peer for peer in sorted(responses, key=lambda peer: peer.config is not None)}
+    members = members or dict(known) or {name: peer.url for name, peer in peers.items()}
+    # A file may still list peers that were removed and stopped.
+    names = [name for name in sorted(peers) if peers[name].config or name in members or name not in known]
+    return Cluster([replace(peers[name], id=name) for name in names], members, cluster_id, started_at)
+
+
+def _find_members(responses: Iterable[PeerResponse]) -> tuple[str | None, dict[str, str]]:
+    """Return the ID and members of the cluster that most peers belong to, or ``(None, {})`` without responses."""
+    # The (is leader, term, members) that each peer reports, by cluster ID.
+    clusters: dict[str | None, list[tuple[bool, int, tuple[tuple[str, str], ...]]]] = defaultdict(list)
+    last_indexes: dict[str | None, int] = defaultdict(int)
+    for response in responses:
+        if response.config is not None and response.log is not None:
+            clusters[response.cluster_id].append((response.log.is_leader, response.log.term, response.config.peers))
+            last_indexes[response.cluster_id] = max(last_indexes[response.cluster_id], response.log.last_index)
+    # zmq-raft peers have no cluster ID, so they match any cluster.
+    unknown = clusters.pop(None, [])
+    # A peer that has started a new cluster must not outvote the only peer with data.
+    cluster_id, reports = max(
+        clusters.items(), key=lambda cluster: (len(cluster[1]), last_indexes[cluster[0]]), default=(None, [])
+    )
+    *_, members = max([*reports, *unknown], default=((),))
+    return cluster_id, dict(members)
