@@ -12,6 +12,7 @@ from random import Random
 
 import pytest
 
+from simulator import command
 from simulator.clients import SimulatedClient
 from simulator.cluster import SimulatedCluster
 from simulator.disk import PowerCut, SimulatedDisk
@@ -27,7 +28,6 @@ from support.mutants import MUTANTS, first_seed
 from zmqraft import constants
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols
 from zmqraft.storage import MemorySnapshot
-from zmqraft.testing import command
 
 ROOT = Path(__file__).parent.parent.parent
 #: What must happen in the applications for their checks to mean something.

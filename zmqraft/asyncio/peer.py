@@ -148,11 +148,7 @@ class _LoopAdapter(zmqraft.api.StateMachineBase):
 
 
 class ZmqRaft(PeerProperties):
-    """A Raft peer with an asyncio interface. Create it with `build_peer`, and use it with ``async with``.
-
-    Attributes:
-        peer: The underlying `zmqraft.server.ZmqRaft`, for registering event callbacks, for example.
-    """
+    """A Raft peer with an asyncio interface. Create it with `build_peer`, and use it with ``async with``."""
 
     def __init__(
         self,
@@ -171,10 +167,15 @@ class ZmqRaft(PeerProperties):
             self._adapter = _LoopAdapter(machine, self._loop)
             return self._adapter
 
-        self.peer = ThreadedPeer(settings, partial(open_parts, settings, make_machine, persistence, log))
+        self._peer = ThreadedPeer(settings, partial(open_parts, settings, make_machine, persistence, log))
+
+    @property
+    def peer(self) -> ThreadedPeer:
+        """The underlying `zmqraft.server.ZmqRaft`, for registering event callbacks, for example."""
+        return self._peer
 
     def _threaded(self) -> ThreadedPeer:
-        return self.peer
+        return self._peer
 
     async def start(self) -> None:
         """Open the data directory, bind the sockets and start the peer. If this is cancelled, the peer is closed.
