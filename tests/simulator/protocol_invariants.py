@@ -176,8 +176,8 @@ class ResponseTracker:
             self._due[peer.id] += due
 
     def after_iteration(self, peer: SimulatedPeer) -> None:
-        """Check that every update applied in this iteration has been acknowledged."""
-        if not self._due:
+        """Check that every update applied in this iteration has been acknowledged when it ends."""
+        if not self._due or peer.in_iteration:
             return
         engine = peer.running
         for request in self._due.pop(peer.id, ()):
