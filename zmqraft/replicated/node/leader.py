@@ -329,7 +329,8 @@ class Leader:
         if services.now() > expires_at:
             return Response(Status.OK, [SKIPPED] * len(queries.calls), state.position)
         view = View(services.catalog, lambda: state.store, services.wall_seconds)
-        deadline = services.now() + _SLICE_SECONDS
+        # The state is fixed, so a run of calls to one method needs only one check of its version.
+        deadline, checked = services.now() + _SLICE_SECONDS, None
         for name, _, arguments, code in queries.calls:
             if not name:
                 result = RETURNED
@@ -337,9 +338,10 @@ class Leader:
                 result = SKIPPED
             elif (target := services.catalog.queries.get(name)) is None:
                 result = self._hand_over_query(name, state, SchemaError(missing_method(services, name, "query")))
-            elif target.definition.is_outdated(state.store.spaces):
+            elif target is not checked and target.definition.is_outdated(state.store.spaces):
                 result = self._hand_over_query(name, state, SchemaError(outdated_leader(services, name)))
             else:
+                checked = target
                 result = (yield from services.invoker.query(name, target, view, arguments, code)).result
             results.append(result)
             size += len(result)
