@@ -10,7 +10,6 @@ from typing import Any, TypeAlias, TypedDict
 
 import zmq
 
-from zmqraft.client.session.requests import IdleDeadline, IdleTimeout
 from zmqraft.constants import INTEGER_MAX
 from zmqraft.errors import ConfigurationError, LocalProtocolError
 from zmqraft.protocol.keys import Keys, check_has_key
@@ -32,6 +31,8 @@ class ClientOptions:
         keys: The path of this process's key file, for a cluster that requires encryption; see ``zmqraft keys new``.
             Each URL must then include its peer's public key: ``host:port?key=...``.
         timeout: The default time limit of a request, including all retries. None means no limit.
+        idle_timeout: Another time limit of each request, which is extended while the first handshake or a large message
+            makes progress. It detects an unresponsive peer regardless of the speed of the link. None means no limit.
         rpc_timeout: The timeout for one peer's reply. When it expires, the client searches for the leader (a
             single-peer client reconnects) and retries all pending requests. After a fifth of this time, the client
             starts polling the other peers, and fails over as soon as a peer reports a new leader.
@@ -58,6 +59,7 @@ class ClientOptions:
     secret: Bytes | str = b""
     keys: Keys | str | Path | None = None
     timeout: float | None = None
+    idle_timeout: float | None = None
     rpc_timeout: float = 0.5
     election_grace_delay: float = 0.3
     heartbeat_interval: float = 0
@@ -75,6 +77,7 @@ class ClientOptions:
         if self.keys is not None and not isinstance(self.keys, Keys):
             object.__setattr__(self, "keys", Keys(self.keys))
         deadline_after(self.timeout, 0.0)
+        deadline_after(self.idle_timeout, 0.0)
         for name in ("rpc_timeout", "election_grace_delay", "broadcast_timeout", "heartbeat_interval"):
             value = getattr(self, name)
             is_disabled = name == "heartbeat_interval" and value == 0
@@ -95,6 +98,7 @@ class ClientKeywords(TypedDict, total=False):
     secret: Bytes | str
     keys: Keys | str | Path | None
     timeout: float | None
+    idle_timeout: float | None
     rpc_timeout: float
     election_grace_delay: float
     heartbeat_interval: float
@@ -132,10 +136,6 @@ def deadline_after(seconds: float | None, now: float) -> float:
     number: object = math.inf if seconds is None else seconds
     if not isinstance(number, (int, float)) or not number > 0:
         raise ConfigurationError(f"timeout must be a positive number of seconds, not {seconds!r}")
-    if isinstance(number, IdleTimeout):
-        deadline = IdleDeadline(now + number)
-        deadline.timeout = number
-        return deadline
     return now + number
 
 

@@ -59,10 +59,10 @@ class Source:
         """Return the URLs at which this process reaches the members."""
         return members if (raft := self._get_raft()) is None else raft.settings.link_urls(members)
 
-    def connect(self, peer_id: str, url: str) -> ZmqRaftPeerClient:
+    def connect(self, peer_id: str, url: str, idle_timeout: float | None = None) -> ZmqRaftPeerClient:
         """Return a client for a member."""
         url, options = self._client_arguments(peer_id, url)
-        return ZmqRaftPeerClient(url, **options)
+        return ZmqRaftPeerClient(url, idle_timeout=idle_timeout, **options)
 
     def members(self) -> dict[str, str]:
         """Return the URLs of the members and of this peer, by ID. Uses cached URLs if the peer is unresponsive."""

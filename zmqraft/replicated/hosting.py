@@ -13,7 +13,6 @@ from typing import Any, Final, cast
 
 from zmqraft.client.arguments import ClientOptions
 from zmqraft.client.io.io_thread import IoThread
-from zmqraft.client.session.requests import IdleTimeout
 from zmqraft.constants import PEER_STATUS
 from zmqraft.monitor import web_monitor
 from zmqraft.monitor.source import NO_LEADER, Source, see_log
@@ -95,8 +94,8 @@ class NodeSource(Source):
         if node.peer is not None or node.phase is not Phase.RUNNING:
             return super().status()
         if node.config.open_peer is not None and (url := node.config.peers.get(node.id)) is not None:
-            with self.connect(node.id, url) as client:
-                frames = client.submit_message(PEER_STATUS, timeout=IdleTimeout(self.timeout)).result()
+            with self.connect(node.id, url, idle_timeout=self.timeout) as client:
+                frames = client.request_message(PEER_STATUS)
             return dict(Protocols.PEER_STATUS.decode_response(frames)[0])
         index = node.replica.state.position.log_index
         return {"state": "Observer", "id": node.id, "leaderId": None, "lastApplied": index}

@@ -69,7 +69,7 @@ def query_peers(
     Args:
         urls: The peers, as ``tcp://host:port``.
         secret: The cluster's secret.
-        timeout: Timeout of each request, in seconds.
+        timeout: Timeout of each request, in seconds. It is extended while a slow link makes progress.
         keys: Path of the key file, if the cluster uses keys.
 
     Returns:
@@ -100,9 +100,9 @@ def query_peer(url: str, timeout: float, *, fail_fast: bool = False, **options: 
     if fail_fast:
         # A reconnect would discard the diagnosis.
         options["rpc_timeout"] = 2 * timeout
-    with ZmqRaftPeerClient(url, timeout=timeout, **options) as client:
+    with ZmqRaftPeerClient(url, idle_timeout=timeout, **options) as client:
         try:
-            config = _config_or_diagnosis(client, timeout) if fail_fast else client.request_config()
+            config = _config_or_diagnosis(client) if fail_fast else client.request_config()
             log = client.request_log_info()
             # zmq-raft peers report no cluster id, and would ignore the status request.
             _, _, _, cluster_id, *_ = client.request(Protocols.REQUEST_CONFIGURATION, False)
@@ -118,12 +118,14 @@ def query_peer(url: str, timeout: float, *, fail_fast: bool = False, **options: 
             return PeerResponse(address, url, error=str(error))
 
 
-def _config_or_diagnosis(client: ZmqRaftPeerClient, timeout: float) -> ClusterInfo:
+def _config_or_diagnosis(client: ZmqRaftPeerClient) -> ClusterInfo:
     """Request the configuration. Raise RequestTimeoutError after the timeout, or once the diagnosis is conclusive."""
-    response, deadline = client.submit_config(timeout=2 * timeout), time.monotonic() + timeout
+    driver = client._driver
+    # The driver's own diagnosis would log a warning.
+    client._session.diagnose = lambda: None if (dealer := driver.dealer) is None else dealer.explain(dealer.diagnose())
+    response = client.submit_config()
     while not futures.wait([response], _CHECK_INTERVAL).done:
-        connection = client._driver.dealer
-        if connection is not None and (connection.failure in _CONCLUSIVE or time.monotonic() > deadline):
+        if (connection := driver.dealer) is not None and connection.failure in _CONCLUSIVE:
             error = RequestTimeoutError(NO_RESPONSE)
             error.problem = connection.explain(connection.diagnose())
             raise error

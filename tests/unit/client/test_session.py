@@ -572,6 +572,22 @@ class TestTimeouts:
         assert bytes(range(12)).hex() in str(sink.result)
         assert driver.session.request_count == 0
 
+    @pytest.mark.parametrize(("timeout", "ends_at"), [(1e9, 3.4), (2.0, 2.0)])
+    def test_idle_timeout_waits_for_first_handshake_only(self, timeout: float, ends_at: float) -> None:
+        """A hung peer completes every handshake, so reconnects must not keep a request alive."""
+        peers = [(None, URLS["1"])]
+        driver = Driver(
+            ClientSession(peers, secret=SECRET, timeout=0.5, grace_delay_s=1, idle_timeout_s=1, follows_leader=False)
+        )
+        sink, started_at = driver.update(timeout=timeout), driver.now
+        while sink.pending and driver.now < started_at + 10:
+            if driver.now < started_at + 2.45:
+                driver.session.on_progress(driver.now)
+            else:
+                driver.session.on_connect(0.01, driver.now, is_reconnect=True)
+            driver.advance(0.1)
+        assert driver.now - started_at == pytest.approx(ends_at, abs=0.11)
+
     def test_timeout_error_names_unresponsive_peers(self) -> None:
         driver = Driver.following()
         sink = driver.update(timeout=2 * TIMEOUT_S + GRACE_S / 2)

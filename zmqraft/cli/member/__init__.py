@@ -14,7 +14,6 @@ from zmqraft.cli.member.changes import LEADS_OTHER_CLUSTER, MemberChange, Peers,
 from zmqraft.cli.options import ClusterAddress, OrderedGroup, cluster_options, json_option
 from zmqraft.cli.output import Output, notice
 from zmqraft.client import ClusterInfo, LogInfo, ZmqRaftClient
-from zmqraft.client.session.requests import IdleTimeout
 from zmqraft.errors import ConfigurationError, RequestError, RequestTimeoutError
 from zmqraft.protocol.url import split_key
 from zmqraft.server.config.settings import PeerAddress
@@ -24,7 +23,7 @@ _POLL_INTERVAL_S = 0.05
 #: Maximum lag at which a new member counts as available, in entries.
 _LAG_MAX = 10_000
 #: Timeout of the first probe, in seconds. Unresponsive peers are probed again only if they affect the outcome.
-_PROBE_TIMEOUT_S = IdleTimeout(1.0)
+_PROBE_TIMEOUT_S = 1.0
 
 
 @click.group(cls=OrderedGroup)

@@ -130,6 +130,7 @@ class ClientBase:
             parse_urls(urls, options),
             secret=self._secret,
             timeout=options.rpc_timeout,
+            idle_timeout_s=options.idle_timeout or math.inf,
             grace_delay_s=options.election_grace_delay,
             heartbeat_s=options.heartbeat_interval,
             members_interval_s=_MEMBERS_INTERVAL_S if self._follows_leader else math.inf,

@@ -76,8 +76,8 @@ class FailureDetector:
         self._url: str | None = None
         self._backoff = 1
         self._responded_at = self._committed_at = -math.inf
-        #: Like ``_progress_at``, but without reconnect handshakes, which a hung peer also completes.
-        self._transfer_at = -math.inf
+        #: Time of the last partial transfer or first handshake. A hung peer also completes later handshakes.
+        self.transfer_at = 0.0
         #: Time of the next probe or poll, if a reply is still outstanding by then.
         self._poll_at = math.inf
         self.reset()
@@ -149,7 +149,7 @@ class FailureDetector:
     def on_progress(self, progress_at: float, *, is_first_connection: bool) -> None:
         """Record that part of a handshake or message was transferred, which restarts the timeouts."""
         if is_first_connection or (self._setup_s and progress_at > self._progress_at):
-            self._transfer_at = max(self._transfer_at, progress_at)
+            self.transfer_at = max(self.transfer_at, progress_at)
         self._progress_at = max(self._progress_at, progress_at)
 
     def on_refused(self, now: float) -> None:
@@ -206,10 +206,6 @@ class FailureDetector:
     def is_receiving(self, now: float) -> bool:
         """Return whether a large reply is arriving."""
         return bool(self._waiting) and self._progress_at > max(self._responded_at, now - self.timeout_s)
-
-    def idle_deadline(self, request: Request, idle_timeout_s: float) -> float:
-        """Return the request's deadline, extended by the time that the link itself has needed."""
-        return max(request.deadline, self._transfer_at + idle_timeout_s) + self._setup_s + _transfer_time_s(request)
 
     def next_time(self) -> float:
         """Return when `next_action` must be called, or infinity."""

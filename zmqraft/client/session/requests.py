@@ -146,19 +146,6 @@ class _NoSink:
 NO_SINK: Final[ResultSink] = _NoSink()
 
 
-class IdleTimeout(float):
-    """A ``timeout`` for internal requests that detects an unresponsive peer regardless of link speed.
-
-    Time spent on the first handshake and on transferring large messages does not count.
-    """
-
-
-class IdleDeadline(float):
-    """The earliest time at which an `IdleTimeout` expires."""
-
-    timeout: IdleTimeout
-
-
 class Liveness(enum.Enum):
     """The evidence that the leader is alive while a reply is overdue."""
 

@@ -36,7 +36,6 @@ from zmqraft.client.session.requests import (
     UNSENT,
     ClusterInfo,
     ClusterInfoRequest,
-    IdleDeadline,
     Request,
     RequestContext,
     SessionCounters,
@@ -114,6 +113,7 @@ class ClientSession:
         peers: Seed peers, as pairs of id (or None) and canonical URL.
         secret: The cluster secret.
         timeout: The RPC timeout, in seconds.
+        idle_timeout_s: A time limit for every request, which is extended while the link makes progress.
         grace_delay_s: Delay between discovery passes while there is no leader.
         heartbeat_s: Interval of configuration requests, which keep an idle session connected. 0 disables them.
         members_interval_s: Interval of configuration requests without heartbeats, and only while connected.
@@ -127,6 +127,7 @@ class ClientSession:
         secret: bytes,
         timeout: float,
         grace_delay_s: float,
+        idle_timeout_s: float = math.inf,
         heartbeat_s: float = 0.0,
         members_interval_s: float = math.inf,
         follows_leader: bool = True,
@@ -160,6 +161,7 @@ class ClientSession:
         self.has_response = False
         self.detector = FailureDetector(timeout, heartbeat_s or members_interval_s, can_poll=follows_leader)
         self._grace_delay_s = grace_delay_s
+        self._idle_timeout_s = idle_timeout_s
         self._has_heartbeats = heartbeat_s > 0
         self._peers = LeaderSearch(peers)
         self._phase = _Phase.IDLE
@@ -201,8 +203,8 @@ class ClientSession:
         if not request.number:
             self._started_count += 1
             request.number = self._started_count
-        if request.deadline < math.inf:
-            self._deadlines.add(request, request.deadline)
+        if request.deadline < math.inf or self._idle_timeout_s < math.inf:
+            self._deadlines.add(request, min(request.deadline, now + self._idle_timeout_s))
         if request.id in self._requests:
             self._add_duplicate(self._requests[request.id], request)
             return
@@ -357,7 +359,7 @@ class ClientSession:
     def tick(self, now: float) -> None:
         """Process all timers that have expired at ``now``."""
         while (request := self._deadlines.pop_due(now)) is not None:
-            if (deadline := self._extended_deadline(request)) > now:
+            if (deadline := min(request.deadline, self.detector.transfer_at + self._idle_timeout_s)) > now:
                 self._deadlines.add(request, deadline)
                 continue
             self.detector.on_abandon(request)
@@ -381,13 +383,6 @@ class ClientSession:
         """Return the likely reason why requests get no response, if known."""
         is_searching = self._phase in (_Phase.PROBING, _Phase.PAUSED)
         return self.problem or (self._peers.explain() if is_searching else None) or self.diagnose()
-
-    def _extended_deadline(self, request: Request) -> float:
-        """Return the deadline of a request, extended for link activity if it comes from an `IdleTimeout`."""
-        deadline = request.deadline
-        if not isinstance(deadline, IdleDeadline):
-            return deadline
-        return self.detector.idle_deadline(request, deadline.timeout)
 
     def close(self, error: Exception | None = None) -> None:
         """Fail all pending requests with ``error`` or ClosedError. Idempotent."""
