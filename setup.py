@@ -2,7 +2,7 @@
 
 Either all extension modules are built or none. Without a C compiler, or with ZMQRAFT_NO_EXTENSIONS=1, the result is the
 pure-Python build, with a note on standard error. ZMQRAFT_REQUIRE_EXTENSIONS=1 turns that into an error. ZMQRAFT_DEBUG=1
-builds for debuggers, line tracing and sanitizers (add their flags to CFLAGS and LDFLAGS).
+builds for debuggers and sanitizers (add their flags to CFLAGS and LDFLAGS).
 """
 
 from __future__ import annotations
@@ -68,6 +68,7 @@ class OptionalBuildExt(build_ext):
 
     def run(self) -> None:
         in_place = self.inplace
+        self.parallel = self.parallel or os.cpu_count()
         try:
             # Deferred, because `cythonize` replaces the sources, and the source archive needs the .pyx files.
             self._cythonize()
@@ -99,7 +100,7 @@ class OptionalBuildExt(build_ext):
             include_path=[INCLUDE],
             build_dir=self.build_temp,
             force=DEBUG,
-            compiler_directives={"linetrace": DEBUG, "freethreading_compatible": True},
+            compiler_directives={"freethreading_compatible": True},
         )
         # `cythonize` returns new Extensions without the attributes that setuptools has added to the original ones.
         for extension, result in zip(self.extensions, compiled, strict=True):
@@ -139,12 +140,11 @@ def extensions() -> list[Extension]:
     if PURE:
         warn("ZMQRAFT_NO_EXTENSIONS is set: making the pure-Python build")
         return []
-    macros = [("CYTHON_TRACE", "1"), ("CYTHON_TRACE_NOGIL", "1")] if DEBUG else []
     return [
         Extension(
             f"zmqraft._speedups.{name}",
             [f"{SOURCES}/{name}.pyx"],
-            define_macros=macros + (LIMITED_API_MACROS if LIMITED_API else []),
+            define_macros=LIMITED_API_MACROS if LIMITED_API else [],
             py_limited_api=LIMITED_API,
         )
         for name in MODULES
