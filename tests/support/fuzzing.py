@@ -81,10 +81,10 @@ def mutated_frames(random: Random, messages: Sequence[Sequence[bytes]]) -> list[
 
 
 def fuzz(seed: int, seconds: float | None, draw: Callable[[Random], object], check: Callable[[object], None]) -> int:
-    """Generate and check inputs for ``seconds``, or a fixed number of them. Return the count."""
+    """Generate and check inputs for ``seconds`` of CPU time, or a fixed number of them. Return the count."""
     count = 0
-    end = None if seconds is None else time.monotonic() + seconds
-    while count < _COUNT if end is None else time.monotonic() < end:
+    end = None if seconds is None else time.process_time() + seconds
+    while count < _COUNT if end is None else time.process_time() < end:
         random = Random(f"{seed} {count}")
         value = draw(random)
         try:
