@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Run the tests of the compiled modules under AddressSanitizer, which checks every memory access, and leaks at the end.
-# It works in a copy of the tree, and takes about 2 minutes. It needs gcc with libasan, setuptools, Cython, and the
+# It works in a copy of the tree, and takes about 3 minutes. It needs gcc with libasan, setuptools, Cython, and the
 # requirements of the tests.
 #
 #   tests/asan.sh [arguments for pytest]         PYTHON chooses the interpreter
@@ -25,7 +25,7 @@ tar -C "$root" --exclude=./.git --exclude=./.venv --exclude=./build --exclude=./
   --exclude=__pycache__ --exclude='./.*_cache' -c . | tar -C "$work/tree" -x
 cd "$work/tree"
 CC=gcc CFLAGS=-fsanitize=address LDFLAGS=-fsanitize=address ZMQRAFT_DEBUG=1 ZMQRAFT_REQUIRE_EXTENSIONS=1 \
-  "$python" setup.py -q build_ext --inplace -j 2 >"$work/build.log" 2>&1 || { cat "$work/build.log"; exit 1; }
+  "$python" setup.py -q build_ext --inplace >"$work/build.log" 2>&1 || { cat "$work/build.log"; exit 1; }
 for source in _speedups/*.pyx; do
   name=$(basename "$source" .pyx)
   # In a pipe, grep would end before nm has finished, and nm would fail.
@@ -49,5 +49,7 @@ export ASAN_OPTIONS=detect_leaks=1 LSAN_OPTIONS=suppressions=$work/suppressions
 LD_PRELOAD=$libasan "$python" -c '
 import pathlib, zmqraft._accel, zmqraft._speedups.frames as frames
 assert pathlib.Path(frames.__file__).is_relative_to(pathlib.Path.cwd()), frames.__file__'
+# Test parameters that select a pure-Python fallback leave nothing for the sanitizer to check.
+compiled='not ([pure] or [pure- or -pure] or -pure-)'
 # The sanitizer ends the process, so pytest must not capture its report in a file that it would show later.
-LD_PRELOAD=$libasan "$python" -m pytest -q --capture=sys -p no:cacheprovider "${tests[@]}" "$@"
+LD_PRELOAD=$libasan "$python" -m pytest -q --capture=sys -p no:cacheprovider -k "$compiled" "${tests[@]}" "$@"

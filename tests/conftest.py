@@ -22,6 +22,8 @@ settings.register_profile(
     "default", deadline=None, derandomize=True, database=None, suppress_health_check=[HealthCheck.too_slow]
 )
 settings.register_profile("explore", settings.get_profile("default"), derandomize=False, max_examples=5000)
+# For builds that are several times slower: pure Python, and AddressSanitizer.
+settings.register_profile("quick", settings.get_profile("default"), max_examples=30)
 settings.load_profile("default")
 
 #: The slowest files run first, so that no xdist worker is still busy with one when the others have finished.
@@ -44,7 +46,7 @@ _SLOWEST = (
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--seed", type=int, default=1, help="the seed of the random tests (default: 1)")
     parser.addoption("--rewrite", action="store_true", help="update the transcripts (tests/simulation)")
-    parser.addoption("--fuzz-seconds", type=float, help="fuzzing time per target (tests/fuzz)")
+    parser.addoption("--fuzz-seconds", type=float, help="CPU time per target (tests/fuzz)")
 
 
 @pytest.hookimpl(tryfirst=True)

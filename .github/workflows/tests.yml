@@ -4,6 +4,8 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 3 * * 1"
   workflow_call:
 
 permissions:
@@ -13,7 +15,7 @@ jobs:
   all:
     name: All checks
     runs-on: ubuntu-latest
-    timeout-minutes: 90
+    timeout-minutes: 120
     # As root, `.ci/run` installs Debian packages, mounts file systems and partitions networks.
     container:
       image: python:3.11-bookworm
@@ -23,6 +25,9 @@ jobs:
       - uses: actions/setup-node@v6
         with:
           node-version: 20
+      - name: Raise the counts of the random tests
+        if: github.event_name == 'schedule'
+        run: printf '%s\n' ZMQRAFT_SEEDS=5000 ZMQRAFT_FUZZ_SECONDS=10 ZMQRAFT_CHAOS_RUNS=20 >>"$GITHUB_ENV"
       - run: .ci/run
 
   platforms:
