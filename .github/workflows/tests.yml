@@ -53,6 +53,7 @@ jobs:
         if: runner.os == 'Linux'
         run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
       - run: pytest
+      - run: pytest -m slow
 
   windows:
     name: Windows client
