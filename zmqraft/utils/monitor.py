@@ -98,8 +98,8 @@ def query_peer(url: str, timeout: float, *, fail_fast: bool = False, **options: 
     """
     address = split_key(url)[0]
     if fail_fast:
-        # A reconnect would discard the diagnosis.
-        options["rpc_timeout"] = 2 * timeout
+        # A reconnect would discard the diagnosis. Unlike `timeout`, this one must be finite.
+        options["rpc_timeout"] = min(2 * timeout, 3600.0)
     with ZmqRaftPeerClient(url, idle_timeout=timeout, **options) as client:
         try:
             config = _config_or_diagnosis(client) if fail_fast else client.request_config()

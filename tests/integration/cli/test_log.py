@@ -229,7 +229,7 @@ def is_listening(port: int) -> bool:
 
 
 @pytest.mark.parametrize(
-    "arguments", [["log", "read"], ["log", "follow", "--count", "1", "--all"], ["log", "append", "x"], ["status"]]
+    "arguments", [["log", "append", "x"], ["log", "read"], ["log", "follow", "--count", "1", "--all"], ["status"]]
 )
 def test_accepts_huge_timeouts(config: Path, arguments: list[str]) -> None:
     for timeout in ("inf", "1e300"):
