@@ -145,7 +145,7 @@ class Cluster(contextlib.ExitStack):
         return raft
 
     def elect(self, peer_id: str) -> None:
-        """Make a peer the leader. A stall can still cause another election at any time; see `pin_leader`."""
+        """Make a peer the leader. A stall of several seconds can still cause an election; see `pin_leader`."""
 
         def is_leader() -> bool:
             for raft in map(self.raft, self.peers.keys() - {peer_id}):

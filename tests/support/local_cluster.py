@@ -19,7 +19,7 @@ from zmqraft.server.runtime.builder import build_peer, open_log, open_persistenc
 from zmqraft.server.runtime.peer import ZmqRaft
 
 SECRET = b"sekret"
-#: Election timeouts for tests in which the leader must not change, not even on a slow disk.
+#: Election timeouts for child processes whose leader must not change. See also tests/integration/conftest.py.
 RELAXED_TIMEOUTS = {"election_timeout_min": 3.0, "election_timeout_max": 4.0}
 
 

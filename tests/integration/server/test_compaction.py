@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from support.local_cluster import RELAXED_TIMEOUTS, SECRET, cluster_settings, wait_for
+from support.local_cluster import SECRET, cluster_settings, wait_for
 from support.logs import make_entry
 from support.virtual_cluster import VirtualCluster
 from zmqraft.api import SnapshotBase, SnapshotContext, StateMachineBase
@@ -351,7 +351,7 @@ def test_entry_stream_switches_to_snapshot(tmp_path: Path) -> None:
 
 def test_cluster_compacts_and_restarts(tmp_path: Path) -> None:
     machines = [Lines() for _ in range(3)]
-    all_settings = cluster_settings(tmp_path, 3, **RELAXED_TIMEOUTS)
+    all_settings = cluster_settings(tmp_path, 3)
     urls = [each.url for each in all_settings[0].peers]
     peers = [peer_with(each, machine) for each, machine in zip(all_settings, machines, strict=True)]
     with peers[0], peers[1], peers[2], ZmqRaftClient(urls, secret=SECRET, timeout=60.0) as client:

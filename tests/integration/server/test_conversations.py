@@ -18,7 +18,7 @@ import pytest
 import zmq
 
 from support.golden import load
-from support.local_cluster import RELAXED_TIMEOUTS, SECRET, RawClient, running_cluster, wait_for
+from support.local_cluster import SECRET, RawClient, running_cluster, wait_for
 from zmqraft.constants import ABSENT
 from zmqraft.protocol import (
     EntryBatch,
@@ -240,7 +240,7 @@ CHECKS = {
 
 @pytest.fixture(scope="module")
 def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[ZmqRaft]]:
-    with running_cluster(tmp_path_factory.mktemp("three"), 3, **RELAXED_TIMEOUTS) as peers:
+    with running_cluster(tmp_path_factory.mktemp("three"), 3) as peers:
         yield peers
 
 
