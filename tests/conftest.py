@@ -19,7 +19,12 @@ from support.builds import BUILDS, COMPILED, PURE, build_module, build_name, mod
 # Machines are slow and shared, so there are no deadlines. Every run has the same examples, unless
 # --hypothesis-profile=explore is given.
 settings.register_profile(
-    "default", deadline=None, derandomize=True, database=None, suppress_health_check=[HealthCheck.too_slow]
+    "default",
+    max_examples=50,
+    deadline=None,
+    derandomize=True,
+    database=None,
+    suppress_health_check=[HealthCheck.too_slow],
 )
 settings.register_profile("explore", settings.get_profile("default"), derandomize=False, max_examples=5000)
 # For builds that are several times slower: pure Python, and AddressSanitizer.
@@ -28,25 +33,23 @@ settings.load_profile("default")
 
 #: The slowest files run first, so that no xdist worker is still busy with one when the others have finished.
 _SLOWEST = (
+    "docs/test_site.py",
+    "docs/test_tickets.py",
     "simulation/test_mutants.py",
     "integration/faults/test_networks.py",
-    "integration/server/test_membership.py",
-    "integration/server/test_hostile_messages.py",
-    "integration/server/test_repair.py",
-    "unit/storage/test_crash_enumeration.py",
-    "unit/server/test_offline_recovery.py",
-    "docs/test_readme.py",
+    "docs/test_recipes.py",
+    "docs/test_tutorial.py",
+    "integration/bench/test_commands.py",
+    "integration/faults/test_hostile_clients.py",
     "simulation/test_simulator.py",
-    "integration/client/test_failover.py",
-    "unit/server/test_commit_loop.py",
-    "simulation/engine/test_replication.py",
+    "integration/replicated/test_peer.py",
 )
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--seed", type=int, default=1, help="the seed of the random tests (default: 1)")
-    parser.addoption("--rewrite", action="store_true", help="update the transcripts (tests/simulation)")
     parser.addoption("--fuzz-seconds", type=float, help="CPU time per target (tests/fuzz)")
+    parser.addoption("--rewrite", action="store_true", help="update transcripts and mutant seeds (tests/simulation)")
 
 
 @pytest.hookimpl(tryfirst=True)

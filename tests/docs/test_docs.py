@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import re
 from collections.abc import Iterator
@@ -32,6 +33,14 @@ def headings(page: Path) -> list[str]:
 def section(name: str, heading: str) -> str:
     """Return the text from a heading to the next second-level heading."""
     return prose(ROOT / f"docs/{name}.md").partition(f"\n{heading}\n")[2].partition("\n## ")[0]
+
+
+@functools.cache
+def defined_names() -> tuple[set[str], set[str]]:
+    """Return the names of all classes in the package, and those of their members."""
+    source = "\n".join(path.read_text(encoding="utf-8") for path in (ROOT / "zmqraft").rglob("*.py"))
+    members = re.findall(r"(?:\bdef |^ +(?!def )|self\.)(\w+)", source, re.MULTILINE)
+    return set(re.findall(r"\bclass (\w+)", source)), set(members)
 
 
 def anchor(heading: str) -> str:
@@ -75,9 +84,7 @@ def test_files_and_names_exist(page: Path) -> None:
     code = re.findall(r"`([^`\n]+)`", prose(page))
     for path in filter(re.compile(r"[\w./]+\.(py|pyx|pxd|md|cpp|sh)").fullmatch, code):
         assert any((directory / path).exists() for directory in SOURCES), path
-    source = "\n".join(path.read_text(encoding="utf-8") for path in (ROOT / "zmqraft").rglob("*.py"))
-    classes = set(re.findall(r"\bclass (\w+)", source))
-    members = set(re.findall(r"(?:\bdef |^ +(?!def )|self\.)(\w+)", source, re.MULTILINE))
+    classes, members = defined_names()
     for owner, name in re.findall(r"^([A-Z]\w+)\.(\w+)$", "\n".join(code), re.MULTILINE):
         assert owner in classes
         assert name in members

@@ -128,6 +128,7 @@ def test_feature_flags(cluster: ScriptCluster) -> None:
 # --- other recipes ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_scheduler_failover(cluster: ScriptCluster) -> None:
     """One host runs the jobs. When it exits, another one takes over."""
     # The lease must not expire on a busy machine. A clean shutdown releases it.
@@ -146,6 +147,7 @@ def test_scheduler_failover(cluster: ScriptCluster) -> None:
     wait_for(lambda: len(hosts_with_reports()) == 2, "a report from another host")
 
 
+@pytest.mark.slow
 def test_scheduler_runs_missed_job(cluster: ScriptCluster) -> None:
     added = ("name, now, revision=0", "name, datetime(2020, 1, 1, tzinfo=UTC), revision=0")
     write(cluster, "scheduler.py", ('minute="*"', 'year="2021"'), added)
@@ -154,6 +156,7 @@ def test_scheduler_runs_missed_job(cluster: ScriptCluster) -> None:
     wait_for(lambda: any("report written" in cluster.lines(peer) for peer in PEERS), "the report of 2021")
 
 
+@pytest.mark.slow
 def test_job_queue(cluster: ScriptCluster) -> None:
     """Jobs of crashed or stalled workers are requeued."""
     take = 'print("took", text), time.sleep(0 if me == "c" else 3600)'
@@ -174,6 +177,7 @@ def test_job_queue(cluster: ScriptCluster) -> None:
         cluster.wait_for_lines("c", f"done: {number}")
 
 
+@pytest.mark.slow
 def test_service_discovery(cluster: ScriptCluster) -> None:
     write(cluster, "service_registry.py", ("ttl=10", "ttl=5"))
     services = {"search-a": "8001", "web-a": "8002", "search-b": "8003", "web-c": "8004"}
@@ -188,6 +192,7 @@ def test_service_discovery(cluster: ScriptCluster) -> None:
         cluster.wait_for_lines(name, "down: search/127.0.0.1:8001")
 
 
+@pytest.mark.slow
 def test_orders_are_written_once(cluster: ScriptCluster) -> None:
     expected = [f"order {number}" for number in range(6)]
     # The first consumer crashes after writing orders, but before acknowledging them.
@@ -212,7 +217,10 @@ def test_orders_are_written_once(cluster: ScriptCluster) -> None:
     assert written() == expected
 
 
-@pytest.mark.parametrize("name", ["counter.py", "visits_pysyncobj.py", "visits.py"])
+@pytest.mark.parametrize(
+    "name",
+    ["counter.py", *(pytest.param(name, marks=pytest.mark.slow) for name in ("visits_pysyncobj.py", "visits.py"))],
+)
 def test_counters_share_one_count(cluster: ScriptCluster, name: str) -> None:
     write(cluster, name, ("sleep(1)", "sleep(0.1)"))
     for peer in PEERS:

@@ -17,7 +17,9 @@ pytest.importorskip("sphinx_copybutton", reason="the site needs the `docs` extra
 
 @pytest.mark.slow
 def test_reference(tmp_path: Path) -> None:
-    subprocess.run([sys.executable, "-m", "sphinx", "-q", "-W", "-c", ROOT / "docs", ROOT, tmp_path], check=True)
+    # Sphinx keeps its document trees until the end, so garbage collection would only waste time.
+    sphinx = "import gc, runpy; gc.disable(); runpy.run_module('sphinx', run_name='__main__')"
+    subprocess.run([sys.executable, "-c", sphinx, "-q", "-W", "-c", ROOT / "docs", ROOT, tmp_path], check=True)
     page = (tmp_path / "docs/reference.html").read_text(encoding="utf-8")
     anchors = [f'id="zmqraft.{"errors." * name.endswith("Error")}{name}"' for name in zmqraft.__all__]
     assert [anchor for anchor in anchors if anchor not in page] == []

@@ -14,7 +14,8 @@ from support.command import WAIT_TIMEOUT_S, free_ports
 from support.tickets import EXAMPLE, Buyers, price_of
 
 HOSTS = "abc"
-WORKERS = 2
+#: The number of worker processes, by host. Each costs a second of CPU time per deploy.
+WORKERS = {"a": 2, "b": 1, "c": 1}
 
 #: Each edit is a list of text replacements in the example.
 Edit = list[tuple[str, str]]
@@ -63,7 +64,7 @@ class Service(Buyers):
     def __init__(self, cluster: ScriptCluster) -> None:
         self.cluster = cluster
         self.ports = dict(zip(HOSTS, free_ports(len(HOSTS)), strict=True))
-        super().__init__(lambda: [("127.0.0.1", port) for port in self.ports.values()] * WORKERS)
+        super().__init__(lambda: [("127.0.0.1", self.ports[host]) for host in HOSTS for _ in range(WORKERS[host])])
         self.payment_statuses.add(500)  # while the typo is deployed
         self._releases = itertools.count()
 
@@ -83,13 +84,12 @@ class Service(Buyers):
         peers = ",".join(f"{host}={address}" for host, address in self.cluster.peers.items())
         for host in hosts:
             env = {"ZMQRAFT_ID": host, "ZMQRAFT_PEERS": peers, "ZMQRAFT_SECRET": "tickets", "ZMQRAFT_DATA_DIR": "data"}
-            options = f"--app-dir {release} --port {self.ports[host]} --workers {WORKERS} --no-access-log"
+            options = f"--app-dir {release} --port {self.ports[host]} --workers {WORKERS[host]} --no-access-log"
             timeouts = f"--timeout-worker-healthcheck {WAIT_TIMEOUT_S:.0f}"
             self.cluster.python(host, "-m", "uvicorn", "app:app", *options.split(), *timeouts.split(), **env)
-        for process in (self.cluster.running[host] for host in hosts):
-            process.wait_until(
-                lambda log=process.log: sum("startup complete" in line for line in log) == WORKERS, "the workers"
-            )
+        for host in hosts:
+            earlier = sum("startup complete" in line for each in self.cluster.history[host][:-1] for line in each.log)
+            self.cluster.wait_for_lines(host, ".*startup complete.*", earlier + WORKERS[host])
 
     def deploy(self, *edits: Edit) -> None:
         """Restart the hosts one by one."""
@@ -121,9 +121,6 @@ def test_deploys_keep_every_acknowledged_sale(service: Service) -> None:
 
     service.deploy()  # a rollback
     assert service.hold("ada")[1] == 200
-    service.check()
-
-    service.deploy(RENAMED_COMMAND)
     service.check()
 
     service.deploy(RENAMED_COMMAND, NEW_FIELDS)

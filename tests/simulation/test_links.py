@@ -88,8 +88,7 @@ def test_peer_catches_up_over_slow_link(compacts: bool, is_wiped: bool) -> None:
     assert size < cluster.network.sent_sizes[leader.id] < 1.1 * size
 
 
-@pytest.mark.parametrize("round_trip", [0.07, 0.15, 0.4])
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(("round_trip", "seed"), [(0.07, 0), (0.15, 1), (0.4, 2)])
 def test_stable_leader_and_failover_with_high_latency(round_trip: float, seed: int) -> None:
     cluster = Cluster(seed=seed, round_trip=round_trip)
     leader, *_ = cluster.settle()

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import functools
+import json
+from pathlib import Path
+
 import pytest
 from _pytest.outcomes import Failed
 
-from simulator.run import run_seed
+from simulator.run import Workload, run_seed
 from support.mutant import Mutant, MutantError, Scenario, changed
 from support.mutants import MUTANTS, first_seed, workload_for
 from zmqraft.core.raft import Raft
@@ -15,6 +19,13 @@ pytestmark = pytest.mark.slow
 
 #: How a scenario may fail: an assertion, a Violation, an error from a peer that detected the bug, or a missing reply.
 _FAILURES = (AssertionError, LookupError, TimeoutError, ZmqRaftError, ValueError, Failed)
+#: The seed that last caught each mutant, which is tried first. An outdated seed only costs time.
+_SEEDS = Path(__file__).with_name("mutant_seeds.json")
+
+
+@functools.cache
+def _passes(seed: int, workload: Workload) -> bool:
+    return run_seed(seed, workload=workload).violation is None
 
 
 @pytest.mark.parametrize(
@@ -29,11 +40,16 @@ def test_scenario_catches_mutant(mutant: Mutant, scenario: Scenario) -> None:
 
 
 @pytest.mark.parametrize("mutant", [each for each in MUTANTS if type(each) is Mutant], ids=lambda mutant: mutant.name)
-def test_simulator_catches_mutant(mutant: Mutant) -> None:
+def test_simulator_catches_mutant(mutant: Mutant, pytestconfig: pytest.Config) -> None:
     """One of the first 200 seeds catches the mutant, and passes without it."""
-    found = first_seed(mutant, 200)
+    known = json.loads(_SEEDS.read_text(encoding="utf-8"))
+    found = first_seed(mutant, dict.fromkeys([known.get(mutant.name, 1), *range(1, 201)]))
     assert found is not None
-    assert run_seed(found.seed, workload=workload_for(mutant)).violation is None
+    assert _passes(found.seed, workload_for(mutant))
+    if pytestconfig.getoption("--rewrite"):
+        known[mutant.name] = found.seed
+        seeds = {each.name: known[each.name] for each in MUTANTS if known.get(each.name, 1) > 1}
+        _SEEDS.write_text(json.dumps(seeds, indent=2) + "\n", encoding="utf-8")
 
 
 def test_patching_missing_code_fails() -> None:

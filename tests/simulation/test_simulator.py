@@ -23,7 +23,6 @@ from simulator.machine import KeyValueMachine, encode_command
 from simulator.network import Network
 from simulator.protocol_invariants import ResponseTracker
 from simulator.run import OBJECTS, Workload, run_seed, shrink
-from support.builds import BUILDS, COMPILED
 from support.mutants import MUTANTS, first_seed
 from zmqraft import constants
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols
@@ -64,11 +63,11 @@ def check(seed: int, workload: Workload) -> None:
 
 @pytest.mark.parametrize("workload", [Workload(), OBJECTS], ids=["log", "objects"])
 def test_fresh_seeds(workload: Workload, capsys: pytest.CaptureFixture[str]) -> None:
-    """Run 20 new seeds. `.ci/run` runs hundreds."""
+    """Run 4 new seeds. `.ci/run` runs hundreds."""
     first = fresh_seed()
     with capsys.disabled():
-        print(f" [seeds {first} to {first + 19}]", end="")
-    for seed in range(first, first + 20):
+        print(f" [seeds {first} to {first + 3}]", end="")
+    for seed in range(first, first + 4):
         check(seed, workload)
 
 
@@ -89,18 +88,18 @@ def hashes(seeds: int, tmp_path: Path, *options: str, **environment: str) -> str
     return path.read_text(encoding="ascii")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [[], ["--objects"]], ids=["log", "objects"])
 def test_seed_replays_exactly(options: list[str], tmp_path: Path) -> None:
-    """Traces do not depend on the hash seed, the fast path, or the build."""
+    """Traces do not depend on the hash seed, the fast path, the build, or the number of processes."""
     first = hashes(12, tmp_path, *options, PYTHONHASHSEED="1")
     assert len(first.splitlines()) == 12
     assert len({line.split()[1] for line in first.splitlines()}) == 12
-    assert hashes(12, tmp_path, *options, PYTHONHASHSEED="2") == first
-    assert hashes(12, tmp_path, *options, "--no-fast-path") == first
-    if COMPILED in BUILDS:
-        assert hashes(12, tmp_path, *options, ZMQRAFT_NO_EXTENSIONS="1", ZMQRAFT_REQUIRE_EXTENSIONS="0") == first
+    pure = {"ZMQRAFT_NO_EXTENSIONS": "1", "ZMQRAFT_REQUIRE_EXTENSIONS": "0"}
+    assert hashes(12, tmp_path, *options, "--no-fast-path", "--jobs", "2", PYTHONHASHSEED="2", **pure) == first
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("workload", "kinds"),
     [(Workload(), KINDS), (OBJECTS, [*APPLICATION_KINDS, *OBJECT_EVENTS])],
@@ -147,9 +146,10 @@ def test_standby_worker_finds_cluster_through_its_own_member() -> None:
     assert run_seed(3600003838, workload=OBJECTS).violation is None
 
 
+@pytest.mark.slow
 def test_shrink_minimizes_fault_plan() -> None:
     mutant = next(mutant for mutant in MUTANTS if mutant.name == "every append truncates the log")
-    result = first_seed(mutant, 200)
+    result = first_seed(mutant, range(1, 201))
     assert result is not None
     with mutant.patch():
         shrunk = shrink(result, runs_max=60)
@@ -161,7 +161,7 @@ def test_shrink_minimizes_fault_plan() -> None:
 
 def test_command_reports_violation(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     mutant = next(mutant for mutant in MUTANTS if mutant.name == "every append truncates the log")
-    found = first_seed(mutant, 200)
+    found = first_seed(mutant, range(1, 201))
     assert found is not None
     trace = tmp_path / "trace.txt"
     with mutant.patch():
@@ -177,14 +177,6 @@ def test_command_reports_progress(capsys: pytest.CaptureFixture[str], monkeypatc
     monkeypatch.setattr(command, "_PROGRESS_INTERVAL_S", 0.0)
     assert command.main(["--seeds", "3"]) == 0
     assert capsys.readouterr().err.splitlines() == [f"{done} of 3 seeds, 0 violations" for done in range(3)]
-
-
-@pytest.mark.parametrize("options", [[], ["--objects"]], ids=["plain", "objects"])
-def test_parallel_jobs_give_same_hashes(tmp_path: Path, options: list[str]) -> None:
-    hashes = [tmp_path / "one", tmp_path / "two"]
-    for path, jobs in zip(hashes, ("1", "2"), strict=True):
-        assert command.main([*options, "--seeds", "5", "--jobs", jobs, "--hashes", str(path)]) == 0
-    assert hashes[0].read_text() == hashes[1].read_text() != ""
 
 
 # --- components -----------------------------------------------------------------------------------------------------

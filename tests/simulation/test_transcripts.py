@@ -1,6 +1,6 @@
 """Replay the transcripts and compare their output verbatim.
 
-After an intended change, run ``pytest tests/simulation --rewrite`` and check the result with ``git diff``.
+After an intended change, run this file with ``--rewrite`` and check the result with ``git diff``.
 """
 
 from __future__ import annotations

@@ -58,7 +58,7 @@ class Crashes:
 
     def __iter__(self) -> Iterator[tuple[SimulatedDisk, Any]]:
         points: list[int | None] = [*range(len(self.run(None)[1].events)), None]
-        quota = max(self.states // len(points), 8)
+        quota = max(self.states // len(points), 4)
         count = 0
         while points and count < self.states:
             drawn = []

@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import sys
 import time
+from collections.abc import Iterable
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
@@ -32,10 +33,10 @@ def workload_for(mutant: Mutant) -> Workload:
     return OBJECTS_WORKLOAD if mutant in OBJECTS else Workload()
 
 
-def first_seed(mutant: Mutant, seeds_max: int = 2000) -> RunResult | None:
+def first_seed(mutant: Mutant, seeds: Iterable[int]) -> RunResult | None:
     """Return the first simulator run that catches a mutant, or None."""
     with mutant.patch():
-        for seed in range(1, seeds_max + 1):
+        for seed in seeds:
             result = run_seed(seed, workload=workload_for(mutant))
             if result.violation not in (None, "undelivered"):
                 return result
@@ -44,7 +45,7 @@ def first_seed(mutant: Mutant, seeds_max: int = 2000) -> RunResult | None:
 
 def _search(name: str, seeds_max: int) -> bool:
     began = time.process_time()
-    found = first_seed(next(mutant for mutant in MUTANTS if mutant.name == name), seeds_max)
+    found = first_seed(next(mutant for mutant in MUTANTS if mutant.name == name), range(1, seeds_max + 1))
     outcome = f"not in {seeds_max:,} seeds" if found is None else f"seed {found.seed}, {found.message:.150}"
     print(f"{name}: {outcome} ({time.process_time() - began:.1f} s)", flush=True)
     return found is not None

@@ -48,10 +48,13 @@ def imports(source: str, package: str) -> Iterator[str]:
             yield from (name for name in names if name in MODULES)
 
 
-GRAPH = {
-    module: set(imports(path.read_text(encoding="utf-8"), module_name(path.with_name("__init__.py"))))
-    for module, path in MODULES.items()
-}
+@pytest.fixture(scope="module")
+def graph() -> dict[str, set[str]]:
+    """The imports of each module."""
+    return {
+        module: set(imports(path.read_text(encoding="utf-8"), module_name(path.with_name("__init__.py"))))
+        for module, path in MODULES.items()
+    }
 
 
 def points_down(source: str, target: str) -> bool:
@@ -66,13 +69,12 @@ def points_down(source: str, target: str) -> bool:
     return True
 
 
-@pytest.mark.parametrize("module", MODULES)
-def test_imports_point_down(module: str) -> None:
-    assert [target for target in sorted(GRAPH[module]) if not points_down(module, target)] == []
+def test_imports_point_down(graph: dict[str, set[str]]) -> None:
+    assert [(module, target) for module in graph for target in graph[module] if not points_down(module, target)] == []
 
 
-def test_no_import_cycles() -> None:
-    graphlib.TopologicalSorter(GRAPH).prepare()
+def test_no_import_cycles(graph: dict[str, set[str]]) -> None:
+    graphlib.TopologicalSorter(graph).prepare()
 
 
 def test_compiled_modules_import_only_the_lowest_layers() -> None:

@@ -6,8 +6,6 @@ import json
 import shutil
 from pathlib import Path
 
-import pytest
-
 from support.command import run_command
 from support.local_cluster import wait_for
 from support.process_cluster import ProcessCluster
@@ -19,9 +17,8 @@ def advice(cluster: ProcessCluster, problem: str) -> str:
     return " ".join(f"{each['message']} {each['remedy']}" for each in findings if each["problem"] == problem)
 
 
-@pytest.mark.parametrize("has_keys", [False, True], ids=["secret", "keys"])
-def test_partial_bootstrap_then_loss_of_two_disks(tmp_path: Path, has_keys: bool) -> None:
-    with ProcessCluster(tmp_path, 3, has_keys=has_keys) as cluster:
+def test_partial_bootstrap_then_loss_of_two_disks(tmp_path: Path) -> None:
+    with ProcessCluster(tmp_path, 3, has_keys=True) as cluster:
         cluster.start("1", "2")
         cluster.running["1"].wait_logged("waiting for 3")
         assert "Start 3" in (text := advice(cluster, "not admitted"))

@@ -68,6 +68,7 @@ def test_rejects_updates_before_disk_is_full(tmp_path: Path) -> None:
         cluster.check_logs(accepted[0], {})
 
 
+@pytest.mark.slow
 @pytest.mark.loop_file_system
 def test_cluster_stays_available_with_one_full_disk(tmp_path: Path) -> None:
     """A leader with a full disk transfers leadership, and the peer recovers once there is free space."""

@@ -85,12 +85,22 @@ def test_unauthenticated_connections_use_bounded_memory(tmp_path: Path) -> None:
         cluster.stop()
 
 
-@pytest.mark.parametrize("flood", FLOODS)
-def test_flood_does_not_disrupt_cluster(tmp_path: Path, flood: Callable[[str], Iterator[None]]) -> None:
-    """Other clients are served, no peer needs much more memory, and the leader stays the same."""
-    with ProcessCluster(tmp_path, 3, electionTimeoutMin=3000, electionTimeoutMax=4000) as cluster:
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
+    directory = tmp_path_factory.mktemp("floods")
+    with ProcessCluster(directory, 3, electionTimeoutMin=3000, electionTimeoutMax=4000) as cluster:
         cluster.start()
-        client = cluster.client()
+        yield cluster
+        cluster.stop()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("flood", FLOODS)
+def test_flood_does_not_disrupt_cluster(cluster: ProcessCluster, flood: Callable[[str], Iterator[None]]) -> None:
+    """Other clients are served, no peer needs much more memory, and the leader stays the same."""
+    for peer in cluster.running.values():
+        Path(f"/proc/{peer.pid}/clear_refs").write_text("5")  # resets the peak memory
+    with cluster.client() as client:
         client.request_update(None, b"before")
 
         def leader() -> tuple[str, int]:
@@ -100,12 +110,11 @@ def test_flood_does_not_disrupt_cluster(tmp_path: Path, flood: Callable[[str], I
         def memory() -> list[int]:
             return [resident_kib(peer.pid, peak=True) for peer in cluster.running.values()]
 
-        leader_before, memory_before = leader(), memory()
+        leader_before, memory_before, dropped_before = leader(), memory(), dropped(client)
         for number, _ in enumerate(flood(cluster.urls[leader_before[0]])):
             if number % 400 == 0:
                 client.request_update(None, b"meanwhile")
         reason = FLOODS[flood]
-        wait_for(lambda: reason is None or dropped(client)[reason], f"the limit: {reason}")
+        wait_for(lambda: reason is None or dropped(client)[reason] > dropped_before[reason], f"the limit: {reason}")
         assert max(after - before for after, before in zip(memory(), memory_before, strict=True)) < 64 * 1024
         assert leader() == leader_before
-        cluster.stop()

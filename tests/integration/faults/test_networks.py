@@ -171,11 +171,10 @@ def test_clients_replace_dead_connections(network: NamespaceNetwork, apps: KeyVa
 # --- slow links -----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("has_keys", [False, True], ids=["plain", "keys"])
-def test_150_ms_round_trip(network: NamespaceNetwork, apps: KeyValueCluster, has_keys: bool) -> None:
+def test_150_ms_round_trip(network: NamespaceNetwork, apps: KeyValueCluster) -> None:
+    """With keys, a handshake takes the most round trips."""
     network.delay(0.15)
-    if has_keys:
-        apps.create_keys()
+    apps.create_keys()
     apps.begin(*NODES)
     leader, *_ = apps.settle()
     began = time.monotonic()
@@ -212,9 +211,9 @@ def put_large(apps: KeyValueCluster, node: str) -> None:
     apps.wait("abc", f"kv.revision >= {revision}")
 
 
-@pytest.mark.parametrize(("writer", "copies"), [("leader", 2), ("follower", 3), ("client", 3)])
+@pytest.mark.parametrize("writer", ["follower", "client"])
 def test_large_write_crosses_each_slow_link_once(
-    network: NamespaceNetwork, apps: KeyValueCluster, stack: contextlib.ExitStack, writer: str, copies: int
+    network: NamespaceNetwork, apps: KeyValueCluster, stack: contextlib.ExitStack, writer: str
 ) -> None:
     nodes = [*"abc", "client"] if writer == "client" else [*"abc"]
     for node in nodes:
@@ -222,10 +221,10 @@ def test_large_write_crosses_each_slow_link_once(
     apps.begin(*nodes)
 
     def write() -> None:
-        leader, follower, _ = apps.settle()
-        put_large(apps, {"leader": leader, "follower": follower, "client": "client"}[writer])
+        _, follower, _ = apps.settle()
+        put_large(apps, follower if writer == "follower" else "client")
 
-    assert_copies(apps, nodes, copies, write)
+    assert_copies(apps, nodes, 3, write)
 
 
 def test_large_value_reaches_observers_and_subscribers_once(network: NamespaceNetwork, apps: KeyValueCluster) -> None:

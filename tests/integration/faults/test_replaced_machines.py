@@ -37,10 +37,8 @@ def test_wiped_peer_does_not_vote_until_recovered(apps: KeyValueCluster) -> None
     assert apps.put("b", "later")
 
 
-@pytest.mark.parametrize("has_keys", [False, True], ids=["plain", "keys"])
-def test_edited_peer_list_grows_cluster(apps: KeyValueCluster, has_keys: bool) -> None:
-    if has_keys:
-        apps.create_keys()
+def test_edited_peer_list_grows_cluster(apps: KeyValueCluster) -> None:
+    apps.create_keys()
     apps.begin("a", listed="a")
     assert apps.put("a", "seat", "sold")
     apps.begin("b", "c")

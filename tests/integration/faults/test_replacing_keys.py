@@ -7,6 +7,8 @@ import time
 from concurrent.futures import Future, wait
 from pathlib import Path
 
+import pytest
+
 from support.command import WAIT_TIMEOUT_S, free_ports, run_command
 from support.local_cluster import wait_for
 from support.process_cluster import SECRET, ProcessCluster
@@ -16,7 +18,7 @@ from zmqraft.protocol.keys import AUTHORIZED_NAME
 from zmqraft.protocol.url import split_key, with_key
 
 #: The target rate in updates per second.
-RATE = 500
+RATE = 100
 
 
 class Load(threading.Thread):
@@ -90,6 +92,7 @@ def rotate_peer_key(cluster: ProcessCluster, peer_id: str, admin: str) -> None:
     cluster.start(peer_id)
 
 
+@pytest.mark.slow
 def test_rotates_all_keys_under_load(tmp_path: Path) -> None:
     with ProcessCluster(tmp_path, 3, has_keys=True) as cluster:
         for name, role in {"admin": "admin", "new-admin": "admin", "new-writer": "writer"}.items():

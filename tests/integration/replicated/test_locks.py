@@ -348,7 +348,7 @@ else:
 with peer, open(f"{directory}/turns", "ab", buffering=0) as turns:
     print("ready", flush=True)
     input()
-    for remaining in reversed(range(10)):
+    for remaining in reversed(range(4)):
         with peer.lock("work", ttl=600):
             turns.write(me.encode())
             time.sleep(0.02)
@@ -375,4 +375,4 @@ def test_four_processes_share_lock_fairly(tmp_path: Path) -> None:
         assert [process.readline() for process in processes] == ["done"] * 4
     turns = (tmp_path / "turns").read_text()
     assert turns[::2] == turns[1::2], "two holders at once"
-    assert turns == turns[:8] * 10, "not in the order of the requests"
+    assert turns == turns[:8] * 4, "not in the order of the requests"

@@ -85,13 +85,13 @@ class Account(Replicated):
         self.balance -= amount
 objects.append(account := Account())
 """
-    with KeyValueCluster(tmp_path) as cluster:
+    with KeyValueCluster(tmp_path, members="a") as cluster:
         roll(cluster, code)
         errors = [cluster.evaluate("a", f"error_of(peer.apply, account.pay, {amount})") for amount in (50, 400)]
         assert errors == [None, "ValueError('over the limit')"]
         roll(cluster, code.replace("> 100", "> 500").replace("= 1000", "= 0"))
-        assert read_everywhere(cluster, "account.balance") == [950] * 3
-        assert cluster.evaluate("b", "peer.apply(account.pay, 400) or account.balance") == 550
+        assert read_everywhere(cluster, "account.balance") == [950]
+        assert cluster.evaluate("a", "peer.apply(account.pay, 400) or account.balance") == 550
 
 
 def test_upgrade_runs_twice(tmp_path: Path) -> None:

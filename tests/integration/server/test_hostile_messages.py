@@ -217,6 +217,7 @@ class HostilePeer(threading.Thread):
                     self.response_count += 1
 
 
+@pytest.mark.slow
 def test_cluster_survives_hostile_peer(tmp_path: Path) -> None:
     ports = free_ports(3)
     peers = [[str(number), f"tcp://127.0.0.1:{port}"] for number, port in enumerate(ports, 1)]

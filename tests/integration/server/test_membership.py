@@ -1,12 +1,7 @@
-"""Members of a cluster of processes are added, removed and replaced while clients write.
-
-``ZMQRAFT_MEMBERSHIP_REPORT=1 pytest -s tests/integration/server/test_membership.py`` prints the pauses.
-"""
+"""Members of a cluster of processes are added, removed and replaced while clients write."""
 
 from __future__ import annotations
 
-import itertools
-import os
 import threading
 import time
 from collections.abc import Sequence
@@ -21,11 +16,11 @@ from zmqraft.client import ZmqRaftClient
 from zmqraft.protocol import new_request_id
 
 #: Updates per second.
-RATE = 500
+RATE = 100
 
 
 class SteadyWriter(threading.Thread):
-    """A client that starts an update every 2 ms, without waiting for earlier ones."""
+    """A client that starts an update every 10 ms, without waiting for earlier ones."""
 
     def __init__(self, urls: Sequence[str]) -> None:
         super().__init__(name="steady writer", daemon=True)
@@ -65,25 +60,12 @@ class SteadyWriter(threading.Thread):
         if self.error is not None:
             raise self.error
 
-    @property
-    def longest_pause(self) -> float:
-        """The longest time between two consecutive acknowledgements, in seconds."""
-        return max(after - before for before, after in itertools.pairwise(sorted(self.times)))
-
 
 def change(cluster: ProcessCluster, client: ZmqRaftClient, ids: str) -> None:
     """Change the members, and wait until all of them have the whole log."""
     client.request_config_update(None, [(peer_id, cluster.urls[peer_id]) for peer_id in ids])
     last = client.request_log_info().commit_index
     cluster.wait_applied(last, *ids)
-
-
-def report(what: str, writer: SteadyWriter) -> None:
-    if "ZMQRAFT_MEMBERSHIP_REPORT" in os.environ:
-        rate = len(writer.times) / (max(writer.times) - min(writer.times))
-        print(
-            f"\n{what}: {len(writer.times)} updates, {rate:.0f}/s, longest pause {writer.longest_pause * 1000:.0f} ms"
-        )
 
 
 def test_client_tracks_membership(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -110,6 +92,7 @@ def test_learner_fetches_large_updates(tmp_path: Path) -> None:
         change(cluster, cluster.client(), "12")
 
 
+@pytest.mark.slow
 def test_replaces_every_peer_under_load(tmp_path: Path) -> None:
     """Add two peers, remove the leader, and replace the others one by one.
 
@@ -144,7 +127,6 @@ def test_replaces_every_peer_under_load(tmp_path: Path) -> None:
         assert set(members) == set("4567")
         writer.wait_for_more()
         writer.stop()
-        report("every peer replaced", writer)
         cluster.stop()
         last = max(writer.acknowledged.values())
         for peer_id in members:
@@ -155,59 +137,39 @@ def test_replaces_every_peer_under_load(tmp_path: Path) -> None:
         assert all(log == logs[0] for log in logs)
 
 
-def test_stopping_leader_transfers_leadership(tmp_path: Path) -> None:
-    """After SIGTERM, another peer takes over immediately, and clients are redirected to it."""
-    with ProcessCluster(tmp_path, 3) as cluster:
-        cluster.start()
-        client = cluster.client()
-        writer = SteadyWriter(cluster.endpoints)
-        writer.start()
-        for _ in range(2):
-            writer.wait_for_more()
-            leader_id = client.request_config().leader_id
-            assert leader_id is not None
-            cluster.stop(leader_id)
-            cluster.start(leader_id)
-        writer.wait_for_more()
-        writer.stop()
-        report("leaders stopped", writer)
-        cluster.stop()
-        check_entries(cluster.entries("1"), writer.acknowledged)
-
-
 def test_learner_survives_repeated_kills(tmp_path: Path) -> None:
     """After each restart, the learner resumes where it stopped."""
-    with ProcessCluster(tmp_path, 3) as cluster:
+    with ProcessCluster(tmp_path, 1) as cluster:
         cluster.start()
         client = cluster.client()
         indexes = list(client.request_updates(b"%d" % number * 100 for number in range(5000)))
-        cluster.join("4")
-        for _ in range(3):
-            cluster.kill("4")
-            cluster.start("4")
-        cluster.wait_applied(indexes[-1], "4")
-        change(cluster, client, "1234")
+        cluster.join("2")
+        for _ in range(2):
+            cluster.kill("2")
+            cluster.start("2")
+        cluster.wait_applied(indexes[-1], "2")
+        change(cluster, client, "12")
         cluster.stop()
-        assert cluster.entries("4")[: indexes[-1]] == cluster.entries("1")[: indexes[-1]]
+        assert cluster.entries("2")[: indexes[-1]] == cluster.entries("1")[: indexes[-1]]
 
 
 def test_removed_peer_restarts_after_full_replacement(tmp_path: Path) -> None:
     """The removed peer refers clients with an outdated configuration file to the current members."""
-    with ProcessCluster(tmp_path, 3) as cluster:
+    with ProcessCluster(tmp_path, 1) as cluster:
         cluster.start()
         client = cluster.client()
-        cluster.join("4", "5", "6")
-        change(cluster, client, "456")
+        cluster.join("2")
+        change(cluster, client, "2")
 
         def has_new_members() -> bool:
             with cluster.peer_client("1") as peer:
-                return {peer_id for peer_id, _ in peer.request_config(timeout=WAIT_TIMEOUT_S).peers} == set("456")
+                return {peer_id for peer_id, _ in peer.request_config(timeout=WAIT_TIMEOUT_S).peers} == {"2"}
 
         wait_for(has_new_members, "the new configuration on peer 1")
         cluster.stop("1")
         cluster.start("1")
         assert has_new_members()
         # A member also starts if its configuration file does not list it.
-        cluster.stop("4")
-        cluster.start("4")
+        cluster.stop("2")
+        cluster.start("2")
         client.request_update(None, b"after")

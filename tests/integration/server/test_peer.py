@@ -16,7 +16,7 @@ import pytest
 import zmq
 
 import zmqraft.asyncio
-from support.local_cluster import RELAXED_TIMEOUTS, SECRET, RawClient, cluster_settings, running_cluster, wait_for
+from support.local_cluster import SECRET, RawClient, cluster_settings, running_cluster, wait_for
 from zmqraft.api import PeerHandle, StateMachineBase
 from zmqraft.client import ZmqRaftClient
 from zmqraft.constants import LOCAL_IDENTITY, REQUEST_UPDATE
@@ -237,10 +237,20 @@ def test_finds_io_threads_while_other_threads_exit() -> None:
             starter.join()
 
 
+def test_stopping_leader_transfers_leadership(tmp_path: Path) -> None:
+    """Without the leader, the other peer has no quorum, so only a transfer can raise its term."""
+    with running_cluster(tmp_path, 2) as peers:
+        wait_for(lambda: all(peer.engine.last_applied for peer in peers), "the first entry")
+        follower, leader = sorted(peers, key=lambda peer: peer.state == "leader")
+        term = follower.engine.raft.current_term
+        leader.close()
+        wait_for(lambda: follower.engine.raft.current_term > term, "an election")
+
+
 def test_slow_state_machine_does_not_stall_peer(tmp_path: Path) -> None:
     """The peer keeps leading and accepting updates, and the queue of entries to apply is bounded."""
     machine = Recorder()
-    settings = cluster_settings(tmp_path, 3, **RELAXED_TIMEOUTS)
+    settings = cluster_settings(tmp_path, 3)
     with build_peer(settings[1]), build_peer(settings[2]), in_memory_peer(settings[0], machine) as slow:
         machine.may_apply.clear()
         urls = [each.url for each in settings[0].peers]

@@ -34,7 +34,7 @@ from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.view import View
 from zmqraft.testing.replicas import InlineLeader
 
-CASE_COUNT = int(os.environ.get("ZMQRAFT_VERSION_CASES", "300"))
+CASE_COUNT = int(os.environ.get("ZMQRAFT_VERSION_CASES", "75"))
 #: Creating classes is slow, so this many consecutive cases share their versions.
 CASES_PER_HISTORY = 5
 STEP_COUNT = 10

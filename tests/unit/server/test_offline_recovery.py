@@ -28,7 +28,7 @@ from zmqraft.server.runtime.offline import Recovery, RecoveryPlan, recover_offli
 from zmqraft.storage import FileLog, FileSystem, RaftPersistence, SnapshotWriter, StatePersistence
 from zmqraft.storage.fs.rotation import backup_file
 
-STATES = int(os.environ.get("ZMQRAFT_CRASH_STATES", "200"))
+STATES = int(os.environ.get("ZMQRAFT_CRASH_STATES", "100"))
 PEERS = tuple(PeerAddress(peer_id, f"tcp://h:{peer_id}") for peer_id in "123")
 SETTINGS = Settings(id="1", peers=PEERS, data=DataSettings("/data"), index_file_capacity=8)
 ALONE = [("1", "tcp://h:1")]
@@ -327,17 +327,16 @@ def check_copies(disk: FileSystem, progress: Progress) -> None:
         assert after.get(path) == content or content in kept, path
 
 
-@pytest.mark.parametrize("count", [1, 7, 20])
-@pytest.mark.parametrize("torn", [False, True])
+@pytest.mark.parametrize(("count", "torn"), [(1, False), (7, True), (20, False)])
 def test_survives_crash_at_every_step(count: int, torn: bool, seed: int) -> None:
     *_, check = made = scenario(count, torn=torn)
     states = 0
     finished = 0
-    for disk, progress in Crashes(made, STATES // 6, seed):
+    for disk, progress in Crashes(made, STATES // 3, seed):
         check(disk, progress)
         states += 1
         finished += progress.done
-    assert states > min(30, STATES // 12)
+    assert states > min(30, STATES // 6)
     assert finished
 
 

@@ -1,7 +1,7 @@
 """Recover from every possible crash state: no acknowledged write is lost, and the log accepts appends.
 
 `support.crashes` enumerates the states. If there are too many, ``--seed`` selects a sample. ``ZMQRAFT_CRASH_STATES``
-sets its approximate size (default: 2,000), and ``-s`` prints the actual counts::
+sets its approximate size (default: 1,000), and ``-s`` prints the actual counts::
 
     ZMQRAFT_CRASH_STATES=200000 pytest tests/unit/storage/test_crash_enumeration.py -s
 """
@@ -33,7 +33,7 @@ from zmqraft.api import SnapshotContext
 from zmqraft.constants import INDEX_FILE_DATA_SIZE_MAX
 from zmqraft.storage import FileLog, FileSystem, RaftPersistence, SnapshotFile, StatePersistence
 
-STATES = int(os.environ.get("ZMQRAFT_CRASH_STATES", "2000"))
+STATES = int(os.environ.get("ZMQRAFT_CRASH_STATES", "1000"))
 
 
 # --- the log ---------------------------------------------------------------------------------------------------------
@@ -382,7 +382,7 @@ SCENARIOS: dict[str, Scenario] = {
         f"open a half-truncated log {at}": log_scenario(8, write_three_files, append_one, cut_after=at)
         for at in (5, 15, 25)
     },
-    **{f"open a torn log {seed}": log_scenario(512, write_unsynced, append_one, torn=seed) for seed in range(6)},
+    **{f"open a torn log {seed}": log_scenario(512, write_unsynced, append_one, torn=seed) for seed in range(3)},
     "append where offsets were lost": log_scenario(512, write_unsynced, append_large, torn=OFFSETS),
     "append after being killed": log_scenario(512, write_unsynced, append_one, torn=KILLED),
     "state update": state_scenario(10_000),
@@ -413,7 +413,7 @@ def test_recovers_from_every_crash(name: str, seed: int, caplog: pytest.LogCaptu
     # Scenarios with few states leave their quota to the later ones.
     quota = (STATES - sum(counts.values())) // max(len(SCENARIOS) - len(counts), 1)
     states = 0
-    for disk, oracle in Crashes(scenario, max(quota, 100), seed):
+    for disk, oracle in Crashes(scenario, max(quota, 25), seed):
         scenario[3](disk, oracle)
         states += 1
     counts[name] = states

@@ -68,6 +68,8 @@ class TestFileLog(_FileLogs):
 
 
 class TestSmallFileLog(_FileLogs):
+    seeds = range(5)
+
     @pytest.fixture(autouse=True)
     def _disk(self) -> None:
         self.fs, self.directory, self.limits, self.logs = SimulatedDisk(), "", SMALL, {}

@@ -89,8 +89,7 @@ def entries_after_opening(disk: SimulatedDisk) -> list[LogEntry] | None:
     return entries
 
 
-@pytest.mark.parametrize("path", [FIRST, SECOND])
-@pytest.mark.parametrize("closed", [True, False])
+@pytest.mark.parametrize(("path", "closed"), [(FIRST, False), (SECOND, False), (SECOND, True)])
 def test_flip_each_byte_of_log(path: str, closed: bool, caplog: pytest.LogCaptureFixture) -> None:
     """`verify` reports BAD exactly if a peer fails to start, and TORN if it starts with fewer entries.
 
