@@ -67,7 +67,8 @@ ADMISSION = (
         changed(Admission, "_unconfirmed", "self._raft.id in members", "False"),
         f"{_RECOVERY}::test_requires_all_other_members_across_restarts",
     ),
-    Mutant(
+    # Needs an admission while exactly one entry is uncommitted, and that entry must matter.
+    RareMutant(
         "admission: the log is not copied up to the last index",
         "28, 36",
         changed(Admission, "_admit_by_catch_up", "< target.last_index", "< target.last_index - 1"),
