@@ -10,12 +10,10 @@ from pathlib import Path
 import pytest
 
 from support.applications import ScriptCluster
-from support.command import WAIT_TIMEOUT_S, free_ports
+from support.command import free_ports
 from support.tickets import EXAMPLE, Buyers, price_of
 
 HOSTS = "abc"
-#: The number of worker processes, by host. Each costs a second of CPU time per deploy.
-WORKERS = {"a": 2, "b": 1, "c": 1}
 
 #: Each edit is a list of text replacements in the example.
 Edit = list[tuple[str, str]]
@@ -64,7 +62,7 @@ class Service(Buyers):
     def __init__(self, cluster: ScriptCluster) -> None:
         self.cluster = cluster
         self.ports = dict(zip(HOSTS, free_ports(len(HOSTS)), strict=True))
-        super().__init__(lambda: [("127.0.0.1", self.ports[host]) for host in HOSTS for _ in range(WORKERS[host])])
+        super().__init__(lambda: [("127.0.0.1", port) for port in self.ports.values()])
         self.payment_statuses.add(500)  # while the typo is deployed
         self._releases = itertools.count()
 
@@ -84,12 +82,10 @@ class Service(Buyers):
         peers = ",".join(f"{host}={address}" for host, address in self.cluster.peers.items())
         for host in hosts:
             env = {"ZMQRAFT_ID": host, "ZMQRAFT_PEERS": peers, "ZMQRAFT_SECRET": "tickets", "ZMQRAFT_DATA_DIR": "data"}
-            options = f"--app-dir {release} --port {self.ports[host]} --workers {WORKERS[host]} --no-access-log"
-            timeouts = f"--timeout-worker-healthcheck {WAIT_TIMEOUT_S:.0f}"
-            self.cluster.python(host, "-m", "uvicorn", "app:app", *options.split(), *timeouts.split(), **env)
+            options = f"--app-dir {release} --port {self.ports[host]} --no-access-log"
+            self.cluster.python(host, "-m", "uvicorn", "app:app", *options.split(), **env)
         for host in hosts:
-            earlier = sum("startup complete" in line for each in self.cluster.history[host][:-1] for line in each.log)
-            self.cluster.wait_for_lines(host, ".*startup complete.*", earlier + WORKERS[host])
+            self.cluster.running[host].wait_logged("startup complete")
 
     def deploy(self, *edits: Edit) -> None:
         """Restart the hosts one by one."""

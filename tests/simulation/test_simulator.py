@@ -148,11 +148,11 @@ def test_standby_worker_finds_cluster_through_its_own_member() -> None:
 
 @pytest.mark.slow
 def test_shrink_minimizes_fault_plan() -> None:
-    mutant = next(mutant for mutant in MUTANTS if mutant.name == "every append truncates the log")
+    mutant = next(mutant for mutant in MUTANTS if mutant.name == "entries are applied before they are committed")
     result = first_seed(mutant, range(1, 201))
     assert result is not None
     with mutant.patch():
-        shrunk = shrink(result, runs_max=60)
+        shrunk = shrink(result, runs_max=10)
         assert shrunk.violation == result.violation
         assert len(shrunk.faults) < len(result.faults)
         assert run_seed(result.seed, shrunk.faults).violation == result.violation
@@ -160,7 +160,7 @@ def test_shrink_minimizes_fault_plan() -> None:
 
 
 def test_command_reports_violation(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    mutant = next(mutant for mutant in MUTANTS if mutant.name == "every append truncates the log")
+    mutant = next(mutant for mutant in MUTANTS if mutant.name == "entries are applied before they are committed")
     found = first_seed(mutant, range(1, 201))
     assert found is not None
     trace = tmp_path / "trace.txt"
