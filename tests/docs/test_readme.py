@@ -105,6 +105,7 @@ def test_ci_runs_readme_test_command() -> None:
     assert f"\n{test} | tee" in script
 
 
+@pytest.mark.slow
 def test_operations_commands(pages: Pages) -> None:
     """Run every documented operator command, and the examples in docs/log-layer.md."""
     operations, guide = pages.read("docs/operations.md"), pages.read("docs/log-layer.md")

@@ -187,6 +187,7 @@ def test_power_cut_during_snapshot_installation() -> None:
         assert victim.log.snapshot.index > 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("who", ["leader", "follower"])
 def test_power_cut_during_membership_change(who: str) -> None:
     """The peer always starts, whichever of the log and the state file is ahead (docs/faults.md, row W8)."""

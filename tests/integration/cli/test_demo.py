@@ -118,6 +118,7 @@ def test_plain_progress_has_ten_steps(capsys: pytest.CaptureFixture[str]) -> Non
     assert lines[-1] == "95 of 95 lines are committed"
 
 
+@pytest.mark.slow
 def test_dashboard_counts_calls(tmp_path: Path, temporary: dict[str, str]) -> None:
     with Process(*ZMQRAFT, "demo", "--dashboard", env=temporary) as process:
         try:

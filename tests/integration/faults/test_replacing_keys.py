@@ -110,6 +110,7 @@ def test_rotates_all_keys_under_load(tmp_path: Path) -> None:
         cluster.stop()
 
 
+@pytest.mark.slow
 def test_address_changes(tmp_path: Path) -> None:
     """One peer moves, then all, then one moves back. Each starts at its new address before the cluster is updated."""
     with ProcessCluster(tmp_path, 3, has_keys=True) as cluster:

@@ -80,6 +80,7 @@ def test_cluster_survives_hostile_replies(seed: int) -> None:
     assert sum(peer.running.dropped["malformed reply"] for peer in cluster.peers.values()) > 50
 
 
+@pytest.mark.slow
 def test_hostile_requests_do_not_leak_memory(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     url = f"tcp://127.0.0.1:{port}"
