@@ -16,7 +16,7 @@ from zmqraft.utils import PeerResponse
 
 #: The kinds of the doctor's findings that the table would hide.
 _KEY_ERRORS = ("keys needed", "no keys", "wrong key")
-_CLUSTER_PROBLEMS = ("no quorum", "other cluster", "unfinished restore")
+_CLUSTER_PROBLEMS = ("no quorum", "partial view", "other cluster", "unfinished restore")
 _COLUMNS = ("id", "url", "state", "term", "first", "applied", "commit", "last", "snapshot")
 
 

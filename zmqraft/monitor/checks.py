@@ -165,7 +165,17 @@ def _quorum(cluster: Cluster) -> Iterator[Finding]:
     up, count = len(cluster.up) - len(cluster.unadmitted), len(cluster.members)
     missing = [peer_id for peer_id in cluster.members if peer_id not in {peer.id for peer in cluster.up}]
     is_split = any(peer.id in missing and peer.config is not None for peer in cluster.peers)
-    if missing and up < cluster.quorum:
+    # A leader steps down without a quorum, so recent contact proves that the others are up.
+    contacts = [peer.status["contactSeconds"] for peer in cluster.up if peer.status.get("leaderId")]
+    if missing and up < cluster.quorum and any(age is not None and age < _CONTACT_AGE_MAX_S for age in contacts):
+        yield Finding(
+            "partial view",
+            tuple(missing),
+            f"The cluster has a leader and a quorum, but this host cannot reach {names(missing)}.",
+            "Run this command on a host that can reach all members.",
+            transient=True,
+        )
+    elif missing and up < cluster.quorum:
         yield Finding(
             "no quorum",
             tuple(missing),

@@ -13,6 +13,7 @@ from functools import cached_property
 from typing import Any
 
 from zmqraft.client import LogInfo
+from zmqraft.protocol.url import split_key
 from zmqraft.utils.monitor import PeerResponse, query_all
 
 
@@ -107,10 +108,16 @@ def probe_cluster(seeds: Iterable[str], known: Mapping[str, str], query: Callabl
     responses = query_all(urls, query)
     cluster_id, members = _find_members(responses)
     ids = {url: peer_id for peer_id, url in (*known.items(), *members.items())}
-    found = {ids.get(peer.url, peer.id) for peer in responses if peer.config}
+
+    def name_of(peer: PeerResponse) -> str:
+        """Return the ID of a peer, or its address if it is in another cluster and has the ID of a member."""
+        is_namesake = peer.cluster_id not in (None, cluster_id) and peer.id in members
+        return ids.get(peer.url, split_key(peer.url)[0] if is_namesake else peer.id)
+
+    found = {name_of(peer) for peer in responses if peer.config}
     responses += query_all([url for name, url in members.items() if name not in found and url not in urls], query)
     # A peer can have several URLs, such as an outdated one in a file. The one that responds takes precedence.
-    peers = {ids.get(peer.url, peer.id): peer for peer in sorted(responses, key=lambda peer: peer.config is not None)}
+    peers = {name_of(peer): peer for peer in sorted(responses, key=lambda peer: peer.config is not None)}
     members = members or dict(known) or {name: peer.url for name, peer in peers.items()}
     # A file may still list peers that were removed and stopped.
     names = [name for name in sorted(peers) if peers[name].config or name in members or name not in known]

@@ -200,7 +200,12 @@ def test_remedies(healthy: Cluster) -> None:
 def test_hung_peers_and_non_members(healthy: Cluster) -> None:
     leader, *followers = healthy.peers
     hung = replace(healthy, peers=[leader, *(PeerResponse(peer.id, peer.url) for peer in followers)])
-    assert {finding.kind for finding in run_checks(hung)} == {"unresponsive", "no quorum"}
+    # The leader hears from a quorum, as it does behind a tunnel that only reaches one peer.
+    assert {each.kind for each in findings(hung, "leader", contactSeconds=0.1)} == {
+        "unresponsive",
+        "partial view",
+    }
+    assert {each.kind for each in findings(hung, "leader", contactSeconds=60)} == {"unresponsive", "no quorum"}
     smaller = replace(healthy, members={peer.id: peer.url for peer in healthy.peers[:2]})
     kinds = {finding.kind for finding in run_checks(replace(smaller, configured=healthy.members))}
     assert kinds == {"two members", "not a member", "outdated file"}
@@ -219,6 +224,16 @@ def test_probe_prefers_urls_that_respond_and_omits_former_members(healthy: Clust
     cluster = probe_cluster(known.values(), known, query)
     assert {peer.id: peer.url for peer in cluster.peers} == {"1": "tcp://moved:1", "2": second.url, "3": third.url}
     assert first.url not in queried
+
+
+def test_peer_of_another_cluster_does_not_hide_the_member_with_its_id(healthy: Cluster) -> None:
+    responses = {peer.url: replace(peer, id=peer.status["id"]) for peer in healthy.peers}
+    member, *others = responses.values()
+    url = "tcp://foreign:1"
+    responses[url] = replace(member, url=url, status={**member.status, "clusterId": "other"})
+    for seeds in ([url, *(peer.url for peer in others)], responses):
+        cluster = probe_cluster(seeds, {}, responses.__getitem__)
+        assert ([peer.id for peer in cluster.up], cluster.foreign_ids) == (["1", "2", "3"], {url})
 
 
 def test_new_cluster_does_not_outvote_peer_with_data(healthy: Cluster) -> None:
