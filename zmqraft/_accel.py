@@ -36,7 +36,7 @@ _MODULES: Final = (
 )
 
 
-def _env_flag(name: str) -> bool:
+def env_flag(name: str) -> bool:
     """Return whether an environment variable is set to something other than 0."""
     return os.environ.get(name, "") not in ("", "0")
 
@@ -56,7 +56,7 @@ def _find_in_checkout() -> None:
 
 def _choose() -> tuple[bool, str]:
     """Return whether to use the compiled modules and, if not, the reason."""
-    required = _env_flag("ZMQRAFT_REQUIRE_EXTENSIONS")
+    required = env_flag("ZMQRAFT_REQUIRE_EXTENSIONS")
     if EXTENSIONS_DISABLED and required:
         raise ImportError("ZMQRAFT_NO_EXTENSIONS and ZMQRAFT_REQUIRE_EXTENSIONS are both set: unset one of them")
     if EXTENSIONS_DISABLED:
@@ -75,6 +75,6 @@ def _choose() -> tuple[bool, str]:
 
 
 #: Whether the compiled modules were explicitly disabled.
-EXTENSIONS_DISABLED: Final = _env_flag("ZMQRAFT_NO_EXTENSIONS")
+EXTENSIONS_DISABLED: Final = env_flag("ZMQRAFT_NO_EXTENSIONS")
 #: Whether the compiled modules are in use, and the reason if they are not.
 EXTENSIONS, PURE_REASON = _choose()

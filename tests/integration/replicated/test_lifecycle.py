@@ -232,6 +232,20 @@ def test_close_during_start(subject: Subject, monkeypatch: pytest.MonkeyPatch, s
     lock_directory(subject.directory / "a").close()
 
 
+@pytest.mark.parametrize("subject", ["asyncio.ZmqRaft"], indirect=True)
+def test_start_raises_if_closed_while_opening(subject: Subject, monkeypatch: pytest.MonkeyPatch) -> None:
+    peer, original = subject.create(), ZmqRaft._open
+
+    def close_first(raft: ZmqRaft, *arguments: Any) -> None:
+        raft.close()
+        original(raft, *arguments)
+
+    monkeypatch.setattr(ZmqRaft, "_open", close_first)
+    with pytest.raises(ClosedError):
+        subject.run(peer.start)
+    lock_directory(subject.directory / "a").close()
+
+
 @pytest.mark.parametrize("subject", [name for name in CLASSES if name.startswith("asyncio")], indirect=True)
 def test_cancelled_start_closes(subject: Subject) -> None:
     peer = subject.create(has_quorum=False)

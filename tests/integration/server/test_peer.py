@@ -285,14 +285,17 @@ class Failing(Recorder):
                 raise RuntimeError("invalid entry")
 
 
-def test_error_names_the_failing_entry_of_a_batch(settings: Settings) -> None:
+def test_error_names_the_failing_entry(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
+    def replay() -> str:
+        with build_peer(settings, state_machine=lambda _: Failing()) as peer:
+            assert peer.wait_closed(60.0)
+        return str(peer.error)
+
     with build_peer(settings) as peer, client_of(peer) as client:
         indexes = [client.request_update(None, data) for data in (b"good", b"poison", b"good")]
-    peer = build_peer(settings, state_machine=lambda _: Failing())
-    with contextlib.closing(peer):
-        peer.start()
-        assert peer.wait_closed(60.0)
-    assert f"probably on entry {indexes[1]} (type STATE, request id " in str(peer.error)
+    assert "ZMQRAFT_APPLY_SINGLY=1" in replay()
+    monkeypatch.setenv("ZMQRAFT_APPLY_SINGLY", "1")
+    assert f"failed on entry {indexes[1]} (type STATE, request id " in replay()
 
 
 @pytest.mark.parametrize("inline", [False, True])

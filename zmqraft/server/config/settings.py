@@ -341,6 +341,8 @@ class Limits:
     append_size_max: int = constants.PACKED_APPEND_SIZE_MAX
     #: Fragmentation threshold for requests, in bytes. It rises with the measured link throughput.
     fragment_size_min: int = 8 * 1024
+    #: Approximate maximum size of a batch passed to the state machine, in bytes. With 0, each batch is one entry.
+    apply_size_max: int = 1024 * 1024
     #: The longest pause between writes of a snapshot, in seconds. The pauses leave disk bandwidth for the log.
     snapshot_pause_max: float = 0.1
     #: Maximum seconds from a new update to the next full iteration. That iteration sends "accepted" responses for slow

@@ -148,7 +148,7 @@ class Engine:
         self.counters = Counters(now)
         #: Dropped messages, by reason.
         self.dropped: Counter[str] = Counter()
-        #: Malformed messages, by socket identity. The host clears this.
+        #: Malformed messages, by socket identity. The transport clears this.
         self.malformed: Counter[bytes] = Counter()
 
         record = load_record(settings, log, persistence, self._nonces, is_exclusive=self.is_exclusive)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import math
-import traceback
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -18,7 +17,7 @@ from typing import Any, Literal, NoReturn, Protocol, TypeVar
 
 from zmqraft.api import LogBase, PersistenceBase, SnapshotBase, StateMachineBase
 from zmqraft.errors import ConfigurationError, PeerFailedError, RemoteProtocolError, StorageError, ZmqRaftError, shown
-from zmqraft.protocol import EntryBatch, LogEntry
+from zmqraft.protocol import EntryBatch
 from zmqraft.protocol.keys import Caller
 from zmqraft.protocol.request_id import request_id_to_base64
 from zmqraft.server.config.settings import Limits, Settings
@@ -34,8 +33,6 @@ from zmqraft.server.runtime.local_updates import InternalClient, LocalUpdates
 
 logger = logging.getLogger(__name__)
 
-#: Approximate maximum size of a batch passed to the state machine, in bytes.
-_APPLY_SIZE_MAX = 1024 * 1024
 #: Maximum number of jobs in the applier thread. The peer then stops submitting entries, but keeps replicating.
 _APPLIER_JOBS_MAX = 16
 #: Minimum delay of an iteration, in seconds, that counts as a stall of the application, the disk or the machine.
@@ -518,7 +515,7 @@ class Host:
             self._platform.emit("snapshot", snapshot.index)
             has_applied = True
         while engine.submitted_index < raft.commit_index and self._applier_jobs < _APPLIER_JOBS_MAX:
-            if (batch := engine.take_committed(_APPLY_SIZE_MAX)) is None:
+            if (batch := engine.take_committed(engine.limits.apply_size_max)) is None:
                 break
             apply = partial(self._apply, batch, raft.current_term)
             self._run_applier(batch.size, apply, self._on_applied, batch.last_index, batch)
@@ -562,7 +559,7 @@ class Host:
         except StorageError:
             raise
         except Exception as error:
-            raise explain_failure(error, batch.first_index, batch.last_index) from error
+            raise PeerFailedError(_explain_failure(error, batch)) from error
         self._apply_seconds.add(self.now() - started_at)
         self.local_updates.on_apply(batch, results)
 
@@ -630,17 +627,15 @@ def check_data(settings: Settings, log: LogBase, persistence: PersistenceBase, *
     )
 
 
-def explain_failure(error: Exception, first_index: int, last_index: int) -> PeerFailedError:
-    """Return the error for a state machine that has raised ``error`` on a range of entries.
-
-    The traceback usually shows which entry the state machine was handling.
-    """
-    where = f"entry {first_index}" if first_index == last_index else f"the entries {first_index} to {last_index}"
-    for frame, _ in reversed([*traceback.walk_tb(error.__traceback__)]):
-        entries = [value for value in frame.f_locals.values() if type(value) is LogEntry]
-        if entries := [entry for entry in entries if first_index <= entry.index <= last_index]:
-            entry = max(entries, key=lambda each: each.index)
-            where += "" if first_index == last_index else f", probably on entry {entry.index}"
-            where += f" (type {entry.type.name}, request id {request_id_to_base64(entry.request_id)})"
-            break
-    return PeerFailedError(f"the state machine failed on {where}: {shown(error)}. If this recurs, fix its code")
+def _explain_failure(error: Exception, batch: EntryBatch) -> str:
+    """Describe an exception that the state machine has raised on a batch."""
+    if len(batch) > 1:
+        return (
+            f"the state machine failed on the entries {batch.first_index} to {batch.last_index}: {shown(error)}. To "
+            "identify the entry, restart the peer with the environment variable ZMQRAFT_APPLY_SINGLY=1"
+        )
+    entry = batch.entry(0)
+    return (
+        f"the state machine failed on entry {entry.index} (type {entry.type.name}, request id "
+        f"{request_id_to_base64(entry.request_id)}): {shown(error)}. If this recurs, fix the state machine"
+    )

@@ -26,7 +26,7 @@ from typing import Any, TypeVar
 from zmqraft.api import SnapshotContext, StateMachineBase
 from zmqraft.constants import RECOVERY_TERM_MARGIN
 from zmqraft.core.configuration import ClusterConfiguration
-from zmqraft.errors import ConfigurationError, CorruptionError, StorageError, ZmqRaftError
+from zmqraft.errors import ConfigurationError, CorruptionError, PeerFailedError, StorageError, ZmqRaftError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, encode_json, new_request_id
 from zmqraft.protocol.url import parse_url
 from zmqraft.server.config.settings import DataSettings, PeerAddress, Settings
@@ -34,7 +34,7 @@ from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.server.engine.startup import recover_configurations
 from zmqraft.server.runtime.builder import RESTORING, open_log, open_persistence
 from zmqraft.server.runtime.compaction import configuration_at, rechunk
-from zmqraft.server.runtime.host import check_data, explain_failure
+from zmqraft.server.runtime.host import check_data
 from zmqraft.storage import OS_FILE_SYSTEM, FileLog, FileSystem, SnapshotFile, StatePersistence, lock_directory
 from zmqraft.storage.fs.failure import wrap_os_errors
 from zmqraft.storage.fs.overlay import OverlayFileSystem
@@ -194,7 +194,7 @@ def _compact(settings: Settings, log: FileLog, machine: StateMachineBase, index:
     except ZmqRaftError:
         raise
     except Exception as error:
-        raise explain_failure(error, first_index, index) from error
+        raise PeerFailedError(f"the state machine failed on the entries {first_index} to {index}: {error!r}") from error
     state = machine.snapshot()
     if state is None:
         raise ConfigurationError(f"{type(machine).__name__} does not implement snapshot()")

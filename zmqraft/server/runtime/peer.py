@@ -19,14 +19,14 @@ from queue import SimpleQueue
 from random import Random
 from typing import Any, NamedTuple, TypeVar
 
-from zmqraft._accel import EXTENSIONS, EXTENSIONS_DISABLED, PURE_REASON
+from zmqraft._accel import EXTENSIONS, EXTENSIONS_DISABLED, PURE_REASON, env_flag
 from zmqraft.api import LogBase, PersistenceBase, ReadyEmitter, StateMachineBase
 from zmqraft.client.arguments import Bytes, check_integer
 from zmqraft.client.io.io_thread import check_native_threads
 from zmqraft.constants import PEER_STATUS, REQUEST_BROADCAST_URL, VERSION
 from zmqraft.errors import ClosedError, PeerFailedError, RemoteProtocolError, ZmqRaftError
 from zmqraft.protocol import EntryBatch, Protocols
-from zmqraft.server.config.settings import Settings
+from zmqraft.server.config.settings import Limits, Settings
 from zmqraft.server.engine.clients.commit_loop import ReplyQueue
 from zmqraft.server.engine.engine import Changes, Engine
 from zmqraft.server.engine.peers.catch_up import CatchUpProgress
@@ -260,7 +260,7 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
             raise ClosedError("the peer was closed while it was starting")
         if isinstance(self._error, ZmqRaftError):
             raise self._error
-        raise PeerFailedError(f"the peer failed: {self._error}") from self._error
+        raise PeerFailedError(f"the peer failed to start: {self._error!r}") from self._error
 
     def close(self) -> None:
         """Stop the peer, and wait until its sockets and files are closed. Idempotent.
@@ -455,7 +455,8 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
         try:
             if not isinstance(self._parts, Parts):
                 self._open(self._parts(lambda: self._is_closing))
-            self._opened.run(lambda: self._is_closing)
+            if not self._is_closing:
+                self._opened.run(lambda: self._is_closing)
         except BaseException as error:
             # Closing the peer interrupts its startup.
             if not (isinstance(error, ClosedError) and self._is_closing and not self.is_ready):
@@ -499,7 +500,8 @@ class _RealPlatform:
         self.emit, self._set_ready = peer.emit, peer.set_ready
         self._thread: threading.Thread | None = None
         self._threads: dict[ThreadName, tuple[threading.Thread, SimpleQueue[Callable[[], None] | None]]] = {}
-        self.host = host = Host(settings, parts.log, parts.persistence, parts.state_machine, self)
+        limits = Limits(apply_size_max=0) if env_flag("ZMQRAFT_APPLY_SINGLY") else None
+        self.host = host = Host(settings, parts.log, parts.persistence, parts.state_machine, self, limits)
         self._engine = engine = host.engine
         self._sockets = sockets = PeerSockets(engine, host.on_wake, host.machine.message_count_max)
         # Bound directly, because delegating methods would add a call to the hot path.
