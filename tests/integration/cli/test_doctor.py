@@ -227,7 +227,8 @@ def test_probe_prefers_urls_that_respond_and_omits_former_members(healthy: Clust
 
 
 def test_peer_of_another_cluster_does_not_hide_the_member_with_its_id(healthy: Cluster) -> None:
-    responses = {peer.url: replace(peer, id=peer.status["id"]) for peer in healthy.peers}
+    by_id = {peer.status["id"]: peer for peer in healthy.peers}
+    responses = {url: replace(by_id[name], id=name, url=url) for name, url in by_id["1"].status["peers"]}
     member, *others = responses.values()
     url = "tcp://foreign:1"
     responses[url] = replace(member, url=url, status={**member.status, "clusterId": "other"})
