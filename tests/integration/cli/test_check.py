@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from support.command import free_ports, run_command, write_config
+from support.local_cluster import wait_for
 from support.process import ZMQRAFT, Process
 
 APP = """
@@ -42,7 +43,8 @@ def config(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     (directory / "office.py").write_text(APP)
     with Process(*ZMQRAFT, "run", "--object", f"{directory}/office.py:Office", "-c", path, "1") as process:
         assert process.readline() == url
-        assert run_command("backup", "-c", path, directory / "backup").returncode == 0
+        # There is nothing to back up until the leader has stored the initial values.
+        wait_for(lambda: run_command("backup", "-c", path, directory / "backup").returncode == 0, "the backup")
         yield path
 
 
