@@ -24,6 +24,7 @@ from simulator.peer import SimulatedPeer
 from zmqraft.constants import ENTRY_HEADER_SIZE
 from zmqraft.core.quorum import is_quorum
 from zmqraft.errors import CorruptionError, StorageError
+from zmqraft.server.engine.peers.polling import REPORT_TTL
 from zmqraft.server.engine.peers.snapshot_transfer import requests_up_to
 from zmqraft.server.runtime.repair import begin_snapshot
 from zmqraft.storage.log.directory import LogDirectory
@@ -54,6 +55,7 @@ class Faults:
         self._network = cluster.network
         self._applications = applications
         self._is_healed = False
+        self._wiped_at: dict[str, float] = {}
         # For each fault with a duration: its kind, and a predicate for whether it has had an effect.
         self._active: list[tuple[str, Callable[[], bool]]] = []
         # The scheduled restart time of each stopped peer.
@@ -479,14 +481,18 @@ class Faults:
         rest = [peer_id for peer_id in cluster.ids if peer_id != victim.id and invariants.is_admitted(peer_id)]
         configs = [invariants.configurations[peer_id] for peer_id in cluster.ids if invariants.is_admitted(peer_id)]
         configs += filter(None, (cluster.peers[id].last_configuration for id in rest if not cluster.peers[id].engine))
+        # A leader may still promote a learner on a report from before its wipe, and no protocol can rule that out.
+        wiped = {victim.id, *(id for id, when in self._wiped_at.items() if cluster.now < when + REPORT_TTL)}
         if (
             self._is_healed
             or self._corrupted
             or victim.engine is None
             or not (self.operator is None or self.operator.is_idle)
             or not all(is_quorum(rest, config.voters) and min(map(len, config.voters)) > 1 for config in configs)
+            or not all(is_quorum(rest, [wiped.union(config.voters[-1])]) for config in configs)
         ):
             return False
+        self._wiped_at[victim.id] = cluster.now
         if len(victim.settings.peers) == 1:
             # A peer that lists only itself could not rejoin.
             cluster.set_peer_list(victim.id, sorted({victim.id, *victim.running.raft.configuration.urls}))
