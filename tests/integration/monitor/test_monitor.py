@@ -234,6 +234,7 @@ def test_zmq_raft_monitor_endpoints(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         build_peer(replace(settings[1], webmonitor=www)),
         served(first) as url,
     ):
+        wait_for(lambda: first.is_admitted, "admission")  # Until then, its role is "Client".
         assert json.loads(get(f"{url}/status")[1]) == {"peers": [list(peer) for peer in settings[0].peer_urls]}
         monkeypatch.setattr(app, "TIMEOUT", WAIT_TIMEOUT_S)
         assert json.loads(get(f"{url}/peer?id=2")[1]) == {"id": "2", "url": www.url}
