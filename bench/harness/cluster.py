@@ -35,6 +35,8 @@ class Calls(NamedTuple):
 
 #: Opens a new connection.
 Connect = Callable[[], contextlib.AbstractAsyncContextManager[Calls]]
+#: Opens a new connection of a blocking client, and yields its ``put(key)``. It is picklable.
+BlockingConnect = Callable[[], contextlib.AbstractContextManager[Callable[[str], object]]]
 #: Takes a `Connect` and further arguments, and returns what it has measured.
 Workload = Callable[..., Awaitable[Any]]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Iterable, Sequence
-from pathlib import Path
+from pathlib import Path, PurePath
 from statistics import median
 
 from bench import CHECKOUT
@@ -23,6 +23,15 @@ def progress(line: str) -> None:
 def spread(values: Sequence[float], digits: int = 2) -> str:
     """Format the median and the range of values."""
     return f"{median(values):.{digits}f} ({min(values):.{digits}f} to {max(values):.{digits}f})"
+
+
+def short_path(file: str) -> str:
+    """Shorten a path, for example to ``server/engine/engine.py`` or ``zmq/sugar/socket.py``."""
+    if "/zmq/" in file:
+        return "zmq/" + file.rpartition("/zmq/")[2]
+    if "/zmqraft/" in file:
+        return file.rpartition("/zmqraft/")[2]
+    return "built-in" if file == "~" else PurePath(file).name
 
 
 def markdown_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

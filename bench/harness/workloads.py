@@ -14,7 +14,7 @@ from multiprocessing.connection import Connection
 from statistics import median
 from typing import NamedTuple
 
-from bench.harness.cluster import KEYS, Calls, Cluster, Connect
+from bench.harness.cluster import KEYS, BlockingConnect, Calls, Cluster, Connect
 from bench.harness.latency import after, concurrent_calls
 from bench.harness.processes import BenchError
 
@@ -123,9 +123,7 @@ async def watch_delay_ms(connect: Connect, seconds: float, clients: int, watcher
     return median(delays) * 1000
 
 
-def threaded_writes_per_s(
-    _: Connection, connect: Callable[[], Callable[[str], object]], seconds: float, threads: int
-) -> float:
+def threaded_writes_per_s(_: Connection, connect: BlockingConnect, seconds: float, threads: int) -> float:
     """Write from threads that share one blocking client. Runs in a `Worker`."""
 
     def repeat(deadline: float) -> int:
@@ -135,8 +133,8 @@ def threaded_writes_per_s(
             count += 1
         return count
 
-    put, keys = connect(), itertools.cycle(KEYS)
-    with ThreadPoolExecutor(threads) as pool:
+    keys = itertools.cycle(KEYS)
+    with connect() as put, ThreadPoolExecutor(threads) as pool:
         for duration in (_WARM_UP * seconds, seconds):
             started = time.perf_counter()
             count = sum(pool.map(repeat, [started + duration] * threads))

@@ -1,7 +1,7 @@
 """The performance regression check.
 
-It compares only ratios of CPU times, because they barely depend on the speed or the load of the machine. Each round
-measures both sides of a ratio back to back.
+It compares only counts of calls and ratios of CPU times, because they barely depend on the speed or the load of the
+machine. Each round measures both sides of a ratio back to back.
 
 The ratios do depend on how CPython was built. Without profile-guided optimization, as in pyenv's default build, the
 speedups are higher and the fractions of the baseline lower. So there is a profile for each kind of build.
@@ -31,6 +31,7 @@ from bench.harness.options import scenario
 from bench.harness.processes import BenchError, Worker, cpu_time
 from bench.harness.report import markdown_table, progress
 from bench.harness.workloads import over_keys
+from bench.scenarios.calls import LIMITS, count_calls
 from bench.scenarios.operations import measure_speedups
 from bench.systems.baseline import Baseline
 from bench.systems.zmqraft import SLOW_ELECTIONS, EmbeddedKeyValue, KeyValueServer, ZmqRaft
@@ -66,7 +67,7 @@ def check(directory: Path, refresh: str | None) -> None:
 
     Measures the CPU time of each pure-Python fallback relative to its compiled module, of the baseline relative to
     zmqraft's log, and of asyncio's task switches relative to the calls of a key-value store. Each ratio must reach 60%
-    of its value in bench/ratios.json, in one of four attempts.
+    of its value in bench/ratios.json, in one of four attempts. Also limits the Python calls per write.
     """
     if COMPILED not in BUILDS:
         raise BenchError(f"the check requires the compiled modules, but the build is {build_name()}")
@@ -74,6 +75,7 @@ def check(directory: Path, refresh: str | None) -> None:
     with contextlib.suppress(PermissionError):
         # Other processes would evict the CPU caches, which slows Python down more than the baseline.
         os.nice(-15)
+    problems = check_calls(directory)
     with contextlib.ExitStack() as stack:
         systems = [Baseline(), ZmqRaft(**SLOW_ELECTIONS), EmbeddedKeyValue(), KeyValueServer(**SLOW_ELECTIONS)]
         rounds = _rounds({type(each): stack.enter_context(each.running(directory)) for each in systems}, directory)
@@ -86,9 +88,22 @@ def check(directory: Path, refresh: str | None) -> None:
         profiles[refresh] = {name: float(f"{ratio:.3g}") for name, ratio in measured.items()}
         STORED.write_text(json.dumps(profiles, indent=2) + "\n")
     elif slower := regressions(measured, [*profiles.values()]):
-        raise BenchError(
-            f"below {THRESHOLD:.0%} of the stored ratio: {'; '.join(slower)}. To accept this, use --refresh"
-        )
+        problems.append(f"below {THRESHOLD:.0%} of the stored ratio: {'; '.join(slower)}. To accept it, use --refresh")
+    if problems:
+        raise BenchError(". ".join(problems))
+
+
+def check_calls(directory: Path) -> list[str]:
+    """Print the Python calls per write, and describe the counts that exceed their limit."""
+    rows, problems = [], []
+    for keys in (False, True):
+        for role, counts in count_calls(directory, keys=keys).items():
+            name, total = f"{role} {'with' if keys else 'without'} keys", sum(counts.values())
+            rows.append([name, str(LIMITS[role]), f"{total:.1f}"])
+            if total > LIMITS[role]:
+                problems.append(f"a {name} makes {total:.1f} Python calls per write (see `python -m bench calls`)")
+    print(markdown_table(["Python calls per write", "limit", "measured"], rows), end="\n\n")
+    return problems
 
 
 def best_medians(rounds: Iterator[Ratios], profiles: Sequence[Ratios]) -> Ratios:

@@ -14,14 +14,14 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Sequence
 from multiprocessing.connection import Connection
-from pathlib import Path, PurePath
+from pathlib import Path
 
 import click
 
 from bench.harness.loadgen import Load, measure_for
 from bench.harness.options import POSITIVE, scenario, seconds_option, size_option
 from bench.harness.processes import BenchError, Process, ThreadTimes, Worker, thread_times
-from bench.harness.report import markdown_table
+from bench.harness.report import markdown_table, short_path
 from bench.systems.zmqraft import SLOW_ELECTIONS, ZmqRaft
 from zmqraft.cli import main
 
@@ -96,8 +96,8 @@ def profile(
         cluster.servers[0].wait(timeout)
     stats = pstats.Stats(str(path))
     print(f"\nThe {role}'s main loop under cProfile, per update at {rate:,.0f} updates/s:\n")
-    print(_function_table(stats, lambda file, line, name: _module(file), count, lines), end="\n\n")
-    print(_function_table(stats, lambda file, line, name: f"{_module(file)}:{line} {name}", count, lines))
+    print(_function_table(stats, lambda file, line, name: short_path(file), count, lines), end="\n\n")
+    print(_function_table(stats, lambda file, line, name: f"{short_path(file)}:{line} {name}", count, lines))
     print("\nTime in compiled functions is attributed to their callers. poll and fdatasync include waiting.")
 
 
@@ -121,12 +121,3 @@ def _function_table(stats: pstats.Stats, group: Callable[[str, int, str], str], 
         calls[group(*function)] += count / updates
     rows = [[name, f"{time_us:.2f}", f"{calls[name]:.3f}"] for name, time_us in times_us.most_common(lines)]
     return markdown_table(["location", "self time, µs", "calls"], rows)
-
-
-def _module(file: str) -> str:
-    """Shorten a path, for example to ``server/engine/engine.py`` or ``zmq/sugar/socket.py``."""
-    if "/zmq/" in file:
-        return "zmq/" + file.rpartition("/zmq/")[2]
-    if "/zmqraft/" in file:
-        return file.rpartition("/zmqraft/")[2]
-    return "built-in" if file == "~" else PurePath(file).name

@@ -12,7 +12,7 @@ import re
 import shutil
 import socket
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from importlib import metadata
 from importlib.util import find_spec
@@ -20,7 +20,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from bench.harness.cluster import HOST, KEYS, VALUE, Calls, Cluster, Workload, serve_workloads
+from bench.harness.cluster import HOST, KEYS, VALUE, BlockingConnect, Calls, Cluster, Workload, serve_workloads
 from bench.harness.processes import Process, Worker, run
 from support.command import free_ports
 
@@ -121,16 +121,16 @@ class BlockingEtcd(Etcd):
         # `find_leader` uses aetcd.
         return Etcd().missing_dependency() or super().missing_dependency()
 
-    def blocking_put(self, server: int) -> Callable[[], Callable[[str], object]]:
-        """Return a picklable function that connects a blocking client, and returns its ``put(key)``."""
+    def blocking_put(self, server: int) -> BlockingConnect:
         return partial(_blocking_etcd_put, self.ports[server])
 
 
-def _blocking_etcd_put(port: int) -> Callable[[str], object]:
+@contextlib.contextmanager
+def _blocking_etcd_put(port: int) -> Iterator[Callable[[str], object]]:
     import pyetcd
 
-    client = pyetcd.client(HOST, port)
-    return lambda key: client.put(key, _DATA)
+    with pyetcd.client(HOST, port) as client:
+        yield lambda key: client.put(key, _DATA)
 
 
 class Nats(ThirdParty):

@@ -6,7 +6,7 @@ import contextlib
 import json
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from functools import partial
+from functools import cached_property, partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, NamedTuple, Self
@@ -14,12 +14,12 @@ from typing import Any, NamedTuple, Self
 import zmq
 from zmq.utils import z85
 
-from bench.harness.cluster import HOST, VALUE, Calls, Workload, serve_workloads
+from bench.harness.cluster import HOST, VALUE, BlockingConnect, Calls, Workload, serve_workloads
 from bench.harness.loadgen import CLIENT_KEYS, SECRET, ZmqCluster
 from bench.harness.processes import Process, Worker
 from support.command import free_ports
 from support.tcp_proxy import Links
-from zmqraft import Client, KeyValue, __version__
+from zmqraft import Client, KeyValue, Peer, __version__
 from zmqraft import asyncio as aio
 from zmqraft._accel import EXTENSIONS
 from zmqraft.client import ZmqRaftClient
@@ -57,6 +57,10 @@ class ZmqRaft(ZmqCluster):
         path.write_text(json.dumps({"raft": section | self.settings | settings}, indent=2))
         return path
 
+    def key_file(self, name: str) -> Path | None:
+        """Return the key of a peer or of "client", if the cluster is encrypted."""
+        return None
+
     def version(self) -> str:
         return __version__
 
@@ -71,27 +75,42 @@ class ZmqRaft(ZmqCluster):
 
 
 class EncryptedZmqRaft(ZmqRaft):
-    """zmqraft with CURVE encryption. Only the load generator is authorized to connect."""
+    """zmqraft with CURVE encryption. As the first base class, it adds encryption to another cluster."""
 
     name = "zmqraft (encrypted)"
 
-    def create_servers(self) -> Sequence[Process]:
-        keys = self.directory / "keys"
-        keys.mkdir()
-        (keys / "authorized_keys").write_text(f"writer {z85.decode(CLIENT_KEYS[0]).hex()} loadgen\n")
-        urls, self._endpoints = [], []
-        for number, url in enumerate(self.urls, 1):
-            public, secret = zmq.curve_keypair()
-            (keys / str(number)).touch(0o600)
-            (keys / str(number)).write_text(f"secret {z85.decode(secret).hex()}\n")
-            urls.append(f"{url}?key={z85.decode(public).hex()}")
-            self._endpoints.append(f"{url}?key={public.decode()}")
-        config = self.write_config(urls, keys="keys")
-        return [self.server(index, config) for index in range(self.size)]
+    @cached_property
+    def _keypairs(self) -> dict[str, tuple[bytes, bytes]]:
+        """The public and the secret key of each peer, in Z85."""
+        return {str(number): zmq.curve_keypair() for number in range(1, self.size + 1)}
+
+    @property
+    def urls(self) -> list[str]:
+        return self._urls_with_keys(_hex)
 
     @property
     def endpoints(self) -> list[str]:
-        return self._endpoints
+        return self._urls_with_keys(bytes.decode)
+
+    def _urls_with_keys(self, encode: Callable[[bytes], str]) -> list[str]:
+        keys = (encode(public) for public, _ in self._keypairs.values())
+        return [f"{url}?key={key}" for url, key in zip(super().urls, keys, strict=True)]
+
+    def key_file(self, name: str) -> Path:
+        return self.directory / "keys" / name
+
+    def create_servers(self) -> Sequence[Process]:
+        (self.directory / "keys").mkdir()
+        self.key_file("authorized_keys").write_text(f"writer {_hex(CLIENT_KEYS[0])} client\n")
+        for name, (_, secret) in (self._keypairs | {"client": CLIENT_KEYS}).items():
+            self.key_file(name).touch(0o600)
+            self.key_file(name).write_text(f"secret {_hex(secret)}\n")
+        self.settings["keys"] = "keys"
+        return super().create_servers()
+
+
+def _hex(key: bytes) -> str:
+    return z85.decode(key).hex()
 
 
 class KeyValueServer(ZmqRaft):
@@ -100,15 +119,14 @@ class KeyValueServer(ZmqRaft):
     command = (sys.executable, "-m", "zmqraft", "kv", "run")
 
     def client(self, server: int) -> contextlib.AbstractAsyncContextManager[Calls]:
-        return connect(self.urls)
+        return connect(self.urls, self.key_file("client"))
 
-    def blocking_put(self, server: int) -> Callable[[], Callable[[str], object]]:
-        """Return a picklable function that connects a blocking client, and returns its ``put(key)``."""
-        return partial(_blocking_put, self.urls)
+    def blocking_put(self, server: int) -> BlockingConnect:
+        return partial(blocking_put, self.urls, self.key_file("client"))
 
 
 @contextlib.asynccontextmanager
-async def connect(urls: Sequence[str]) -> AsyncIterator[Calls]:
+async def connect(urls: Sequence[str], keys: Path | None = None) -> AsyncIterator[Calls]:
     """Connect to a `KeyValue` store. The client finds the leader by itself."""
 
     async def watch(key: str) -> AsyncIterator[object]:
@@ -116,7 +134,7 @@ async def connect(urls: Sequence[str]) -> AsyncIterator[Calls]:
         await anext(changes)  # the current value
         return changes
 
-    async with aio.Client(urls, secret=SECRET, timeout=60) as client:
+    async with aio.Client(urls, secret=SECRET, keys=keys, timeout=60) as client:
         yield Calls(
             lambda key: client.apply(KeyValue.put, key, VALUE),
             lambda key: client.query(KeyValue.get, key),
@@ -125,9 +143,11 @@ async def connect(urls: Sequence[str]) -> AsyncIterator[Calls]:
         )
 
 
-def _blocking_put(urls: Sequence[str]) -> Callable[[str], object]:
-    client = Client(urls, secret=SECRET, timeout=60)
-    return lambda key: client.apply(KeyValue.put, key, VALUE)
+@contextlib.contextmanager
+def blocking_put(urls: Sequence[str], keys: Path | None) -> Iterator[Callable[[str], object]]:
+    """Connect a blocking client to a `KeyValue` store, and yield its ``put(key)``."""
+    with Client(urls, secret=SECRET, keys=keys, timeout=60) as client:
+        yield lambda key: client.apply(KeyValue.put, key, VALUE)
 
 
 class ProxiedKeyValueServer(KeyValueServer):
@@ -151,6 +171,7 @@ class Member(NamedTuple):
     id: str
     peers: dict[str, str]
     data_dir: Path
+    keys: Path | None
 
     def settings(self, pub: str | None = None) -> Settings:
         """Return the settings for a low-level peer. ``pub`` is the URL of its PUB socket."""
@@ -158,9 +179,13 @@ class Member(NamedTuple):
         data = DataSettings(self.data_dir, append_id_to_path=True)
         return Settings(id=self.id, secret=SECRET.encode(), peers=peers, data=data)
 
+    def peer(self, state: Any, **options: Any) -> Peer:
+        """Return a blocking peer for a replicated object."""
+        return Peer(self.id, self.peers, state, data_dir=self.data_dir, secret=SECRET, keys=self.keys, **options)
+
     def async_peer(self, state: Any, **options: Any) -> aio.Peer:
         """Return an asyncio peer for a replicated object."""
-        return aio.Peer(self.id, self.peers, state, data_dir=self.data_dir, secret=SECRET, **options)
+        return aio.Peer(self.id, self.peers, state, data_dir=self.data_dir, secret=SECRET, keys=self.keys, **options)
 
 
 class Embedded(ZmqRaft):
@@ -174,7 +199,7 @@ class Embedded(ZmqRaft):
 
     def member(self, index: int) -> Member:
         peers = {str(number): url for number, url in enumerate(self.urls, 1)}
-        return Member(str(index + 1), peers, self.directory / "data")
+        return Member(str(index + 1), peers, self.directory / "data", self.key_file(str(index + 1)))
 
     def create_servers(self) -> Sequence[Worker]:
         return [Worker(self.log(i), self._function, self.member(i), *self._arguments) for i in range(self.size)]

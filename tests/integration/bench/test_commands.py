@@ -93,6 +93,13 @@ def test_goals(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     assert set(re.findall(r"^\| (\w+): [^|]*\| +\d", output, re.M)) == set(rows.split())
 
 
+def test_calls(bench: Bench) -> None:
+    status, output, errors = bench("calls --keys --writes 50")
+    assert status == 0, errors
+    assert re.search(r"^\| [^|]* KeyValue\.put +\| +[1-9]\.\d\d \|$", output.partition("follower's")[0], re.M)
+    assert re.findall(r"^(\w+): \S+ Python calls per write", output, re.M) == ["leader", "follower"]
+
+
 def test_scale(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scale, "SETUPS", {"tiny": scale.Setup("tiny", 1, observers=1, clients=2, in_flight=2)})
     status, output, errors = bench("scale --seconds 0.1")

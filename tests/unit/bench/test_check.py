@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import json
 from itertools import chain, repeat
+from pathlib import Path
 
+import pytest
+
+from bench.scenarios import check
 from bench.scenarios.check import ATTEMPTS, CALLS, ROUNDS, STORED, UPDATES, best_medians, regressions
 from bench.scenarios.operations import Operations
 from support.builds import PURE
@@ -38,3 +42,12 @@ def test_every_ratio_is_stored() -> None:
     fractions = [f"fraction of baseline, {in_flight} in flight" for in_flight in UPDATES]
     for profile in json.loads(STORED.read_text()).values():
         assert list(profile) == [name for name, _ in Operations(PURE)] + fractions + [*CALLS]
+
+
+def test_reports_only_call_counts_above_their_limit(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    def count_calls(_: Path, *, keys: bool) -> dict[str, dict[str, float]]:
+        return {"leader": {"a": 100, "b": 50}, "follower": {"a": 30, "b": 11 if keys else 10}}
+
+    monkeypatch.setattr(check, "count_calls", count_calls)
+    (problem,) = check.check_calls(tmp_path)
+    assert problem.startswith("a follower with keys makes 41.0 Python calls")
