@@ -53,6 +53,21 @@ def write_record(space, bytes key not None, bytes data, revision):
     return write(space, key, data, revision)
 
 
+def checksum_of(dict spaces not None):
+    """Return the checksum of a store with these spaces."""
+    cdef uint32_t total = 0
+    for name, space in spaces.items():
+        total += <uint32_t> crc32(encoded(name), fields_of(space)[5])
+    return total
+
+
+cpdef bytes pack_tuple(tuple value):
+    """Return ``msgpack.packb(value)``, for nested tuples of str, bytes, unsigned int, bool and None."""
+    cdef bytes data = PyBytes_FromStringAndSize(NULL, pack_value(value, NULL))
+    pack_value(value, PyBytes_AsString(data))
+    return data
+
+
 def simple_key(key):
     """Return the encoding of a short str or a 64-bit int, as `encode_key` does. For any other key, return None."""
     cdef Py_ssize_t size = 0
@@ -82,6 +97,10 @@ def simple_key(key):
     digits[0] = INT_KEY
     pack_head(&digits[1], 0x7F - size if number < 0 else 0x80 + size, number, size)
     return PyBytes_FromStringAndSize(digits, 2 + size)
+
+
+cdef inline bytes encoded(name):
+    return (<str> name).encode() if type(name) is str else name.encode()
 
 
 cdef inline tuple fields_of(space):
@@ -268,7 +287,7 @@ cdef class TransactionBase:
         self.writes = []
         self.definition = definition
         self.context = context
-        self.scope = definition.codec.scope(versioning)
+        self.scope = self._scope_class(definition.codec, versioning)
         self.is_upgrade = versioning.is_upgrade
         self.is_open = True
         self.drafts, self._loaded = {}, {}
@@ -289,10 +308,20 @@ cdef class TransactionBase:
         finally:
             running.source, self.is_open = None, False
 
-    def invoke(self, path, method, arguments):
-        """Call a method of the object at ``path`` with encoded arguments, and return its result. Pass this to `run`."""
-        result = method(self.draft(path), **self.scope.decode_arguments(arguments))
+    def invoke(self, target, arguments):
+        """Call a command with encoded arguments, and return its result. Pass this to `run`."""
+        path, function, tables = target.path, target.function, target.tables
+        draft, space = self.draft(path), self.spaces.get(path)
+        for name in () if space is None else <tuple?> tables:
+            if read(space, encoded(name)) == TABLE:
+                self.load_record(draft, path, name, TABLE)
+        result = function(draft, **self.scope.decode_arguments(arguments))
         return result if result is None or type(result) is int else self._as_result(result)
+
+    def successor(self):
+        """Close the transaction, and return one that continues from it in the same context."""
+        self.close()
+        return type(self)(self.definition, self.spaces, self.context, self.revision + 1)
 
     def close(self):
         """End the transaction, even if its command is still running. ``spaces`` and ``writes`` stay valid."""
@@ -321,11 +350,14 @@ cdef class TransactionBase:
 
     def load(self, instance, path, name):
         """Read an attribute into a draft, and return it. Raises AttributeError."""
-        cdef Items items
         self.check(path)
-        cdef bytes key = (<str> name).encode() if type(name) is str else name.encode()
-        full_path, space = f"{path}.{name}", self.spaces.get(path)
-        cdef bytes data = None if space is None else read(space, key)
+        space = self.spaces.get(path)
+        return self.load_record(instance, path, name, None if space is None else read(space, encoded(name)))
+
+    @cython.final
+    cdef load_record(self, instance, path, name, bytes data):
+        cdef Items items
+        full_path = f"{path}.{name}"
         if data == TABLE and (space := self.spaces.get(full_path)) is not None:
             items = Items.__new__(Items)
             items.stored, items.owner, items.path, items.is_private = space, self, full_path, True
@@ -336,7 +368,7 @@ cdef class TransactionBase:
         else:
             value = self.decode(full_path, None, data)
             if self.is_upgrade:
-                value = self._convert(value, path, key)
+                value = self._convert(value, path, encoded(name))
         self._loaded[path, name] = (full_path, data, value)
         PyObject_GenericGetDict(instance, NULL)[name] = value
         return value
@@ -356,10 +388,7 @@ cdef class TransactionBase:
     def pack(self, name):
         """Return the transaction as the log records it. ``name`` is that of its command."""
         # The copy keeps the size right, whatever other threads do.
-        value = (self.revision, self.context.caller_name, name, tuple(self.writes))
-        cdef bytes data = PyBytes_FromStringAndSize(NULL, pack_value(value, NULL))
-        pack_value(value, PyBytes_AsString(data))
-        return data
+        return pack_tuple((self.revision, self.context.caller_name, name, tuple(self.writes)))
 
     def _encode(self, value, old, path, key):
         return self.encode(value, old, path, key)
@@ -398,7 +427,7 @@ cdef class TransactionBase:
             return False
         data = self.encode(value, old, full_path, None)
         if data != old:
-            self.write(path, name.encode(), data)
+            self.write(path, encoded(name), data)
         return True
 
     def _write_changes(self, Items items not None):

@@ -114,6 +114,20 @@ cdef class ScopeBase:
         self._changed.append(value)
         return new
 
+    def encode_result(self, result):
+        """Encode a result. If it may lack fields that the caller has, also return their defaults."""
+        try:
+            data = write_value(result, self.plans, self._registry, None, self._unknown)
+        except Exception as error:
+            self._raise_encode_error(error, result)
+        is_mixed = self._mixed is not None or self._versioning.is_mixed
+        return data, self._defaults_of(result, data) if is_mixed else None
+
+    def finish(self, result=None, transaction=None):
+        """Check that a transaction has lost no field that this code or the caller lacks. Raises `SchemaError`."""
+        if self._mixed is not None or self._versioning.is_mixed or (self.unread and self._changed):
+            self._check_fields(result, transaction)
+
     def claim(self, container):
         """Count a container as encoded, because its items are stored separately. Return False if it already was."""
         return add_new(self._seen, container)

@@ -87,7 +87,7 @@ OBJECTS = (
     Mutant(
         "objects: the retry of a batch runs again",
         "",
-        changed(Executor, "_handle", "operation.number == session.number", "False"),
+        changed(Executor, "_handle", "operation.number == number", "False"),
     ),
     RareMutant(
         "objects: a retry from an expired session moves to a new one",
@@ -101,7 +101,7 @@ OBJECTS = (
     Mutant(
         "objects: an idempotency key is forgotten",
         "",
-        changed(Executor, "_call", "key is not None and outcome.error is None", "False"),
+        changed(Executor, "_run_batch", "self._remember(key, name, new[0])", "pass"),
     ),
     RareMutant(
         "objects: a call that has timed out definitely is sent with its batch",
@@ -143,12 +143,12 @@ OBJECTS = (
     Mutant(
         "objects: a failed command keeps its writes",
         "",
-        changed(Executor, "_run_command", "outcome.error is None", "True"),
+        changed(Invoker, "transact_series", "last if outcome.error is None else previous", "last"),
     ),
     RareMutant(
         "objects: the failed last call of a series keeps its writes",
         "",
-        changed(Invoker, "transact_series", "last if outcome.error is None else previous", "last"),
+        changed(Invoker, "transact_series", "else previous", "else previous and last"),
         "unit/replicated/test_executor.py::test_failure_in_series_affects_only_its_call",
     ),
     Mutant(

@@ -29,6 +29,7 @@ from zmqraft.replicated import ObjectLimits
 from zmqraft.replicated.calls import Callee, hash_key
 from zmqraft.replicated.hosting import catalog_of
 from zmqraft.replicated.node import compatibility
+from zmqraft.replicated.node.invoker import Series
 from zmqraft.replicated.node.messages import decode_result
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.view import View
@@ -310,7 +311,8 @@ class Cluster:
         invocation = callee.invocation((), arguments, None if key is None else hash_key(key), 2**20)
         if (target := services.catalog.queries.get(name)) is None:
             return decode_result(callee.codec, self.leader.call(invocation))
-        job: Any = next(services.invoker.query(name, target, self.view(services.catalog), *invocation[2:]))
+        series, view = Series(name, target, [invocation[2]]), self.view(services.catalog)
+        job: Any = next(services.invoker.query_series(series, view, invocation[3], 0, 0))
         return decode_result(callee.codec, job.function().result)
 
     def fire_timer(self) -> None:

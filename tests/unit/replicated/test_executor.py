@@ -393,7 +393,7 @@ def test_aborted_command_fails_and_logs_its_stack(caplog: pytest.LogCaptureFixtu
     assert isinstance(error, CommandError)
     assert "aborted after 5 s (ObjectLimits.command_timeout)" in str(error)
     assert "the stack" in caplog.text
-    assert (outcome.record, status["commands"]["Large.work"]["aborted"]) == (None, 1)
+    assert (outcome.record, status["commands"]["Large.work"]["aborted"]) == (b"", 1)
 
 
 def test_command_leaves_nothing_for_the_garbage_collector() -> None:

@@ -10,11 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from support.builds import BUILDS, build_module
-from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.keys import encode_key
 from zmqraft.replicated.store.records import EMPTY, EMPTY_ORDERED
-from zmqraft.replicated.store.schema import Definition
-from zmqraft.replicated.store.transaction import Context
 
 KERNELS = [build_module("kernel", build) for build in BUILDS]
 #: The sizes at which MessagePack changes its format.
@@ -29,6 +26,7 @@ def test_builds_write_the_same_spaces(empty: Any, writes: list[tuple[bytes, byte
         spaces = [each.write_record(space, key, data, revision) for each, space in zip(KERNELS, spaces, strict=True)]
         assert (type(spaces[-1]), spaces[-1]) == (type(empty), spaces[0])
         assert {each.read_record(spaces[0], key) for each in KERNELS} == {data}
+        assert len({each.checksum_of({"a": spaces[0], "é": spaces[0]}) for each in KERNELS}) == 1
 
 
 @given(st.text() | st.integers(0, 2**63 - 1) | st.integers(0, 62).map(lambda bits: 1 << bits))
@@ -44,10 +42,7 @@ def test_other_keys_are_not_simple(key: object) -> None:
 
 @pytest.mark.parametrize("build", BUILDS)
 @pytest.mark.parametrize("size", EDGES)
-def test_packs_transaction_as_msgpack_does(build: str, size: int) -> None:
-    definition, context = Definition("App", {}, Codec([])), Context(caller_name="é" * size)
-    transaction = build_module("kernel", build).TransactionBase(definition, {}, context, size**2)
-    transaction.writes.extend([("s", None, flag) for flag in (None, False, True)][: size % 4] + [()] * size)
-    transaction.writes.append(("s" * size, bytes(size), (b"", size, b"x", 2**32 - 1)))
-    expected = msgpack.packb((size**2, context.caller_name, "App.run", transaction.writes))
-    assert transaction.pack("App.run") == expected
+def test_packs_tuple_as_msgpack_does(build: str, size: int) -> None:
+    flags = [("s", None, flag) for flag in (None, False, True)][: size % 4]
+    value = (size**2, "é" * size, (*flags, *[()] * size, ("s" * size, bytes(size), (b"", size, b"x", 2**32 - 1))))
+    assert build_module("kernel", build).pack_tuple(value) == msgpack.packb(value)

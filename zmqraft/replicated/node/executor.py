@@ -13,19 +13,16 @@ import math
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from itertools import groupby
 from operator import itemgetter
 from random import Random
 from typing import Any, Final, NamedTuple
 
-import msgpack
-
 from zmqraft.errors import AccessDeniedError, CommandError, DecodeError, IdempotencyKeyError, SchemaError, shown
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated.node import manifests, migration, sessions
 from zmqraft.replicated.node.clock import UPTIME_STEP_MAX, LeaderClock
-from zmqraft.replicated.node.invoker import Invoker, Outcome
+from zmqraft.replicated.node.invoker import Invoker, Series
 from zmqraft.replicated.node.messages import (
     BATCH_SIZE,
     DROP,
@@ -35,6 +32,7 @@ from zmqraft.replicated.node.messages import (
     SKIPPED,
     Announce,
     Commands,
+    Invocation,
     Operation,
     Status,
     refusal,
@@ -44,8 +42,9 @@ from zmqraft.replicated.node.worker import Steps
 from zmqraft.replicated.store import entries, gaps, timers
 from zmqraft.replicated.store.catalog import Catalog, Target
 from zmqraft.replicated.store.codec import Versioning
+from zmqraft.replicated.store.kernel import pack_tuple
 from zmqraft.replicated.store.records import EMPTY, Space, Store, WriteSet
-from zmqraft.replicated.store.schema import SCHEMAS, Age, age_of, read_schema
+from zmqraft.replicated.store.schema import SCHEMAS, Age, Definition, age_of, read_schema
 from zmqraft.replicated.store.transaction import Context, Transaction
 from zmqraft.server.config.settings import ObjectLimits
 
@@ -74,6 +73,10 @@ _SUSPICION_FACTOR: Final = 10
 _ENTRY_ID_SIZE: Final = 8
 #: The caller of timers and migrations.
 _CLUSTER: Final = Caller("", "", KeyRole.PEER)
+#: The spaces that determine when a timer or a lease is due.
+_SCHEDULES: Final = (timers.SCHEDULE, timers.ENDED, timers.RETRYING, timers.EXPIRY)
+#: Consecutive calls form a series if they differ only in their arguments.
+_all_but_arguments, _arguments = itemgetter(0, 1, 3), itemgetter(2)
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,13 +139,13 @@ def outdated_leader(services: Services, name: str) -> str:
     return f"the code of the leader, {services.peer_id}, is older than the data of {root}; deploy the new one"
 
 
-def _fire(timer_id: int, transaction: Transaction, path: str, method: Callable[..., Any], arguments: bytes) -> Any:
+def _fire(transaction: Transaction, timer_id: int, target: Target, arguments: bytes) -> Any:
     transaction.cancel_timer(timer_id)
     try:
-        return transaction.invoke(path, method, arguments)
+        return transaction.invoke(target, arguments)
     except TypeError:
         try:
-            inspect.signature(method).bind(None, **transaction.scope.decode_arguments(arguments))
+            inspect.signature(target.function).bind(None, **transaction.scope.decode_arguments(arguments))
         except TypeError as error:
             raise SchemaError(f"the parameters of the command have changed since the timer was set: {error}") from None
         raise
@@ -186,8 +189,8 @@ class Executor:
         # By object: its migration, and the next step.
         self._migrations: dict[str, tuple[migration.Migration, migration.Step]] = {}
         self._ages: dict[str, Age] = {}
-        # By name: the commands that certainly have no `_obstacle`.
-        self._ready: dict[str, Target] = {}
+        # The names of the commands that certainly have no `_obstacle`.
+        self._ready: set[str] = set()
         self._reviewed_members: Sequence[str] | None = None
         # The members that were alive at the last planning, and when to plan the upgrades that wait again.
         self._alive: Collection[str] = ()
@@ -198,6 +201,9 @@ class Executor:
         # By command: until when its timers get a short time limit.
         self._suspect_until: dict[str, float] = {}
         self._sweep_at = self._tick_at = -math.inf
+        # When `_maintain` is due, by each clock. This holds for as long as the spaces of `_SCHEDULES` are these.
+        self._due_at = self._due_time_us = self._due_uptime_us = -math.inf
+        self._schedules: list[Space | None] = []
 
     @property
     def next_timer_us(self) -> float:
@@ -207,13 +213,17 @@ class Executor:
     @property
     def has_backlog(self) -> bool:
         """Whether the last round has left due timers or expired leases."""
-        expiry_us = timers.next_expiry_us(self._space(timers.EXPIRY))
-        return self.next_timer_us <= self._time_us or expiry_us <= self._uptime_us
+        return self._due_time_us <= self._time_us or self._due_uptime_us <= self._uptime_us
 
     def steps(self) -> Steps[None]:
         """Run forever. Raises SchemaError before code that does not fit the data has written anything."""
         services = self._services
         services.verify(self._store)
+        while not self._read_clock(now := services.now()):
+            yield now + _TICK_MIN
+        if (jump := gaps.jump(self._store, self._term, self._time_us)) is not None:
+            self._keep(jump, name=gaps.JUMP)
+        self._announce(services.peer_id, services.manifest)
         while True:
             now = services.now()
             # Set first, so that the other thread either sees the flag or has already reported its commit.
@@ -222,46 +232,61 @@ class Executor:
                 yield math.inf
                 continue
             self.is_paused = False
-            if (times := self._clock.read(self.members, now, services.wall_seconds())) is None:
-                yield now + _TICK_MIN
-            else:
-                self._time_us, self._uptime_us = times
-                yield from self._round(now)
-                if not self.inbox and not self._migrations:
-                    yield self._idle_until(now)
+            yield from self._round(now)
+            if not self.inbox and not self._migrations:
+                yield self._idle_until(now)
 
     def _round(self, now: float) -> Steps[None]:
+        """Propose at most one entry. Callers wait for it, so whatever is not due is skipped, or follows it."""
         services = self._services
-        if (jump := gaps.jump(self._store, self._term, self._time_us)) is not None:
-            self._keep(jump, name=gaps.JUMP)
-        if self._reviewed_members is None:
-            self._announce(services.peer_id, services.manifest)
-        yield from self._migrate()
+        if self._migrations or self._reviewed_members != self.members or now >= self._replan_at:
+            self._read_clock(now)
+            yield from self._migrate()
         while self.inbox:
             request = self.inbox.popleft()
             # The request may be newer than the last reading, and a lease must not start before it was requested.
-            times = self._clock.read(self.members, services.now(), services.wall_seconds())
-            self._time_us, self._uptime_us = times or (self._time_us, self._uptime_us)
-            self._responses.append((request, *(yield from self._handle(request))))
+            self._read_clock(started_at := services.now())
+            status, value = yield from self._handle(request, started_at)
+            self._responses.append((request, status, value))
             if self._size >= _ENTRY_SIZE or services.now() >= now + _ENTRY_SECONDS:
                 break
-        self._expire_leases()
-        yield from self._run_timers()
-        if now >= self._sweep_at:
-            writes = WriteSet(self._spaces)
-            if sessions.expire(writes, self._time_us, services.limits, _CHUNK):
-                self._sweep_at = now + min(_SWEEP_INTERVAL, services.limits.idempotency_ttl)
-            self._keep(writes)
+        if not self._responses:
+            self._read_clock(services.now())
+        is_due = now >= self._due_at or self._time_us >= self._due_time_us or self._uptime_us >= self._due_uptime_us
+        if is_due := is_due or self._schedules != [*map(self._spaces.get, _SCHEDULES)]:
+            yield from self._maintain(now)
         needs_tick = now >= self._tick_at and self._space(timers.LEASES).length
         if self._records or self._responses or self._successor is not None or needs_tick:
             self._seal()
             self._tick_at = now + min(max(now - self._clock.started_at, _TICK_MIN), _TICK_MAX)
+        if is_due:
+            self._schedule_maintenance()
+
+    def _read_clock(self, now: float) -> bool:
+        """Advance the clocks, and return whether the time is known. Once it is, it stays known."""
+        if (times := self._clock.read(self.members, now, self._services.wall_seconds())) is not None:
+            self._time_us, self._uptime_us = times
+        return times is not None
+
+    def _maintain(self, now: float) -> Steps[None]:
+        """Expire leases, run timers, and sweep sessions and idempotency keys, as far as they are due."""
+        self._expire_leases()
+        yield from self._run_timers()
+        if now >= self._sweep_at:
+            writes, limits = WriteSet(self._spaces), self._services.limits
+            if sessions.expire(writes, self._time_us, limits, _CHUNK):
+                self._sweep_at = now + min(_SWEEP_INTERVAL, limits.idempotency_ttl)
+            self._keep(writes)
+
+    def _schedule_maintenance(self) -> None:
+        self._schedules = [*map(self._spaces.get, _SCHEDULES)]
+        self._due_at = min(self._sweep_at, self._scheduler.poll_at)
+        self._due_time_us, self._due_uptime_us = self.next_timer_us, timers.next_expiry_us(self._space(timers.EXPIRY))
 
     def _idle_until(self, now: float) -> float:
-        deadline = min(self._sweep_at, self._scheduler.poll_at, now + (self.next_timer_us - self._time_us) / 1e6)
-        deadline = min(deadline, self._replan_at)
-        if (expiry := self._space(timers.EXPIRY)).length:
-            expires_at = now + (timers.next_expiry_us(expiry) - self._uptime_us) / 1e6
+        deadline = min(self._due_at, self._replan_at, now + (self._due_time_us - self._time_us) / 1e6)
+        if self._due_uptime_us < math.inf:
+            expires_at = now + (self._due_uptime_us - self._uptime_us) / 1e6
             deadline = min(deadline, expires_at, self._tick_at, now + UPTIME_STEP_MAX / 2)
         # The clocks count whole microseconds, so a shorter wait might not advance them.
         return deadline + 1e-5
@@ -271,20 +296,21 @@ class Executor:
     def _space(self, name: str) -> Space:
         return self._spaces.get(name, EMPTY)
 
-    def _context(self, caller: Caller, versioning: Versioning) -> Context:
-        times, is_admin = (self._time_us, self._uptime_us), caller.role >= KeyRole.ADMIN
-        return Context(*times, caller.key, caller.name, is_admin, versioning)
+    def _begin(self, definition: Definition, caller: Caller, versioning: Versioning) -> Transaction:
+        is_admin = caller.role >= KeyRole.ADMIN
+        context = Context(self._time_us, self._uptime_us, caller.key, caller.name, is_admin, versioning)
+        return Transaction(definition, self._spaces, context, self._revision + 1)
 
-    def _commit(self, writes: WriteSet, record: bytes | None) -> None:
+    def _commit(self, writes: WriteSet, record: bytes) -> None:
         self._spaces, self._revision = writes.spaces, writes.revision or self._revision
-        if record is not None:
+        if record:
             self._records.append(record)
             self._size += len(record)
 
     def _keep(self, writes: WriteSet, caller: str = "", name: str = "") -> None:
         """Commit the library's own writes."""
         if writes.writes:
-            self._commit(writes, msgpack.packb((writes.revision, caller, name, writes.writes)))
+            self._commit(writes, pack_tuple((writes.revision, caller, name, tuple(writes.writes))))
 
     def _seal(self) -> None:
         previous, entry_id = self._store, self._entry_ids.randbytes(_ENTRY_ID_SIZE)
@@ -298,7 +324,7 @@ class Executor:
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
-    def _handle(self, request: Request) -> Steps[tuple[Status, Any]]:
+    def _handle(self, request: Request, now: float) -> Steps[tuple[Status, Any]]:
         operation, owner = request.operation, request.caller.key
         if isinstance(operation, Announce):
             self._announce(operation.member_id, operation.manifest)
@@ -307,19 +333,19 @@ class Executor:
             return Status.OK, None
         if not isinstance(operation, Commands):
             session_id = self._services.random.randbytes(SESSION_ID_SIZE)
-            self._write_session(session_id, sessions.Session(owner))
+            self._write_session(session_id, (owner, 0, None))
             return Status.OK, session_id
-        session = sessions.read_session(self._space(sessions.SESSIONS), operation.session_id)
+        stored_owner, number, results = sessions.read_session(self._spaces, operation.session_id)
         # A lower number is a delayed copy of a batch whose response nobody awaits.
-        if session is None or session.owner != owner or operation.number < session.number:
+        if stored_owner != owner or operation.number < number:
             return Status.SESSION_EXPIRED, None
-        if operation.number == session.number:
-            return Status.OK, session.results
-        if self._services.now() > request.expires_at:
+        if operation.number == number:
+            return Status.OK, results
+        if now > request.expires_at:
             results = [SKIPPED] * len(operation.calls)
         else:
-            results = yield from self._run_batch(operation, request.caller)
-        self._write_session(operation.session_id, sessions.Session(owner, operation.number, results))
+            results = yield from self._run_batch(operation.calls, request.caller, now + _SLICE_SECONDS)
+        self._write_session(operation.session_id, (owner, operation.number, tuple(results)))
         return Status.OK, results
 
     def _write_session(self, session_id: bytes, session: sessions.Session) -> None:
@@ -327,50 +353,34 @@ class Executor:
         sessions.write_session(writes, session_id, session, self._time_us, self._services.limits)
         self._keep(writes)
 
-    def _run_batch(self, batch: Commands, caller: Caller) -> Steps[list[bytes]]:
+    def _run_batch(self, batch: list[Invocation], caller: Caller, deadline: float) -> Steps[list[bytes]]:
         results: list[bytes] = []
-        now = self._services.now
-        deadline, capacity = now() + _SLICE_SECONDS, self._size + BATCH_SIZE
-        for (name, key, code), group in groupby(batch.calls, itemgetter(0, 1, 3)):
-            calls = [call[2] for call in group]
+        services, capacity = self._services, self._size + BATCH_SIZE
+        for (name, key, code), group in groupby(batch, _all_but_arguments):
+            calls = [*map(_arguments, group)]
             while calls:
-                if results and (self._size >= capacity or now() >= deadline):
-                    return results + [SKIPPED] * (len(batch.calls) - len(results))
-                if len(calls) > 1 and key is None and name in self._ready:
-                    new = yield from self._run_series(name, calls, caller, code, deadline, capacity - self._size)
+                if results and (self._size >= capacity or services.now() >= deadline):
+                    return results + [SKIPPED] * (len(batch) - len(results))
+                if isinstance(first := self._admit(name, key, calls[0], caller, code), bytes):
+                    new = [first]
                 else:
-                    new = [(yield from self._call(name, key, calls[0], caller, code))]
+                    # Further calls with the same idempotency key are retries.
+                    series = Series(name, services.catalog.commands[name], calls if key is None else calls[:1])
+                    limits = deadline, capacity - self._size
+                    new, record, last = yield from services.invoker.transact_series(series, first, *limits)
+                    if last is not None:
+                        self._commit(last, record)
+                        if key is not None:
+                            self._remember(key, name, new[0])
                 results += new
                 capacity -= sum(map(len, new))
-                del calls[: len(new)]
+                calls = calls[len(new) :]
         return results
 
-    def _run_series(
-        self, name: str, calls: list[bytes], caller: Caller, code: bytes, deadline: float, size_max: int
-    ) -> Steps[list[bytes]]:
-        """Run at least the first of several calls of a command, and return their results."""
-        target = self._ready[name]
-        if isinstance(first := self._begin(target, caller, code), Outcome):
-            return [first.result]
-        outcomes, last = yield from self._services.invoker.transact_series(
-            name, target, first, tuple(calls), deadline, size_max
-        )
-        if last is not None:
-            self._commit(last, None)
-        records = [outcome.record for outcome in outcomes if outcome.record is not None]
-        self._records += records
-        self._size += sum(map(len, records))
-        return [outcome.result for outcome in outcomes]
-
-    def _begin(self, target: Target, caller: Caller, code: bytes) -> Transaction | Outcome:
-        """Return a new transaction, or the refusal of a caller whose ``code`` is older than the data."""
-        try:
-            context = self._context(caller, target.definition.versioning(self._spaces, code))
-        except SchemaError as error:
-            return Outcome(refusal(error), str(error))
-        return Transaction(target.definition, self._spaces, context, self._revision + 1)
-
-    def _call(self, name: str, key: bytes | None, arguments: bytes, caller: Caller, code: bytes) -> Steps[bytes]:
+    def _admit(
+        self, name: str, key: bytes | None, arguments: bytes, caller: Caller, code: bytes
+    ) -> Transaction | bytes:
+        """Return the transaction for a call, or its result if no command must run. ``code`` describes the caller."""
         if key is not None:
             try:
                 result = sessions.recall(self._spaces, key, name, code, self._services.limits)
@@ -380,35 +390,22 @@ class Executor:
                 return result
         if name == DROP:
             return self._drop(arguments.decode(errors="replace"), caller)
-        outcome = yield from self._run_command(name, arguments, caller, None, code)
-        if key is not None and outcome.error is None:
-            writes = WriteSet(self._spaces)
-            sessions.remember(writes, key, name, outcome.result, self._time_us)
-            self._keep(writes)
-        return outcome.result
-
-    def _run_command(
-        self, name: str, arguments: bytes, caller: Caller, timer_id: int | None, code: bytes = b""
-    ) -> Steps[Outcome]:
-        services = self._services
-        target = services.catalog.commands.get(name)
+        target = self._services.catalog.commands.get(name)
         if name not in self._ready and (obstacle := self._obstacle(name, target)) is not None:
             return obstacle
         assert target is not None
-        if isinstance(transaction := self._begin(target, caller, code), Outcome):
-            return transaction
-        function = Transaction.invoke if timer_id is None else partial(_fire, timer_id)
-        args = (target.path, target.function, arguments)
-        is_suspect = timer_id is not None and services.now() < self._suspect_until.get(name, -math.inf)
-        outcome = yield from services.invoker.transact(name, transaction, function, args, is_suspect=is_suspect)
-        if outcome.error is None:
-            self._commit(transaction, outcome.record)
-        elif outcome.is_aborted and timer_id is not None and not is_suspect:
-            self._suspect_until[name] = services.now() + _SUSPICION_FACTOR * services.limits.command_timeout
-        return outcome
+        try:
+            return self._begin(target.definition, caller, target.definition.versioning(self._spaces, code))
+        except SchemaError as error:
+            return refusal(error)
 
-    def _obstacle(self, name: str, target: Target | None) -> Outcome | None:
-        """Return the outcome of a command that this code must not run now, or None if it may."""
+    def _remember(self, key: bytes, name: str, result: bytes) -> None:
+        writes = WriteSet(self._spaces)
+        sessions.remember(writes, key, name, result, self._time_us)
+        self._keep(writes)
+
+    def _obstacle(self, name: str, target: Target | None) -> bytes | None:
+        """Return the result of a command that this code must not run now, or None if it may."""
         services, root = self._services, name.partition(".")[0]
         is_temporary = False
         if target is None:
@@ -416,7 +413,7 @@ class Executor:
         elif self._ages[root] is Age.OLDER:
             reason = outdated_leader(services, name)
         elif root in self._migrations and self._migrations[root][1].is_blocking:
-            return Outcome(POSTPONED + (reason := f"{root} is being migrated").encode(), reason)
+            return POSTPONED + f"{root} is being migrated".encode()
         elif self._ages[root] is Age.SAME:
             return None
         elif root in self.failures:
@@ -430,9 +427,9 @@ class Executor:
         elif manifests.successor(self._spaces, name, services.peer_id, self._clock.awaited(self.members, now)):
             is_temporary = True
         if is_temporary:
-            return Outcome(POSTPONED + reason.encode(), reason)
+            return POSTPONED + reason.encode()
         error_class = CommandError if root in self.failures and target is not None else SchemaError
-        return Outcome(refusal(error_class(f"the call was not run: {reason}")), reason)
+        return refusal(error_class(f"the call was not run: {reason}"))
 
     def _drop(self, name: str, caller: Caller) -> bytes:
         if caller.role < KeyRole.ADMIN:
@@ -475,7 +472,7 @@ class Executor:
             assert timer is not None
             name, target = timer.name, self._services.catalog.commands.get(timer.name)
             if name not in self._ready and name not in missing and (obstacle := self._obstacle(name, target)):
-                if target is not None or obstacle.result.startswith(POSTPONED):
+                if target is not None or obstacle.startswith(POSTPONED):
                     scheduler.pause(queue, name, now())
                     return
                 missing.add(name)
@@ -490,10 +487,16 @@ class Executor:
                 return
 
     def _run_timer(self, timer_id: int, timer: timers.TimerRecord) -> Steps[None]:
-        is_suspect = self._services.now() < self._suspect_until.get(timer.name, -math.inf)
-        outcome = yield from self._run_command(timer.name, timer.arguments, _CLUSTER, timer_id)
+        services, name = self._services, timer.name
+        target, is_suspect = services.catalog.commands[name], services.now() < self._suspect_until.get(name, -math.inf)
+        transaction = self._begin(target.definition, _CLUSTER, target.definition.versioning(self._spaces))
+        args = (timer_id, target, timer.arguments)
+        outcome = yield from services.invoker.transact(name, transaction, _fire, args, is_suspect=is_suspect)
         if outcome.error is None:
+            self._commit(transaction, outcome.record)
             return
+        if outcome.is_aborted and not is_suspect:
+            self._suspect_until[name] = services.now() + _SUSPICION_FACTOR * services.limits.command_timeout
         if outcome.is_mismatch:
             self._keep_waiting(timer_id, timer.name, outcome.error, outcome.summary)
             return
@@ -534,12 +537,11 @@ class Executor:
         if self._reviewed_members != (members := self.members):
             self._reviewed_members = members
             self._plan([name for name in definitions if name not in self._migrations], members)
-        elif self._replan_at < math.inf and services.now() >= self._replan_at:
+        elif services.now() >= self._replan_at:
             self._plan(self._waiting_upgrades(), members)
         for name, (steps, step) in sorted(self._migrations.items()):
             versioning = replace(definitions[name].versioning(self._spaces), is_upgrade=step.is_upgrade)
-            context = self._context(_CLUSTER, versioning)
-            transaction = Transaction(definitions[name], self._spaces, context, self._revision + 1)
+            transaction = self._begin(definitions[name], _CLUSTER, versioning)
             outcome = yield from services.invoker.transact(step.name, transaction, step.function, is_bulk=True)
             if outcome.error is None:
                 self._commit(transaction, outcome.record)
@@ -571,8 +573,8 @@ class Executor:
             self._migrations[name] = (steps, steps.send(is_ok))
         except StopIteration:
             self._migrations.pop(name, None)
-        if self._ages[name] is Age.SAME and name not in self._migrations:
-            commands = self._services.catalog.commands
-            self._ready |= {key: target for key, target in commands.items() if target.definition is definition}
-        else:
-            self._ready = {key: target for key, target in self._ready.items() if target.definition is not definition}
+        commands = {key for key, target in self._services.catalog.commands.items() if target.definition is definition}
+        is_ready = self._ages[name] is Age.SAME and name not in self._migrations
+        self._ready = self._ready | commands if is_ready else self._ready - commands
+        # Timers may have been paused for this.
+        self._due_at = -math.inf

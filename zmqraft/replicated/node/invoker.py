@@ -54,7 +54,7 @@ class Outcome:
     #: Why the call has failed, or None.
     error: str | None = None
     #: The transaction as the log records it, unless it has no writes.
-    record: bytes | None = None
+    record: bytes = b""
     #: For an exception, its class and place. The status shows this, because a message may quote application data.
     exception: str | None = None
     is_bug: bool = False
@@ -81,6 +81,41 @@ class _Counters:
     aborted: int = 0
     slow: int = 0
     seconds: float = 0.0
+
+
+class Series:
+    """Consecutive calls of one method, which run in a single job, because that costs less than a job for each.
+
+    Each call has a source: its own transaction, or a view. A series ends early after a failure, at its deadline, or
+    once it has enough bytes. So only its last call can fail, be slow or be aborted.
+    """
+
+    __slots__ = ("calls", "name", "progress", "records", "results", "target")
+
+    #: One value, because an abandoned thread may replace it at any time: the number of finished calls, the source of
+    #: the last of them, that of the running call, and its start.
+    progress: tuple[int, Any, Any, float]
+
+    def __init__(self, name: str, target: Target, calls: Sequence[bytes]) -> None:
+        self.name = name
+        self.target = target
+        #: The arguments of each call.
+        self.calls = calls
+        self.results: list[bytes] = []
+        self.records: list[bytes] = []
+
+    def run(self, call: Callable[..., Outcome], now: Callable[[], float], deadline: float, size_max: int) -> Outcome:
+        """Run ``call(source, target, arguments)`` at least once, and return the last outcome."""
+        source, count = self.progress[2], 0
+        while True:
+            outcome = call(source, self.target, self.calls[count])
+            count, size_max = count + 1, size_max - len(outcome.result) - len(outcome.record)
+            if outcome.error is not None or count == len(self.calls) or size_max <= 0 or (at := now()) >= deadline:
+                return outcome
+            self.results.append(outcome.result)
+            self.records.append(outcome.record)
+            following = source.successor()
+            self.progress, source = (count, source, following, at), following
 
 
 class Invoker:
@@ -123,80 +158,62 @@ class Invoker:
         timeout = limits.upgrade_timeout if is_bulk else limits.command_timeout
         if is_suspect:
             timeout = min(timeout, _SUSPECT_TIMEOUT)
-        started_at, job = now(), partial(self._run_transaction, name, transaction, function, args, is_bulk)
+        started_at, job = now(), partial(self._run_transaction, name, is_bulk, function, transaction, *args)
         if transaction.context.versioning.is_upgrade:
             job = partial(_without_collector, transaction, job, 2 * timeout)
         ending = yield Job(job, timeout)
-        return self._conclude(name, transaction, ending, now() - started_at, is_bulk, is_suspect)
-
-    def transact_series(
-        self, name: str, target: Target, first: Transaction, calls: Sequence[bytes], deadline: float, size_max: int
-    ) -> Steps[tuple[list[Outcome], Transaction | None]]:
-        """Run calls of one command in a single job, which costs less than a job for each. ``calls`` are the arguments.
-
-        Each transaction continues from the previous one. The series ends early after a failure, at the deadline, or
-        once its records and results have ``size_max`` bytes. So only its last call can fail, be slow or be aborted.
-
-        Returns:
-            The outcomes of the calls that were run, and the last transaction that has succeeded.
-        """
-        now, outcomes = self._now, list[Outcome]()
-        started_at = now()
-        deadline = min(deadline, started_at + _SERIES_SECONDS)
-        # One value, because an abandoned thread may replace it at any time: the number of finished calls, the last of
-        # their transactions, the running one, and its start.
-        progress: tuple[int, Transaction | None, Transaction, float] = (0, None, first, started_at)
-
-        def run() -> Outcome:
-            nonlocal progress
-            (definition, path, method), invoke, context = target, Transaction.invoke, first.context
-            transaction, count, size = first, 0, 0
-            while True:
-                outcome = self._run_transaction(name, transaction, invoke, (path, method, calls[count]), False)
-                count, size = count + 1, size + len(outcome.result) + len(outcome.record or b"")
-                if outcome.error is not None or count == len(calls) or size >= size_max or (at := now()) >= deadline:
-                    return outcome
-                transaction.close()
-                outcomes.append(outcome)
-                following = Transaction(definition, transaction.spaces, context, transaction.revision + 1)
-                progress, transaction = (count, transaction, following, at), following
-
-        ending = yield Job(run, self._limits.command_timeout + _SERIES_SECONDS)
-        count, previous, last, last_started_at = progress
-        outcome = self._conclude(name, last, ending, now() - last_started_at, False, False)
-        self._counters[name].calls += count
-        self._counters[name].seconds += last_started_at - started_at
-        return [*outcomes[:count], outcome], last if outcome.error is None else previous
-
-    def _conclude(
-        self,
-        name: str,
-        transaction: Transaction,
-        ending: Outcome | Aborted,
-        seconds: float,
-        is_bulk: bool,
-        is_suspect: bool,
-    ) -> Outcome:
-        if seconds >= _SLOW_SECONDS and not is_bulk and name not in self._causes:
-            self._explain(name, transaction, seconds)
-        # The thread of an aborted upgrade is still releasing its values.
-        if not transaction.context.versioning.is_upgrade:
-            transaction.close()
+        self._conclude(name, transaction, seconds := now() - started_at, is_bulk)
         if is_suspect and isinstance(ending, Aborted):
             message = f"{name} was aborted early, because it has recently exceeded ObjectLimits.command_timeout"
             ending = Outcome(refusal(CommandError(message)), message)
         return self._account(name, ending, seconds, "upgrade_timeout" if is_bulk else "command_timeout")
 
-    def query(self, name: str, target: Target, view: View, arguments: bytes, code: bytes) -> Steps[Outcome]:
-        """Run a query. ``code`` describes the caller."""
-        started_at = self._now()
-        ending = yield Job(partial(self._run_query, name, target, view, arguments, code), self._limits.command_timeout)
-        return self._account(name, ending, self._now() - started_at, "command_timeout")
+    def transact_series(
+        self, series: Series, first: Transaction, deadline: float, size_max: int
+    ) -> Steps[tuple[list[bytes], bytes, Transaction | None]]:
+        """Run calls of a command until the deadline, or until their records and results have ``size_max`` bytes.
+
+        Returns:
+            The results of the calls that were run, their records, and the last transaction that has succeeded.
+        """
+        name, started_at = series.name, self._now()
+        call = partial(self._run_transaction, name, False, Transaction.invoke)
+        ending = yield self._start(series, call, first, started_at, deadline, size_max)
+        count, previous, last, last_started_at = series.progress
+        self._conclude(name, last, seconds := self._now() - last_started_at, False)
+        outcome = self._account(name, ending, seconds, "command_timeout", count, last_started_at - started_at)
+        results, record = [*series.results[:count], outcome.result], b"".join([*series.records[:count], outcome.record])
+        return results, record, last if outcome.error is None else previous
+
+    def query_series(
+        self, series: Series, view: View, code: bytes, deadline: float, size_max: int
+    ) -> Steps[list[bytes]]:
+        """Run calls of a query like `transact_series`, and return their results. ``code`` describes the caller."""
+        name, started_at = series.name, self._now()
+        ending = yield self._start(series, partial(self._run_query, name, code), view, started_at, deadline, size_max)
+        count, _, _, last_started_at = series.progress
+        seconds = self._now() - last_started_at
+        outcome = self._account(name, ending, seconds, "command_timeout", count, last_started_at - started_at)
+        return [*series.results[:count], outcome.result]
+
+    def _start(
+        self, series: Series, call: Callable[..., Outcome], source: object, now: float, deadline: float, size_max: int
+    ) -> Job:
+        series.progress = (0, None, source, now)
+        run = partial(series.run, call, self._now, min(deadline, now + _SERIES_SECONDS), size_max)
+        return Job(run, self._limits.command_timeout + _SERIES_SECONDS)
+
+    def _conclude(self, name: str, transaction: Transaction, seconds: float, is_bulk: bool) -> None:
+        if seconds >= _SLOW_SECONDS and not is_bulk and name not in self._causes:
+            self._explain(name, transaction, seconds)
+        # The thread of an aborted upgrade is still releasing its values.
+        if not transaction.context.versioning.is_upgrade:
+            transaction.close()
 
     def _run_transaction(
-        self, name: str, transaction: Transaction, function: Callable[..., Any], args: tuple[Any, ...], is_bulk: bool
+        self, name: str, is_bulk: bool, function: Callable[..., Any], transaction: Transaction, *args: Any
     ) -> Outcome:
-        codec, size_max = transaction.definition.codec, self._limits.upgrade_size if is_bulk else SIZE_MAX
+        size_max = self._limits.upgrade_size if is_bulk else SIZE_MAX
         try:
             value = transaction.run(function, args)
             if transaction.failure is not None:
@@ -212,27 +229,32 @@ class Invoker:
                 remedy = "raise ObjectLimits.upgrade_size" if is_bulk else "split the work into several commands"
                 raise CommandError(f"{name} would write {size} bytes, but the limit is {size_max}; {remedy}")
         except BaseException as error:
-            return self._failure(name, codec, transaction.scope, error)
+            return self._failure(name, transaction.definition.codec, transaction.scope, error)
         return Outcome(result, None, record)
 
-    def _run_query(self, name: str, target: Target, view: View, arguments: bytes, code: bytes) -> Outcome:
-        definition, path, function = target
-        codec, scope, running.source = definition.codec, None, view
+    def _run_query(self, name: str, code: bytes, view: View, target: Target, arguments: bytes) -> Outcome:
+        scope, running.source = None, view
         try:
             with view.querying() as pin:
-                reader = view.reader(path, pin.store.spaces, code)
+                reader = pin.open(target.definition, code)
                 try:
-                    value = as_result(function(view.instance(path), **reader.scope.decode_arguments(arguments)))
+                    instance = view.instance(target.path)
+                    value = as_result(target.function(instance, **reader.scope.decode_arguments(arguments)))
                 finally:
                     scope = reader.scope
             return Outcome(_encode_result(scope, name, value))
         except BaseException as error:
-            return self._failure(name, codec, scope, error)
+            return self._failure(name, target.definition.codec, scope, error)
         finally:
             running.source = None
 
-    def _account(self, name: str, ending: Outcome | Aborted, seconds: float, limit: str) -> Outcome:
-        """Count a job that has ended, and return its outcome. ``limit`` is the name of its time limit."""
+    def _account(
+        self, name: str, ending: Outcome | Aborted, seconds: float, limit: str, count: int = 0, earlier: float = 0.0
+    ) -> Outcome:
+        """Count a job that has ended, and return its outcome. ``limit`` is the name of its time limit.
+
+        In a series, ``count`` calls have preceded the last one, and have taken ``earlier`` seconds.
+        """
         if isinstance(ending, Aborted):
             timeout = getattr(self._limits, limit)
             message = f"{name} was aborted after {timeout:g} s (ObjectLimits.{limit}), and nothing was changed"
@@ -241,8 +263,8 @@ class Invoker:
         # The steps of a migration may be slow, and their failures are reported separately.
         if limit == "command_timeout":
             counters = self._counters.get(name) or self._counters.setdefault(name, _Counters())
-            counters.calls += 1
-            counters.seconds += seconds
+            counters.calls += count + 1
+            counters.seconds += earlier + seconds
             if ending.error is not None or seconds >= _SLOW_SECONDS:
                 self._count_incident(name, counters, ending, seconds)
         return ending
@@ -268,7 +290,7 @@ class Invoker:
             return self._describe(name, codec, scope, error)
         except BaseException:
             message = f"{name} raised {type(error).__name__}, whose details cannot be read"
-            return Outcome(refusal(CommandError(message)), message, None, type(error).__name__)
+            return Outcome(refusal(CommandError(message)), message, b"", type(error).__name__)
 
     def _describe(self, name: str, codec: Codec, scope: Scope | None, error: BaseException) -> Outcome:
         frames = [
@@ -287,7 +309,7 @@ class Invoker:
         is_bug = isinstance(error, _BUGS) and not _is_deliberate(error.__traceback__)
         is_mismatch = isinstance(error, (DecodeError, SchemaError))
         return Outcome(
-            RAISED + codec.encode_error(error, scope), text, None, type(error).__name__ + place, is_bug, is_mismatch
+            RAISED + codec.encode_error(error, scope), text, b"", type(error).__name__ + place, is_bug, is_mismatch
         )
 
     def _explain(self, name: str, transaction: Transaction, seconds: float) -> None:

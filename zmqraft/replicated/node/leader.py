@@ -10,6 +10,8 @@ import math
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from itertools import groupby
+from operator import itemgetter
 from typing import Any, Final
 
 from zmqraft.errors import DiskFullError, SchemaError
@@ -17,6 +19,7 @@ from zmqraft.protocol.packing import pack
 from zmqraft.replicated.node import manifests
 from zmqraft.replicated.node.clock import LeaderClock
 from zmqraft.replicated.node.executor import Executor, Proposal, Request, Services, missing_method, outdated_leader
+from zmqraft.replicated.node.invoker import Series
 from zmqraft.replicated.node.messages import (
     BATCH_SIZE,
     POSTPONED,
@@ -325,26 +328,28 @@ class Leader:
             self._respond(request, Response(Status.OK, [RETURNED] * len(queries.calls), self._state.position))
 
     def _run_queries(self, queries: Queries, state: State, expires_at: float) -> Steps[Response]:
-        services, results, size = self._services, list[bytes](), 0
-        if services.now() > expires_at:
+        services, size, now = self._services, 0, self._services.now()
+        if now > expires_at:
             return Response(Status.OK, [SKIPPED] * len(queries.calls), state.position)
-        view = View(services.catalog, lambda: state.store, services.wall_seconds)
-        # The state is fixed, so a run of calls to one method needs only one check of its version.
-        deadline, checked = services.now() + _SLICE_SECONDS, None
-        for name, _, arguments, code in queries.calls:
-            if not name:
-                result = RETURNED
-            elif results and (size >= BATCH_SIZE or services.now() >= deadline):
-                result = SKIPPED
-            elif (target := services.catalog.queries.get(name)) is None:
-                result = self._hand_over_query(name, state, SchemaError(missing_method(services, name, "query")))
-            elif target is not checked and target.definition.is_outdated(state.store.spaces):
-                result = self._hand_over_query(name, state, SchemaError(outdated_leader(services, name)))
-            else:
-                checked = target
-                result = (yield from services.invoker.query(name, target, view, arguments, code)).result
-            results.append(result)
-            size += len(result)
+        results: list[bytes] = []
+        view, deadline = View(services.catalog, lambda: state.store, services.wall_seconds), now + _SLICE_SECONDS
+        for (name, code), group in groupby(queries.calls, itemgetter(0, 3)):
+            calls = [call[2] for call in group]
+            while calls:
+                if not name:
+                    new = [RETURNED] * len(calls)
+                elif results and (size >= BATCH_SIZE or services.now() >= deadline):
+                    new = [SKIPPED] * len(calls)
+                elif (target := services.catalog.queries.get(name)) is None:
+                    new = [self._hand_over_query(name, state, SchemaError(missing_method(services, name, "query")))]
+                elif target.definition.is_outdated(state.store.spaces):
+                    new = [self._hand_over_query(name, state, SchemaError(outdated_leader(services, name)))]
+                else:
+                    series = Series(name, target, calls)
+                    new = yield from services.invoker.query_series(series, view, code, deadline, BATCH_SIZE - size)
+                results += new
+                size += sum(map(len, new))
+                calls = calls[len(new) :]
         return Response(Status.OK, results, state.position)
 
     def _hand_over_query(self, name: str, state: State, error: SchemaError) -> bytes:

@@ -10,13 +10,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Any, Final, TypeAlias
 
 import msgpack
 
 from zmqraft.errors import DecodeError, IdempotencyKeyError, SchemaError
 from zmqraft.replicated.node.messages import KEY_SIZE, returned, split_returned
 from zmqraft.replicated.store.codec import DIGEST_SIZE, Census, defaults_for
+from zmqraft.replicated.store.kernel import pack_tuple, read_record
 from zmqraft.replicated.store.records import EMPTY, Space, WriteSet
 from zmqraft.replicated.store.schema import NO_SCHEMA, check_versions, decode_caller, read_schema
 from zmqraft.server.config.settings import ObjectLimits
@@ -32,30 +33,24 @@ _SESSIONS_SIZE_MAX: Final = 64 * 1024 * 1024
 #: When sessions exceed a quota, they are evicted down to this fraction of it.
 _EVICTION_TARGET: Final = 0.9
 
-
-class Session(NamedTuple):
-    """The latest batch of a session."""
-
-    #: The public key of the caller, or "" without keys.
-    owner: str
-    number: int = 0
-    results: list[bytes] | None = None
+#: The public key of the caller or "" without keys, and the number and the results of the latest batch.
+Session: TypeAlias = tuple[str, int, tuple[bytes, ...] | None]
 
 
 def _written_us(record: bytes | None) -> int:
     return int.from_bytes((record or b"")[:_TIME_SIZE])
 
 
-def read_session(sessions: Space, session_id: bytes) -> Session | None:
-    """Return a session, or None if it has expired."""
-    record = sessions.get(session_id)
-    return None if record is None else Session(*msgpack.unpackb(record[_TIME_SIZE:]))
+def read_session(spaces: Mapping[str, Space], session_id: bytes) -> Any:
+    """Return the fields of a `Session`. If it has expired, its owner is None."""
+    record = read_record(spaces.get(SESSIONS, EMPTY), session_id)
+    return (None, 0, None) if record is None else msgpack.unpackb(record[_TIME_SIZE:])
 
 
 def write_session(writes: WriteSet, session_id: bytes, session: Session, now_us: int, limits: ObjectLimits) -> None:
     """Store a session, and evict others if the sessions exceed a quota."""
-    writes.put(SESSIONS, session_id, now_us.to_bytes(_TIME_SIZE) + msgpack.packb(session))
-    if _usage(writes.space(SESSIONS), limits) > 1:
+    writes.put(SESSIONS, session_id, now_us.to_bytes(_TIME_SIZE) + pack_tuple(session))
+    if _usage(writes.spaces[SESSIONS], limits) > 1:
         for _, key in sorted((_written_us(record), key) for key, record in writes.space(SESSIONS).items()):
             if key != session_id and _usage(writes.space(SESSIONS), limits) > _EVICTION_TARGET:
                 writes.put(SESSIONS, key, None)

@@ -11,6 +11,7 @@ import msgpack
 
 from zmqraft.errors import DecodeError
 from zmqraft.replicated.store import tree
+from zmqraft.replicated.store.codec import Scope
 from zmqraft.replicated.store.codec.layout import OBJECT
 from zmqraft.replicated.store.keys import encode_key
 from zmqraft.replicated.store.objects import Replicated, attributes_of, bind, running
@@ -63,6 +64,16 @@ def write_record(space: _Space, key: bytes, data: bytes | None, revision: int) -
         length, size, checksum = length - 1, size - len(key) - len(old), checksum - crc32(old, seed)
     # The constructor of a NamedTuple would take as long as the rest of this function.
     return tuple.__new__(type(space), (records, order, next_number, length, size, checksum & _MASK, revision))
+
+
+def checksum_of(spaces: dict[str, Any]) -> int:
+    """Return the checksum of a store with these spaces."""
+    return sum([crc32(name.encode(), space.checksum) for name, space in spaces.items()]) & _MASK
+
+
+def pack_tuple(value: tuple[Any, ...]) -> bytes:
+    """Return ``msgpack.packb(value)``, for nested tuples of str, bytes, unsigned int, bool and None."""
+    return bytes(msgpack.packb(value))
 
 
 def simple_key(key: object) -> bytes | None:
@@ -185,7 +196,7 @@ class TransactionBase:
         self.writes: list[Any] = []
         self.definition = definition
         self.context = context
-        self.scope = definition.codec.scope(context.versioning)
+        self.scope = Scope(definition.codec, context.versioning)
         #: False once the command has ended or was aborted.
         self.is_open = True
         self.drafts: dict[str, Replicated] = {}
@@ -208,9 +219,15 @@ class TransactionBase:
         finally:
             running.source, self.is_open = None, False
 
-    def invoke(self, path: str, method: Callable[..., Any], arguments: bytes) -> Any:
-        """Call a method of the object at ``path`` with encoded arguments, and return its result. Pass this to `run`."""
-        return self._as_result(method(self.draft(path), **self.scope.decode_arguments(arguments)))
+    def invoke(self, target: Any, arguments: bytes) -> Any:
+        """Call a command with encoded arguments, and return its result. Pass this to `run`."""
+        # Only the compiled version gains from loading the tables of the target in advance.
+        return self._as_result(target.function(self.draft(target.path), **self.scope.decode_arguments(arguments)))
+
+    def successor(self) -> Self:
+        """Close the transaction, and return one that continues from it in the same context."""
+        self.close()
+        return type(self)(self.definition, self.spaces, self.context, self.revision + 1)
 
     def close(self) -> None:
         """End the transaction, even if its command is still running. ``spaces`` and ``writes`` stay valid."""
@@ -256,7 +273,7 @@ class TransactionBase:
 
     def pack(self, name: str) -> bytes:
         """Return the transaction as the log records it. ``name`` is that of its command."""
-        return bytes(msgpack.packb((self.revision, self.context.caller_name, name, self.writes)))
+        return pack_tuple((self.revision, self.context.caller_name, name, tuple(self.writes)))
 
     def _encode(self, value: Any, old: bytes | None, path: str, key: bytes | None) -> bytes:
         try:

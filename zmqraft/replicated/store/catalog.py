@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, TypeAlias
 from zmqraft.errors import shown
 from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.objects import Command, Method, Replicated, Timer, attributes_of, source_of
+from zmqraft.replicated.store.records import TABLE
 from zmqraft.replicated.store.schema import Definition
 from zmqraft.replicated.store.transaction import initial_state
 
@@ -22,6 +23,15 @@ class Target(NamedTuple):
     definition: Definition
     path: str
     function: Any
+    #: The attributes that start as a `Table`, and that the function mentions. A command loads them in advance, because
+    #: that is faster than a miss in `Replicated.__getattr__`.
+    tables: tuple[str, ...] = ()
+
+
+def _target(definition: Definition, path: str, function: Any) -> Target:
+    names = function.__code__.co_names if inspect.isfunction(function) else ()
+    tables = tuple(name for name in names if definition.initial_record(path, name.encode()) == TABLE)
+    return Target(definition, path, function, tables)
 
 
 def named(objects: Objects) -> dict[str, Replicated]:
@@ -78,7 +88,7 @@ class Catalog:
                 for attribute in dir(cls):
                     if isinstance(method := inspect.getattr_static(cls, attribute), Method):
                         targets = self.commands if isinstance(method, Command) else self.queries
-                        targets[f"{path}.{attribute}"] = Target(definition, path, method.function)
+                        targets[f"{path}.{attribute}"] = _target(definition, path, method.function)
 
     def _add_instances(self, path: str, instance: Replicated) -> dict[str, Replicated]:
         if source_of(instance) is not None:

@@ -8,9 +8,25 @@ from zmqraft._accel import EXTENSIONS
 from zmqraft.replicated.store._kernel import NUMBER_SIZE, SIZE_MAX, SPLICE_SIZE_MIN
 
 if TYPE_CHECKING or not EXTENSIONS:
-    from zmqraft.replicated.store._kernel import Items, TransactionBase, read_record, simple_key, write_record
+    from zmqraft.replicated.store._kernel import (
+        Items,
+        TransactionBase,
+        checksum_of,
+        pack_tuple,
+        read_record,
+        simple_key,
+        write_record,
+    )
 else:
-    from zmqraft._speedups.kernel import Items, TransactionBase, read_record, simple_key, write_record
+    from zmqraft._speedups.kernel import (
+        Items,
+        TransactionBase,
+        checksum_of,
+        pack_tuple,
+        read_record,
+        simple_key,
+        write_record,
+    )
 
 __all__ = [
     "NUMBER_SIZE",
@@ -18,6 +34,8 @@ __all__ = [
     "SPLICE_SIZE_MIN",
     "Items",
     "TransactionBase",
+    "checksum_of",
+    "pack_tuple",
     "read_record",
     "simple_key",
     "write_record",

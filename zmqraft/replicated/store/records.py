@@ -20,7 +20,7 @@ import msgpack
 
 from zmqraft.errors import CorruptionError
 from zmqraft.replicated.store import tree
-from zmqraft.replicated.store.kernel import NUMBER_SIZE, SPLICE_SIZE_MIN, read_record, write_record
+from zmqraft.replicated.store.kernel import NUMBER_SIZE, SPLICE_SIZE_MIN, checksum_of, read_record, write_record
 
 #: The records of attributes that have a space of their own. No encoded value starts with 0xc1.
 TABLE: Final = b"\xc1table"
@@ -173,7 +173,7 @@ class Store(NamedTuple):
     @property
     def checksum(self) -> int:
         """A checksum of all records, in constant time per space."""
-        return sum([crc32(name.encode(), space.checksum) for name, space in self.spaces.items()]) & _MASK
+        return checksum_of(self.spaces)
 
     @property
     def size(self) -> int:

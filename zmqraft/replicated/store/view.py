@@ -26,10 +26,12 @@ _SCALARS: Final = frozenset({str, int, float, bytes, bool, type(None)})
 class _Reader:
     """Decodes the records of one top-level object as read-only values, for as long as its schema stays the same."""
 
-    def __init__(self, view: View, definition: Definition, spaces: dict[str, Space], versioning: Versioning) -> None:
-        self.writable = view.writable
+    #: The space of the schemas that ``versioning`` is from.
+    schemas: Space | None = None
+
+    def __init__(self, view: View, definition: Definition, versioning: Versioning) -> None:
+        self.view = view
         self.definition = definition
-        self.schemas = spaces.get(SCHEMAS)
         self.versioning = versioning
         #: By path and name of a plain attribute: the last space that had its record, the record, and the value.
         self.attributes: dict[tuple[str, str], tuple[Space | None, bytes, Any]] = {}
@@ -38,13 +40,15 @@ class _Reader:
         decode = partial(self.definition.codec.decode, defaults=self.versioning.defaults, is_frozen=True)
         return decode_at(decode, data, path, key)
 
+    def writable(self, path: str, name: str) -> NoReturn:
+        self.view.writable(path, name)
+
 
 class _QueryReader(_Reader):
     """Decodes private copies for one query. A read-only value would have a subclass of its type."""
 
-    def __init__(self, view: View, definition: Definition, spaces: dict[str, Space], caller: bytes) -> None:
-        versioning = definition.versioning(spaces, caller, is_query=True)
-        _Reader.__init__(self, view, definition, spaces, versioning)
+    def __init__(self, view: View, definition: Definition, versioning: Versioning) -> None:
+        _Reader.__init__(self, view, definition, versioning)
         self.scope = Scope(definition.codec, versioning)
         #: False once the query has ended. It may have returned a collection, or an iterator.
         self.is_open = True
@@ -87,6 +91,14 @@ class _Pin:
             self.readers, self._is_query = enclosing.readers, False
         self._token = _pin.set(self)
         return self
+
+    def open(self, definition: Definition, caller: bytes = b"") -> _QueryReader:
+        """In a query, add the reader of an object. Raises the errors of `Definition.versioning`."""
+        assert self.view is not None
+        assert self.readers is not None
+        versioning = definition.versioning(self.store.spaces, caller, is_query=True)
+        reader = self.readers[definition.name] = _QueryReader(self.view, definition, versioning)
+        return reader
 
     def __exit__(self, error_class: object, *_: object) -> None:
         self.view = None
@@ -136,6 +148,10 @@ class View:
             self._instances[path] = bind(object.__new__(self._definition(path).classes[path]), self, path)
         return self._instances[path]
 
+    def successor(self) -> Self:
+        """Return the source for the next query of a series. Unlike a transaction, a view can be reused."""
+        return self
+
     def pinned(self) -> Store | None:
         """Return the store of the enclosing `reading` block, if any."""
         return None if (pin := _pin_of(self)) is None else pin.store
@@ -154,18 +170,18 @@ class View:
     def _definition(self, path: str) -> Definition:
         return self._definitions[path.partition(".")[0]]
 
-    def reader(self, path: str, spaces: dict[str, Space], caller: bytes = b"") -> Any:
+    def reader(self, path: str, spaces: dict[str, Space]) -> Any:
         """Return what decodes the records of an object. Raises the errors of `Definition.versioning`."""
         root = path.partition(".")[0]
         if (pin := _pin.get()) is not None and pin.view is not self:
             pin = _pin_of(self)
         if pin is not None and pin.readers is not None:
-            if root not in pin.readers:
-                pin.readers[root] = _QueryReader(self, self._definitions[root], spaces, caller)
-            return pin.readers[root]
+            return pin.readers.get(root) or pin.open(self._definitions[root])
         if (reader := self._readers.get(root)) is None or reader.schemas is not spaces.get(SCHEMAS):
             definition = self._definitions[root]
-            reader = self._readers[root] = _Reader(self, definition, spaces, definition.versioning(spaces))
+            reader = _Reader(self, definition, definition.versioning(spaces))
+            reader.schemas = spaces.get(SCHEMAS)
+            self._readers[root] = reader
         return reader
 
     # --- for instances and collections --------------------------------------------------------------------------------

@@ -286,12 +286,11 @@ class Scope(ScopeBase):
         }
         return without_fields(parse(data), omitted, self._codec.encode)
 
-    def encode_result(self, result: object) -> tuple[bytes, Defaults | None]:
-        """Encode a result. If it may lack fields that the caller has, also return their defaults."""
-        data = self._codec.encode(result, self._unknown)
+    def _defaults_of(self, result: object, data: bytes) -> Defaults | None:
+        """Return the defaults of the fields that an encoded result may lack."""
         carriers = () if self._mixed is None else self._mixed.carriers
         if not (carriers or self._versioning.is_mixed):
-            return data, None
+            return None
         defaults = defaults_for([data], self._versioning.defaults)
         # An instance that was neither read nor stored may be derived from one with unknown fields.
         unknown = self._unknown_values(carriers)
@@ -300,9 +299,9 @@ class Scope(ScopeBase):
             for name in unknown[shape] if id(value) not in written else ():
                 if self._field(shape, value, name) is None:
                     defaults[shape.name] = {**defaults.get(shape.name, {}), name: b""}
-        return data, defaults
+        return defaults
 
-    def finish(self, result: object = None, transaction: Any = None) -> None:
+    def _check_fields(self, result: object, transaction: Any) -> None:
         """Check that a transaction has lost no field that this code or the caller lacks.
 
         It may delete an instance with such a field, but not while it stores or returns one without that field. Nor may
@@ -311,8 +310,6 @@ class Scope(ScopeBase):
         Raises:
             SchemaError: A field would be lost, as after `dataclasses.replace`.
         """
-        if self._mixed is None and not self._versioning.is_mixed and not (self.unread and self._changed):
-            return
         filled = {} if self._mixed is None else self._mixed.filled
         for record in self.unread if self._changed else ():
             if filled or self._codec._other_layouts.search(record):

@@ -53,6 +53,8 @@ class ScopeBase:
     if TYPE_CHECKING:
 
         def _adapt(self, shape: Shape, names: list[str], parts: list[Any], is_frozen: bool) -> Any: ...
+        def _check_fields(self, result: object, transaction: Any) -> None: ...
+        def _defaults_of(self, result: object, data: bytes) -> Any: ...
         def _is_equivalent(self, old: bytes, new: bytes) -> bool: ...
         def _raise_decode_error(self, error: Exception) -> NoReturn: ...
         def _raise_encode_error(self, error: Exception, value: object) -> NoReturn: ...
@@ -109,6 +111,20 @@ class ScopeBase:
             return old
         self._changed.append(value)
         return new
+
+    def encode_result(self, result: object) -> tuple[bytes, Any]:
+        """Encode a result. If it may lack fields that the caller has, also return their defaults."""
+        try:
+            data = pack(result, self._registry, None, self._unknown)
+        except Exception as error:
+            self._raise_encode_error(error, result)
+        is_mixed = self._mixed is not None or self._versioning.is_mixed
+        return data, self._defaults_of(result, data) if is_mixed else None
+
+    def finish(self, result: object = None, transaction: Any = None) -> None:
+        """Check that a transaction has lost no field that this code or the caller lacks. Raises `SchemaError`."""
+        if self._mixed is not None or self._versioning.is_mixed or (self.unread and self._changed):
+            self._check_fields(result, transaction)
 
     def claim(self, container: object) -> bool:
         """Count a container as encoded, because its items are stored separately. Return False if it already was."""
