@@ -46,6 +46,7 @@ class Cluster(abc.ABC):
 
     Attributes:
         name: The name of the system in reports.
+        module: The module of its Python client.
         size: The number of servers.
         directory: The directory for data, configuration and logs, while running.
         ports: The client port of each server, while running.
@@ -53,10 +54,15 @@ class Cluster(abc.ABC):
     """
 
     name: str
+    module: str
     size = 3
     directory: Path
     ports: list[int]
     servers: Sequence[Process]
+
+    def __getstate__(self) -> dict[str, object]:
+        """Leave the processes behind, so that a worker can receive a running cluster and connect to it."""
+        return {name: value for name, value in vars(self).items() if name != "servers"}
 
     @abc.abstractmethod
     def create_servers(self) -> Sequence[Process]:

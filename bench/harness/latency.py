@@ -22,10 +22,15 @@ class Latencies(list[float]):
 
 def sequential_updates(client: ZmqRaftClient, done: Callable[[], bool]) -> Latencies:
     """Send updates of 128 bytes one at a time until ``done()``, and at least one."""
+    return sequential_calls(lambda: client.request_update(None, bytes(128)), done)
+
+
+def sequential_calls(call: Callable[[], object], done: Callable[[], bool]) -> Latencies:
+    """Repeat a blocking call until ``done()``, and at least once."""
     latencies = Latencies()
     while not latencies or not done():
         started = time.perf_counter()
-        client.request_update(None, bytes(128))
+        call()
         latencies.append((time.perf_counter() - started) * 1000)
     return latencies
 

@@ -4,28 +4,36 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
+import importlib
 import itertools
+import multiprocessing
 import os
 import signal
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from multiprocessing.connection import Connection
 from statistics import median
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from bench.harness.cluster import KEYS, BlockingConnect, Calls, Cluster, Connect
-from bench.harness.latency import after, concurrent_calls
+from bench.harness.latency import after, concurrent_calls, sequential_calls
 from bench.harness.processes import BenchError
+
+_T = TypeVar("_T")
 
 _TIMEOUT_S = 60.0
 #: The duration of the warm-up, as a fraction of the measurement.
 _WARM_UP = 0.2
+#: A new process is slow until it has copied the pages that it shares with its parent, and specialized its bytecode.
+_PROCESS_WARM_UP_WRITES = 30
 #: The interval between new writes after the leader is killed.
 _PROBE_INTERVAL_S = 0.02
 
 
-def over_keys(operation: Callable[[str], Awaitable[object]]) -> Callable[[], Awaitable[object]]:
+def over_keys(operation: Callable[[str], _T]) -> Callable[[], _T]:
     """Return a function that calls an operation with the next key."""
     keys = itertools.cycle(KEYS)
     return lambda: operation(next(keys))
@@ -47,10 +55,13 @@ async def _writable(connect: Connect) -> AsyncIterator[Calls]:
         yield calls
 
 
-async def _rate(call: Callable[[], Awaitable[object]], concurrency: int, seconds: float) -> float:
-    """Return the calls per second after a warm-up. Recording latencies would slow down the fastest clients."""
+async def _rate(calls: Sequence[Callable[[], Awaitable[object]]], seconds: float) -> float:
+    """Repeat each call in its own coroutine, and return the total calls per second after a warm-up.
 
-    async def repeat(deadline: float) -> int:
+    Recording latencies would slow down the fastest clients.
+    """
+
+    async def repeat(call: Callable[[], Awaitable[object]], deadline: float) -> int:
         count = 0
         while not count or time.perf_counter() < deadline:
             await call()
@@ -59,19 +70,49 @@ async def _rate(call: Callable[[], Awaitable[object]], concurrency: int, seconds
 
     for duration in (_WARM_UP * seconds, seconds):
         started = time.perf_counter()
-        counts = await asyncio.gather(*(repeat(started + duration) for _ in range(concurrency)))
+        counts = await asyncio.gather(*(repeat(call, started + duration) for call in calls))
     return sum(counts) / (time.perf_counter() - started)
 
 
 async def writes_per_s(connect: Connect, seconds: float, concurrency: int = 1000) -> float:
     async with _writable(connect) as calls:
-        return await _rate(over_keys(calls.put), concurrency, seconds)
+        return await _rate([over_keys(calls.put)] * concurrency, seconds)
+
+
+async def connection_writes_per_s(connect: Connect, seconds: float, connections: int) -> float:
+    """Write through several connections of this process, each with one call in flight."""
+    async with contextlib.AsyncExitStack() as stack:
+        clients = [await stack.enter_async_context(_writable(connect)) for _ in range(connections)]
+        return await _rate([over_keys(calls.put) for calls in clients], seconds)
+
+
+def process_writes_per_s(_: Connection, cluster: Cluster, server: int, seconds: float, processes: int) -> float:
+    """Write from several processes, each with one call in flight. Runs in a `Worker`, which forks them."""
+
+    async def write() -> None:
+        async with _writable(partial(cluster.client, server)) as calls:
+            for key in KEYS[:_PROCESS_WARM_UP_WRITES]:
+                await calls.put(key)
+            await asyncio.to_thread(barrier.wait, _TIMEOUT_S)
+            rates.put(await _rate([over_keys(calls.put)], seconds))
+            # Shutting down would take CPU time from the processes that are still measuring.
+            await asyncio.to_thread(barrier.wait, _TIMEOUT_S)
+
+    # Import the client once, instead of in every process.
+    importlib.import_module(cluster.module)
+    # Otherwise, the first full garbage collection in each process would copy all inherited memory.
+    gc.freeze()
+    context = multiprocessing.get_context("fork")
+    barrier, rates = context.Barrier(processes), context.Queue()
+    for _ in range(processes):
+        context.Process(target=lambda: asyncio.run(write())).start()
+    return sum(rates.get(timeout=2 * _TIMEOUT_S + seconds) for _ in range(processes))
 
 
 async def reads_per_s(connect: Connect, seconds: float, concurrency: int = 1000) -> float:
     async with _writable(connect) as calls:
         await asyncio.gather(*map(calls.put, KEYS))
-        return await _rate(over_keys(calls.get), concurrency, seconds)
+        return await _rate([over_keys(calls.get)] * concurrency, seconds)
 
 
 async def write_latency_ms(connect: Connect, seconds: float) -> float:
@@ -79,6 +120,11 @@ async def write_latency_ms(connect: Connect, seconds: float) -> float:
     async with _writable(connect) as calls:
         latencies, _ = await concurrent_calls(over_keys(calls.put), 1, seconds)
         return median(latencies)
+
+
+def blocking_latency_ms(put: Callable[[str], object], seconds: float) -> float:
+    """Return the median latency of sequential writes through a blocking API."""
+    return median(sequential_calls(over_keys(put), after(seconds)))
 
 
 async def lock_handoffs_per_s(connect: Connect, seconds: float, contenders: int = 8) -> float:
@@ -95,7 +141,7 @@ async def lock_handoffs_per_s(connect: Connect, seconds: float, contenders: int 
 
     async with contextlib.AsyncExitStack() as stack:
         idle = [await stack.enter_async_context(_writable(connect)) for _ in range(contenders)]
-        return await _rate(acquire, contenders, seconds)
+        return await _rate([acquire] * contenders, seconds)
 
 
 async def watch_delay_ms(connect: Connect, seconds: float, clients: int, watchers: int = 100) -> float:

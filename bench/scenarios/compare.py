@@ -29,6 +29,8 @@ SYSTEMS: dict[str, type[Cluster]] = {
     **{f"{each.name} {{}}": each for each in (Nats, Etcd, ZooKeeper, PySyncObj)},
 }
 CONCURRENCIES = (100, 1000)
+#: A latency above this multiple of the median of all systems does not set the scale of the chart.
+_OUTLIER_FACTOR = 5
 
 
 class Sample(NamedTuple):
@@ -98,21 +100,26 @@ def _table(results: dict[str, list[Sample]]) -> str:
 
 
 def _chart(results: dict[str, list[Sample]]) -> str:
-    """Return an SVG with two bar charts side by side. Both show rates, so that longer is better in both."""
-    top, row, bar_max = 52, 26, 190
+    """Return an SVG with two bar charts side by side: the throughput, and the latency of one write."""
+    top, row, bar_max = 52, 26, 180
 
-    def panel(left: int, title: str, rates: Sequence[float]) -> list[str]:
+    def panel(left: int, title: str, values: Sequence[float], pattern: str, scale: float) -> list[str]:
         parts = [svg_text(left, top - 8, title, "start")]
-        for number, (label, rate) in enumerate(zip(results, rates, strict=True)):
-            y, width = top + row * number, bar_max * rate / max(rates)
+        for number, (label, value) in enumerate(zip(results, values, strict=True)):
+            y, width = top + row * number, bar_max * min(value / scale, 1)
             color = COLORS[0] if label.startswith("zmqraft") else "#999"
             parts.append(f'<rect x="{left}" y="{y + 4}" width="{width:.1f}" height="{row - 8}" fill="{color}"/>')
-            parts.append(svg_text(left + width + 6, y + 17, f"{rate:,.0f}", "start"))
+            if value > scale:
+                parts.append(f'<path d="M{left + bar_max - 20} {y + 2}l-8 {row - 4}" stroke="white" stroke-width="5"/>')
+            parts.append(svg_text(left + width + 6, y + 17, pattern.format(value), "start"))
         return parts
 
-    concurrent = [median(each.per_s[1000] for each in samples) for samples in results.values()]
-    sequential = [1000 / median(each.latency_ms for each in samples) for samples in results.values()]
-    parts = [svg_text(400, 20, "Key-value writes per second from Python: three servers, 128-byte values")]
+    rates = [median(each.per_s[1000] for each in samples) for samples in results.values()]
+    latencies = [median(each.latency_ms for each in samples) for samples in results.values()]
+    # An outlier gets a broken bar, because on its scale all other bars would look alike.
+    latency_scale = 1.25 * max(each for each in latencies if each <= _OUTLIER_FACTOR * median(latencies))
+    parts = [svg_text(400, 20, "Key-value writes from Python: three servers, 128-byte values")]
     parts += [svg_text(260, top + row * number + 17, label, "end") for number, label in enumerate(results)]
-    parts += panel(270, "1,000 in flight", concurrent) + panel(545, "one at a time", sequential)
+    parts += panel(270, "1,000 in flight (higher is better)", rates, "{:,.0f}/s", max(rates))
+    parts += panel(540, "Latency of one write (lower is better)", latencies, "{:.2f} ms", latency_scale)
     return svg(800, top + row * len(results) + 10, parts)

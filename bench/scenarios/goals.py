@@ -1,14 +1,16 @@
 """The performance goals, most of them relative to another system. See docs/performance.md, "Goals".
 
-All clusters keep running, and each round measures one after the other. Every second round runs in reverse order, so
-that a drift in the speed of the machine affects both sides of a ratio alike.
+Each row has its own clusters, so its result does not depend on which other rows run. A round measures each figure of
+the row once. Every second round runs in reverse order, so that a drift in the speed of the machine affects both sides
+of a ratio alike.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
+import operator
 import time
-from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -19,18 +21,37 @@ import click
 
 from bench.harness import machine, workloads
 from bench.harness.cluster import Cluster, Workload
+from bench.harness.loadgen import Load, measure_for
 from bench.harness.options import docs_option, rounds_option, scenario, seconds_option
 from bench.harness.processes import Worker
 from bench.harness.report import DOCS, markdown_table, progress, replace_table
+from bench.harness.toolchain import missing_tools
 from bench.scenarios import transactions
-from bench.systems.third_party import BlockingEtcd, Etcd, Nats
-from bench.systems.zmqraft import EmbeddedKeyValue, KeyValueServer, ProxiedKeyValueServer, ZmqRaft
+from bench.systems.baseline import Baseline
+from bench.systems.third_party import BlockingEtcd, Etcd, Nats, ThirdParty
+from bench.systems.zmqraft import (
+    Applications,
+    EmbeddedKeyValue,
+    EncryptedKeyValueServer,
+    KeyValueServer,
+    ProxiedKeyValueServer,
+    ZmqRaft,
+)
 
 _FLAP_INTERVAL_S = 0.25
+#: The number of threads, connections or processes that each have one call in flight.
+_CALLERS = 32
+
+
+class _RawLog(ZmqRaft):
+    """zmqraft for the load generator, which must be compiled first."""
+
+    def missing_dependency(self) -> str | None:
+        return missing_tools()
 
 
 class Run:
-    """The clusters and the options of one run of the command."""
+    """The clusters and the options of one row."""
 
     def __init__(self, stack: contextlib.ExitStack, directory: Path, seconds: float) -> None:
         self.directory, self.seconds = directory, seconds
@@ -56,6 +77,11 @@ class Figure(NamedTuple):
     measure: Callable[[Run, type[Cluster]], float]
     #: "/s" for a rate, "ms" for a time, or "" for a count, which is summed over the rounds.
     unit: str
+    #: What it is called as the reference of a goal. The default is the name of the system.
+    label: str = ""
+
+    def __str__(self) -> str:
+        return self.label or self.system.name
 
 
 class Goal(NamedTuple):
@@ -65,8 +91,8 @@ class Goal(NamedTuple):
     row: str
     label: str
     ours: Figure
-    theirs: Figure | None = None
-    #: How many times as fast as ``theirs`` zmqraft must be or, without that, the upper limit of ``ours``.
+    reference: Figure | None = None
+    #: The limit of ``ours / reference`` or, without a reference, of ``ours``. It is a lower limit only for rates.
     target: float | None = None
 
 
@@ -75,9 +101,44 @@ def _drive(workload: Workload, run: Run, system: type[Cluster], *, on_follower: 
     return float(cluster.drive((cluster.leader() + on_follower) % cluster.size, workload, run.seconds))
 
 
+def _blocking_client_latency(run: Run, system: type[Cluster]) -> float:
+    cluster = run.cluster(system)
+    with cluster.blocking_put(cluster.leader())() as put:
+        return workloads.blocking_latency_ms(put, run.seconds)
+
+
+def _blocking_peer_latency(run: Run, system: type[Cluster], *, on_follower: bool = False) -> float:
+    cluster = run.cluster(system)
+    return float(cluster.peer_latency_ms((cluster.leader() + on_follower) % cluster.size, run.seconds))
+
+
+def _with_busy_leader(figure: Figure) -> Figure:
+    def measure(run: Run, system: type[Cluster]) -> float:
+        cluster = run.cluster(system)
+        with cluster.busy(leader := cluster.leader()):
+            latency_ms = figure.measure(run, system)
+        # After an election, an idle application would have served the writes.
+        return latency_ms if cluster.leader() == leader else math.inf
+
+    return Figure(figure.system, measure, figure.unit)
+
+
 def _threads(run: Run, system: type[Cluster]) -> float:
     cluster = run.cluster(system)
-    return run.in_worker(workloads.threaded_writes_per_s, cluster.blocking_put(cluster.leader()), run.seconds, 32)
+    return run.in_worker(workloads.threaded_writes_per_s, cluster.blocking_put(cluster.leader()), run.seconds, _CALLERS)
+
+
+def _connections(run: Run, system: type[Cluster]) -> float:
+    return _drive(partial(workloads.connection_writes_per_s, connections=_CALLERS), run, system)
+
+
+def _processes(run: Run, system: type[Cluster]) -> float:
+    cluster = run.cluster(system)
+    return run.in_worker(workloads.process_writes_per_s, cluster, cluster.leader(), run.seconds, _CALLERS)
+
+
+def _raw_updates(in_flight: int, run: Run, system: type[Cluster]) -> float:
+    return measure_for(run.cluster(system).measure, Load(in_flight), run.seconds).per_s
 
 
 def _failover(run: Run, system: type[Cluster]) -> float:
@@ -99,29 +160,51 @@ def _elections(run: Run, system: type[Any]) -> float:
 
 
 def _goals() -> list[Goal]:
-    client, peer, log = KeyValueServer, EmbeddedKeyValue, ZmqRaft
+    client, peer = KeyValueServer, EmbeddedKeyValue
 
-    def driven(workload: Workload, unit: str, **options: bool) -> Callable[[type[Cluster]], Figure]:
+    def driven(workload: Workload, unit: str, **options: bool) -> Callable[..., Figure]:
         return partial(Figure, measure=partial(_drive, workload, **options), unit=unit)
+
+    def rate(measure: Callable[..., float]) -> Callable[..., Figure]:
+        return partial(Figure, measure=measure, unit="/s")
 
     def cpu_time(function: Callable[..., float]) -> Figure:
         return Figure(peer, lambda run, _: run.in_worker(function), "ms")
 
+    def faster_than_both(row: str, label: str, figure: Callable[..., Figure], system: type[Cluster]) -> list[Goal]:
+        return [Goal(row, label, figure(system), figure(other), 1) for other in (Nats, Etcd)]
+
+    def raw_log(in_flight: int) -> Goal:
+        figure = rate(partial(_raw_updates, in_flight))
+        return Goal("log", f"raw updates, {in_flight:,} in flight", figure(_RawLog), figure(Baseline), 0.85)
+
+    latency = driven(workloads.write_latency_ms, "ms")
+    follower = Figure(Applications, partial(_blocking_peer_latency, on_follower=True), "ms")
+    blocking_client = Figure(Applications, _blocking_client_latency, "ms", "blocking `Client`")
+    idle_client = latency(Applications, label="idle")
+    idle_peer = Figure(Applications, _blocking_peer_latency, "ms", "idle")
+    with_keys, without_keys = latency(EncryptedKeyValueServer), latency(client, label="without keys")
     writes, reads = driven(workloads.writes_per_s, "/s"), driven(workloads.reads_per_s, "/s")
     follower_writes = driven(workloads.writes_per_s, "/s", on_follower=True)
-    latency, threads = driven(workloads.write_latency_ms, "ms"), partial(Figure, measure=_threads, unit="/s")
+    threads, connections, processes = map(rate, (_threads, _connections, _processes))
     locks = driven(workloads.lock_handoffs_per_s, "/s")
     one_client, many_clients = (driven(partial(workloads.watch_delay_ms, clients=count), "ms") for count in (1, 100))
     return [
+        *faster_than_both("latency", "one write through `Client`", latency, client),
+        *faster_than_both("latency", "one write on the leader's `Peer`", latency, peer),
+        Goal("follower", "one write on its blocking `Peer`", follower, latency(Applications, label="`Client`"), 1.1),
+        Goal("follower", "one write on its blocking `Peer`", follower, blocking_client, 1.1),
+        Goal("busy", "one write through `Client`", _with_busy_leader(idle_client), idle_client, 2.5),
+        Goal("busy", "one write on the leader's blocking `Peer`", _with_busy_leader(idle_peer), idle_peer),
+        Goal("keys", "one write through `Client`", with_keys, without_keys, 1.25),
         Goal("put", "`Client`, 1,000 in flight", writes(client), writes(Nats), 3),
         Goal("put", "the leader's `Peer`, 1,000 in flight", writes(peer), writes(Nats), 3),
         Goal("put", "a follower's `Peer`, 1,000 in flight", follower_writes(peer), writes(Nats), 3),
+        *faster_than_both("callers", "32 connections, one call each", connections, client),
+        *faster_than_both("callers", "32 processes, one call each", processes, client),
+        *map(raw_log, (1, 64, 1024)),
         Goal("query", "linearizable, 1,000 in flight", reads(client), reads(Etcd), 5),
         Goal("threads", "32 on one blocking `Client`", threads(client), threads(BlockingEtcd), 2),
-        Goal("latency", "one write through `Client`", latency(client), latency(Nats), 1),
-        Goal("latency", "one write through `Client`", latency(client), latency(Etcd), 1),
-        Goal("latency", "one write on the leader's `Peer`", latency(peer), latency(Nats), 1),
-        Goal("latency", "one write on the leader's `Peer`", latency(peer), latency(Etcd), 1),
         Goal("failover", "next write after SIGKILL of the leader", Figure(client, _failover, "ms"), target=80),
         Goal("flap", "elections while connections are reset", Figure(ProxiedKeyValueServer, _elections, ""), target=0),
         Goal("dict", "a command on a plain dict of 1,000 dataclasses", cpu_time(transactions.dict_command_ms)),
@@ -129,8 +212,6 @@ def _goals() -> list[Goal]:
         Goal("locks", "handoffs among 8 clients", locks(client), locks(Etcd), 1),
         Goal("watch", "from a write to 100 watchers on one client", one_client(client), one_client(Etcd), 1),
         Goal("watch", "from a write to 100 watchers on 100 clients", many_clients(client), many_clients(Etcd), 1),
-        Goal("log", "raw updates, 1,000 in flight", writes(log), writes(Nats)),
-        Goal("log", "one raw update", latency(log), latency(Nats)),
     ]
 
 
@@ -141,7 +222,7 @@ ROWS = [*dict.fromkeys(goal.row for goal in GOALS)]
 @scenario
 @click.argument("rows", nargs=-1, type=click.Choice(ROWS))
 @rounds_option(default=5)
-@seconds_option(default=2.0)
+@seconds_option(default=1.5)
 @docs_option
 def goals(directory: Path, rows: Sequence[str], rounds: int, seconds: float, docs: bool) -> None:
     """Measure zmqraft against its performance goals.
@@ -151,43 +232,56 @@ def goals(directory: Path, rows: Sequence[str], rounds: int, seconds: float, doc
     if docs and rows:
         raise click.UsageError("--docs replaces the whole table, so it cannot be combined with rows")
     environment = machine.describe(directory, rounds)
-    selected = [goal for goal in GOALS if goal.row in (rows or ROWS)]
-    figures = {figure: goal for goal in reversed(selected) for figure in (goal.theirs, goal.ours) if figure}
-    for figure in [*figures]:
-        if missing := figure.system().missing_dependency():
-            progress(f"{figures.pop(figure).row}: skipping {figure.system.name}: {missing}")
-    samples: dict[Figure, list[float]] = defaultdict(list)
-    with contextlib.ExitStack() as stack:
-        run = Run(stack, directory, seconds)
-        for number in range(1, rounds + 1):
-            for figure in reversed(figures) if number % 2 else figures:
-                samples[figure].append(value := figure.measure(run, figure.system))
-                goal = figures[figure]
-                progress(f"round {number}: {goal.row}: {goal.label}: {figure.system.name}: {_shown(value, figure)}")
-        others = [f"{each.name} {each.version()}" for each in run.clusters.values() if not isinstance(each, ZmqRaft)]
-    text = f"{table(selected, samples)}\n\n{environment}" + (f"\nCompared with {', '.join(others)}." if others else "")
+    lines: list[list[str]] = []
+    others: set[str] = set()
+    for row in dict.fromkeys(rows or ROWS):
+        selected = [goal for goal in GOALS if goal.row == row]
+        with contextlib.ExitStack() as stack:
+            samples = _measure(run := Run(stack, directory, seconds), selected, rounds)
+            others |= {
+                f"{each.name} {each.version()}" for each in run.clusters.values() if isinstance(each, ThirdParty)
+            }
+        lines += [result(goal, samples) for goal in selected]
+    table = markdown_table(["benchmark", "zmqraft", "compared with", "ratio", "goal", "result"], lines)
+    text = f"{table}\n\n{environment}" + (f"\nCompared with {', '.join(sorted(others))}." if others else "")
     print(text)
     if docs:
         replace_table(DOCS / "performance.md", text)
 
 
-def table(selected: Sequence[Goal], samples: Mapping[Figure, Sequence[float]]) -> str:
-    """Return the results. A ratio above 1 means that zmqraft is faster, whether the figures are rates or times."""
+def _measure(run: Run, selected: Sequence[Goal], rounds: int) -> dict[Figure, list[float]]:
+    """Return one sample per round of each figure that the goals need, unless its system is not installed."""
+    figures = {figure: goal for goal in selected for figure in (goal.ours, goal.reference) if figure}
+    for figure in [*figures]:
+        if missing := figure.system().missing_dependency():
+            progress(f"{figures.pop(figure).row}: skipping {figure.system.name}: {missing}")
+    samples: dict[Figure, list[float]] = {figure: [] for figure in figures}
+    for number in range(1, rounds + 1):
+        for figure in figures if number % 2 else reversed(figures):
+            samples[figure].append(value := figure.measure(run, figure.system))
+            goal = figures[figure]
+            progress(f"round {number}: {goal.row}: {goal.label}: {figure}: {_shown(value, figure)}")
+    return samples
+
+
+def result(goal: Goal, samples: Mapping[Figure, Sequence[float]]) -> list[str]:
+    """Return the cells of a goal's line in the table."""
+    row, label, ours, reference, target = goal
     values = {figure: median(each) if figure.unit else sum(each) for figure, each in samples.items()}
-    rows = []
-    for row, label, ours, theirs, target in selected:
-        other, ratio, goal, is_met = "-", "-", "-", None
-        if theirs is not None:
-            other, goal = f"{theirs.system.name}: not installed", "-" if target is None else f"≥ {target:g}"
-            if theirs in values:
-                factor = values[ours] / values[theirs] if ours.unit == "/s" else values[theirs] / values[ours]
-                other, ratio = f"{theirs.system.name}: {_shown(values[theirs], theirs)}", f"{factor:.2f}"
-                is_met = None if target is None else factor >= target
-        elif target is not None:
-            goal, is_met = f"≤ {target:g} {ours.unit}".strip(), values[ours] <= target
-        result = {None: "-", True: "met", False: "missed"}[is_met]
-        rows.append([f"{row}: {label}", _shown(values[ours], ours), other, ratio, goal, result])
-    return markdown_table(["benchmark", "zmqraft", "other system", "ratio", "goal", "result"], rows)
+    actual, compared, ratio, unit = values.get(ours), "-", "-", ours.unit
+    shown = "not measured" if actual is None else _shown(actual, ours)
+    if reference is not None:
+        other, unit = values.get(reference), ""
+        compared = f"{reference}: {'not installed' if other is None else _shown(other, reference)}"
+        actual = None if actual is None or other is None else actual / other
+        ratio = "-" if actual is None else f"{actual:.2f}"
+    limit = verdict = "-"
+    if target is not None:
+        sign, is_met = ("≥", operator.ge) if ours.unit == "/s" else ("≤", operator.le)
+        limit = f"{sign} {target:g} {unit}".strip()
+        if actual is not None:
+            verdict = "met" if is_met(actual, target) else "missed"
+    return [f"{row}: {label}", shown, compared, ratio, limit, verdict]
 
 
 def _shown(value: float, figure: Figure) -> str:

@@ -6,13 +6,16 @@ from pathlib import Path
 
 from bench.harness.loadgen import ZmqCluster
 from bench.harness.processes import Process
-from bench.harness.toolchain import build
+from bench.harness.toolchain import build, missing_tools
 
 
 class Baseline(ZmqCluster):
     """Three C++ processes that only send, write and fsync the same bytes as a Raft cluster. The first is the leader."""
 
     name = "baseline"
+
+    def missing_dependency(self) -> str | None:
+        return missing_tools()
 
     def create_servers(self) -> list[Process]:
         executable = build(Path(__file__).with_suffix(".cpp"), self.directory.parent)

@@ -30,9 +30,8 @@ _DATA = VALUE.encode()
 class ThirdParty(Cluster):
     """A system that requires a Python package and, usually, a server executable."""
 
-    #: The client's name on PyPI, and the name under which it is imported.
+    #: The client's name on PyPI.
     package: str
-    module: str
     executable = sys.executable
 
     def missing_dependency(self) -> str | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import sys
+import threading
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from functools import cached_property, partial
 from multiprocessing.connection import Connection
@@ -17,6 +18,7 @@ from zmq.utils import z85
 from bench.harness.cluster import HOST, VALUE, BlockingConnect, Calls, Workload, serve_workloads
 from bench.harness.loadgen import CLIENT_KEYS, SECRET, ZmqCluster
 from bench.harness.processes import Process, Worker
+from bench.harness.workloads import blocking_latency_ms
 from support.command import free_ports
 from support.tcp_proxy import Links
 from zmqraft import Client, KeyValue, Peer, __version__
@@ -33,6 +35,7 @@ class ZmqRaft(ZmqCluster):
     """``zmqraft run`` processes, which use the same build as this process. ``settings`` go into the config file."""
 
     name = "zmqraft" if EXTENSIONS else "zmqraft (pure Python)"
+    module = "zmqraft.asyncio"
     command: Sequence[object] = (sys.executable, "-m", "zmqraft", "run")
 
     def __init__(self, **settings: object) -> None:
@@ -66,12 +69,6 @@ class ZmqRaft(ZmqCluster):
 
     def blocking_client(self) -> ZmqRaftClient:
         return ZmqRaftClient(self.urls, secret=self.secret, timeout=60.0)
-
-    @contextlib.asynccontextmanager
-    async def client(self, server: int) -> AsyncIterator[Calls]:
-        data = VALUE.encode()
-        async with aio.ZmqRaftClient(self.urls, secret=self.secret, timeout=60) as client:
-            yield Calls(lambda _: client.request_update(None, data))
 
 
 class EncryptedZmqRaft(ZmqRaft):
@@ -219,3 +216,45 @@ async def _run_key_value_peer(connection: Connection, member: Member) -> None:
     store = KeyValue()
     async with member.async_peer(store, timeout=60) as peer:
         await serve_workloads(connection, Calls(lambda key: peer.apply(store.put, key, VALUE)))
+
+
+class EncryptedKeyValueServer(EncryptedZmqRaft, KeyValueServer):
+    """``zmqraft kv run`` processes with keys."""
+
+
+class Applications(Embedded, KeyValueServer):
+    """Threaded applications, each of which embeds a `KeyValue` store in a blocking `Peer`. They also serve clients."""
+
+    def __init__(self) -> None:
+        super().__init__(_run_application)
+
+    def peer_latency_ms(self, server: int, seconds: float) -> float:
+        """Return the median latency of the writes that an application makes through its own peer."""
+        return float(self.servers[server].request(("write", seconds)))
+
+    @contextlib.contextmanager
+    def busy(self, server: int) -> Iterator[None]:
+        """Keep a thread of an application running Python code, so that it releases the GIL only when forced to."""
+        self.servers[server].request(("busy",))
+        try:
+            yield
+        finally:
+            self.servers[server].request(("idle",))
+
+
+def _run_application(connection: Connection, member: Member) -> None:
+    def compute() -> None:
+        while is_busy.wait():
+            sum(range(200))
+
+    store, is_busy = KeyValue(), threading.Event()
+    threading.Thread(target=compute, daemon=True).start()
+    with member.peer(store, timeout=60) as peer:
+        while True:
+            match connection.recv():
+                case ("write", seconds):
+                    connection.send(blocking_latency_ms(lambda key: peer.apply(store.put, key, VALUE), seconds))
+                case ("busy",):
+                    connection.send(is_busy.set())
+                case ("idle",):
+                    connection.send(is_busy.clear())

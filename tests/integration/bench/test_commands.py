@@ -14,7 +14,7 @@ import pytest
 from bench.__main__ import main
 from bench.harness.processes import python_environment
 from bench.harness.toolchain import missing_tools
-from bench.scenarios import compare, scale
+from bench.scenarios import compare, goals, scale
 from bench.systems.third_party import ThirdParty
 from bench.systems.zmqraft import EmbeddedKeyValue
 from support.command import WAIT_TIMEOUT_S, command_lines
@@ -83,11 +83,14 @@ def test_default_command_is_compare(bench: Bench, tmp_path: Path, monkeypatch: p
     assert status == 0, errors
     assert re.search(rf"^\| {name} .* 0 of \d+ \|$", output, re.M)
     assert f">{name}</text>" in chart.read_text()
+    latency = re.findall(r"\d+\.\d\d ms", output)[0]
+    assert f">{latency}</text>" in chart.read_text()
 
 
-def test_goals(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("rows", ["query threads locks watch flap dict", "follower busy keys callers"])
+def test_goals(bench: Bench, monkeypatch: pytest.MonkeyPatch, rows: str) -> None:
+    monkeypatch.setattr(goals, "_CALLERS", 2)
     monkeypatch.setattr(ThirdParty, "missing_dependency", lambda _: "not wanted")
-    rows = "query threads locks watch flap dict"
     status, output, errors = bench(f"goals {rows} --rounds 1 --seconds 0.1")
     assert status == 0, errors
     assert set(re.findall(r"^\| (\w+): [^|]*\| +\d", output, re.M)) == set(rows.split())
