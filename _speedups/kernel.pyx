@@ -310,12 +310,14 @@ cdef class TransactionBase:
 
     def invoke(self, target, arguments):
         """Call a command with encoded arguments, and return its result. Pass this to `run`."""
-        path, function, tables = target.path, target.function, target.tables
-        draft, space = self.draft(path), self.spaces.get(path)
-        for name in () if space is None else <tuple?> tables:
-            if read(space, encoded(name)) == TABLE:
-                self.load_record(draft, path, name, TABLE)
-        result = function(draft, **self.scope.decode_arguments(arguments))
+        path = target.path
+        draft = self.draft_of(path)
+        for name, full_path in <tuple?> target.tables:
+            space = self.spaces.get(full_path)
+            # Of the spaces of attributes, only those of tables keep the insertion order.
+            if space is not None and fields_of(space)[1] is not None:
+                self.keep(draft, path, name, full_path, TABLE, self.table(full_path, space))
+        result = target.function(draft, **self.scope.decode_arguments(arguments))
         return result if result is None or type(result) is int else self._as_result(result)
 
     def successor(self):
@@ -331,6 +333,10 @@ cdef class TransactionBase:
 
     def draft(self, path):
         """Return the private instance of an object."""
+        return self.draft_of(path)
+
+    @cython.final
+    cdef draft_of(self, path):
         draft = self.drafts.get(path)
         if draft is None:
             draft = self.drafts[path] = new_object(self.definition.classes[path])
@@ -351,24 +357,28 @@ cdef class TransactionBase:
     def load(self, instance, path, name):
         """Read an attribute into a draft, and return it. Raises AttributeError."""
         self.check(path)
-        space = self.spaces.get(path)
-        return self.load_record(instance, path, name, None if space is None else read(space, encoded(name)))
-
-    @cython.final
-    cdef load_record(self, instance, path, name, bytes data):
-        cdef Items items
-        full_path = f"{path}.{name}"
+        full_path, space = f"{path}.{name}", self.spaces.get(path)
+        cdef bytes data = None if space is None else read(space, encoded(name))
         if data == TABLE and (space := self.spaces.get(full_path)) is not None:
-            items = Items.__new__(Items)
-            items.stored, items.owner, items.path, items.is_private = space, self, full_path, True
-            value = new_object(self._table_class)
-            value._items = items
+            value = self.table(full_path, space)
         elif data is None or is_marker(data):
             value = self._load_marked(instance, path, name, data)
         else:
             value = self.decode(full_path, None, data)
             if self.is_upgrade:
                 value = self._convert(value, path, encoded(name))
+        return self.keep(instance, path, name, full_path, data, value)
+
+    @cython.final
+    cdef table(self, path, space):
+        cdef Items items = Items.__new__(Items)
+        items.stored, items.owner, items.path, items.is_private = space, self, path, True
+        table = new_object(self._table_class)
+        table._items = items
+        return table
+
+    @cython.final
+    cdef keep(self, instance, path, name, full_path, bytes data, value):
         self._loaded[path, name] = (full_path, data, value)
         PyObject_GenericGetDict(instance, NULL)[name] = value
         return value

@@ -32,7 +32,7 @@ from zmqraft.replicated.node import compatibility
 from zmqraft.replicated.node.invoker import Series
 from zmqraft.replicated.node.messages import decode_result
 from zmqraft.replicated.store import timers
-from zmqraft.replicated.store.view import View
+from zmqraft.replicated.store.view import QueryView, View
 from zmqraft.testing.replicas import InlineLeader
 
 CASE_COUNT = int(os.environ.get("ZMQRAFT_VERSION_CASES", "75"))
@@ -311,8 +311,8 @@ class Cluster:
         invocation = callee.invocation((), arguments, None if key is None else hash_key(key), 2**20)
         if (target := services.catalog.queries.get(name)) is None:
             return decode_result(callee.codec, self.leader.call(invocation))
-        series, view = Series(name, target, [invocation[2]]), self.view(services.catalog)
-        job: Any = next(services.invoker.query_series(series, view, invocation[3], 0, 0))
+        view = QueryView(services.catalog, self.leader.store, self.leader.wall_seconds, invocation[3])
+        job: Any = next(services.invoker.query_series(Series(name, target, [invocation[2]]), view, 0, 0))
         return decode_result(callee.codec, job.function().result)
 
     def fire_timer(self) -> None:

@@ -12,17 +12,27 @@ from typing import Any
 import pytest
 
 from support.executors import WRITER, Leader
-from zmqraft import Replicated, command
+from zmqraft import Replicated, command, query
 from zmqraft.errors import AccessDeniedError, CommandError, IdempotencyKeyError
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated import ObjectLimits, Queue, Table, Timer
 from zmqraft.replicated.node import sessions
 from zmqraft.replicated.node.executor import Executor, Proposal, Request
-from zmqraft.replicated.node.invoker import Invoker
-from zmqraft.replicated.node.messages import DROP, RETURNED, SKIPPED, Commands, OpenSession, Status, decode_refusal
+from zmqraft.replicated.node.invoker import Invoker, Series
+from zmqraft.replicated.node.messages import (
+    DROP,
+    RETURNED,
+    SKIPPED,
+    Commands,
+    OpenSession,
+    Status,
+    decode_refusal,
+    decode_result,
+)
 from zmqraft.replicated.node.worker import Aborted, Job
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.transaction import Context, Transaction
+from zmqraft.replicated.store.view import QueryView
 
 
 class Account(Replicated):
@@ -407,3 +417,74 @@ def test_command_leaves_nothing_for_the_garbage_collector() -> None:
         assert sum(type(each) is Transaction for each in gc.get_objects()) <= before + 1
     finally:
         gc.enable()
+
+
+class Shelf(Replicated):
+    def __init__(self) -> None:
+        self.plain = [1]
+        self.table = Table({"a": [1]})
+
+    @query
+    def evaluate(self, source: str) -> Any:
+        return eval(source, {"self": self, "leaked": LEAKED})
+
+
+LEAKED: list[Any] = []
+
+
+def query_series(*sources: str, is_aborted: bool = False) -> list[Any]:
+    """Run queries in one series. Return the results of those that were run, or the classes of their exceptions."""
+    leader = Leader(Shelf())
+    catalog, invoker = leader.services.catalog, leader.services.invoker
+    target, view = catalog.queries["Shelf.evaluate"], QueryView(catalog, leader.store, leader.wall_seconds, b"")
+    codec = target.definition.codec
+    series = Series("Shelf.evaluate", target, [codec.encode({"source": source}) for source in sources])
+    steps = invoker.query_series(series, view, math.inf, 2**20)
+    job: Any = next(steps)
+    ending = job.function()
+    with pytest.raises(StopIteration) as stop:
+        steps.send(Aborted("") if is_aborted else ending)
+    results = []
+    for result in stop.value.value:
+        try:
+            results.append(decode_result(codec, result))
+        except Exception as error:
+            results.append(type(error))
+    assert invoker.status()["commands"]["Shelf.evaluate"]["calls"] == len(results)
+    return results
+
+
+@pytest.mark.parametrize("value", ["self.plain", "self.table['a']"])
+def test_queries_of_a_series_share_no_mutable_value(value: str) -> None:
+    LEAKED.clear()
+    sources = f"leaked.append({value})", f"leaked[0].append(2) or {value}", f"type({value}) is list"
+    assert query_series(*sources) == [None, [1], True]
+
+
+@pytest.mark.parametrize(
+    ("source", "error"),
+    [
+        ("self.plain.append(2)", TypeError),
+        ("self.table['a'].clear()", TypeError),
+        ("self.table.clear()", RuntimeError),
+        ("setattr(self, 'table', 1)", RuntimeError),
+    ],
+)
+def test_query_that_modifies_a_value_ends_its_series(source: str, error: type[Exception]) -> None:
+    assert query_series("len(self.table)", source, "0") == [1, error]
+
+
+def test_query_cannot_change_the_attributes_of_the_next_one() -> None:
+    assert query_series("len(self.table)", "vars(self).update(table=())", "len(self.table)") == [1, None, 1]
+
+
+def test_object_that_outlives_its_query_is_read_only() -> None:
+    LEAKED.clear()
+    query_series("leaked.extend([self, self.table, self.plain])")
+    for value in (LEAKED[0].plain, LEAKED[0].table["a"], LEAKED[1]["a"]):
+        with pytest.raises(TypeError, match="read-only"):
+            value.clear()
+
+
+def test_abort_in_series_of_queries_affects_only_running_one() -> None:
+    assert query_series("1", "2", "3", is_aborted=True) == [1, 2, CommandError]

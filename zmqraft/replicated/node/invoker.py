@@ -18,11 +18,9 @@ from zmqraft.replicated.node.messages import RAISED, RETURNED, refusal, returned
 from zmqraft.replicated.node.worker import Aborted, Job, Steps
 from zmqraft.replicated.store.catalog import Target
 from zmqraft.replicated.store.codec import Codec, Scope
-from zmqraft.replicated.store.collections import as_result
 from zmqraft.replicated.store.kernel import SIZE_MAX
-from zmqraft.replicated.store.objects import running
 from zmqraft.replicated.store.transaction import Transaction
-from zmqraft.replicated.store.view import View
+from zmqraft.replicated.store.view import QueryView
 from zmqraft.server.config.settings import ObjectLimits
 
 logger = logging.getLogger(__name__)
@@ -185,12 +183,10 @@ class Invoker:
         results, record = [*series.results[:count], outcome.result], b"".join([*series.records[:count], outcome.record])
         return results, record, last if outcome.error is None else previous
 
-    def query_series(
-        self, series: Series, view: View, code: bytes, deadline: float, size_max: int
-    ) -> Steps[list[bytes]]:
-        """Run calls of a query like `transact_series`, and return their results. ``code`` describes the caller."""
+    def query_series(self, series: Series, view: QueryView, deadline: float, size_max: int) -> Steps[list[bytes]]:
+        """Run calls of a query like `transact_series`, and return their results."""
         name, started_at = series.name, self._now()
-        ending = yield self._start(series, partial(self._run_query, name, code), view, started_at, deadline, size_max)
+        ending = yield self._start(series, partial(self._run_query, name), view, started_at, deadline, size_max)
         count, _, _, last_started_at = series.progress
         seconds = self._now() - last_started_at
         outcome = self._account(name, ending, seconds, "command_timeout", count, last_started_at - started_at)
@@ -232,21 +228,12 @@ class Invoker:
             return self._failure(name, transaction.definition.codec, transaction.scope, error)
         return Outcome(result, None, record)
 
-    def _run_query(self, name: str, code: bytes, view: View, target: Target, arguments: bytes) -> Outcome:
-        scope, running.source = None, view
+    def _run_query(self, name: str, view: QueryView, target: Target, arguments: bytes) -> Outcome:
         try:
-            with view.querying() as pin:
-                reader = pin.open(target.definition, code)
-                try:
-                    instance = view.instance(target.path)
-                    value = as_result(target.function(instance, **reader.scope.decode_arguments(arguments)))
-                finally:
-                    scope = reader.scope
-            return Outcome(_encode_result(scope, name, value))
+            value = view.invoke(target, arguments)
+            return Outcome(_encode_result(view.scope, name, value))
         except BaseException as error:
-            return self._failure(name, target.definition.codec, scope, error)
-        finally:
-            running.source = None
+            return self._failure(name, target.definition.codec, view.scope, error)
 
     def _account(
         self, name: str, ending: Outcome | Aborted, seconds: float, limit: str, count: int = 0, earlier: float = 0.0
@@ -367,7 +354,7 @@ def _is_deliberate(trace: TracebackType | None) -> bool:
     return not is_library and trace.tb_frame.f_code.co_code.startswith(_RAISE, trace.tb_lasti)
 
 
-def _encode_result(scope: Scope, name: str, value: object) -> bytes:
+def _encode_result(scope: Any, name: str, value: object) -> bytes:
     try:
         data, defaults = scope.encode_result(value)
     except (TypeError, ValueError) as error:

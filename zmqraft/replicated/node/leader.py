@@ -42,7 +42,7 @@ from zmqraft.replicated.node.replica import State
 from zmqraft.replicated.node.watches import Watches, read_table
 from zmqraft.replicated.node.worker import Steps, Worker
 from zmqraft.replicated.store.records import Store
-from zmqraft.replicated.store.view import View
+from zmqraft.replicated.store.view import QueryView
 from zmqraft.server.runtime.host import Host
 
 #: Seconds for which a request for entries waits for new ones. Clients retransmit after 0.5 s.
@@ -332,7 +332,7 @@ class Leader:
         if now > expires_at:
             return Response(Status.OK, [SKIPPED] * len(queries.calls), state.position)
         results: list[bytes] = []
-        view, deadline = View(services.catalog, lambda: state.store, services.wall_seconds), now + _SLICE_SECONDS
+        deadline = now + _SLICE_SECONDS
         for (name, code), group in groupby(queries.calls, itemgetter(0, 3)):
             calls = [call[2] for call in group]
             while calls:
@@ -346,7 +346,8 @@ class Leader:
                     new = [self._hand_over_query(name, state, SchemaError(outdated_leader(services, name)))]
                 else:
                     series = Series(name, target, calls)
-                    new = yield from services.invoker.query_series(series, view, code, deadline, BATCH_SIZE - size)
+                    view = QueryView(services.catalog, state.store, services.wall_seconds, code)
+                    new = yield from services.invoker.query_series(series, view, deadline, BATCH_SIZE - size)
                 results += new
                 size += sum(map(len, new))
                 calls = calls[len(new) :]

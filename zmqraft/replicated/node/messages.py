@@ -177,13 +177,14 @@ def decode_request(message_type: bytes, frames: Sequence[bytes]) -> Operation:
         raise RemoteProtocolError(f"malformed request for replicated objects: {error}") from None
     if message_type == OBJECT_CALL:
         match fields:
-            case ("Commands", bytes(session_id), int(number), str() | None as member_id, calls, codes, float(wait)):
-                return Commands(session_id, number, member_id, _decode_calls(calls, codes, body, len(body)), wait)
+            # In Python 3.11, a pattern such as `int(number)` raises and catches an exception, which is slow.
+            case ("Commands", bytes() as session, int() as number, None | str() as member, calls, codes, float()):
+                return Commands(session, number, member, _decode_calls(calls, codes, body, len(body)), fields[-1])
             case ("OpenSession",):
                 return OpenSession()
     elif message_type == OBJECT_QUERY:
         match fields:
-            case ("Queries", calls, codes, float(wait)) if len(body) <= BATCH_SIZE + QUERY_SIZE_MAX:
+            case ("Queries", calls, codes, float() as wait) if len(body) <= BATCH_SIZE + QUERY_SIZE_MAX:
                 return Queries(_decode_calls(calls, codes, body, QUERY_SIZE_MAX), wait)
             case ("ReadState", int(index), None | (str(), bytes()) as cursor):
                 return ReadState(index, cursor)

@@ -23,15 +23,15 @@ class Target(NamedTuple):
     definition: Definition
     path: str
     function: Any
-    #: The attributes that start as a `Table`, and that the function mentions. A command loads them in advance, because
-    #: that is faster than a miss in `Replicated.__getattr__`.
-    tables: tuple[str, ...] = ()
+    #: The names and paths of the attributes that start as a `Table`, and that the function mentions. A command loads
+    #: them in advance, because that is faster than a miss in `Replicated.__getattr__`.
+    tables: tuple[tuple[str, str], ...] = ()
 
 
 def _target(definition: Definition, path: str, function: Any) -> Target:
     names = function.__code__.co_names if inspect.isfunction(function) else ()
-    tables = tuple(name for name in names if definition.initial_record(path, name.encode()) == TABLE)
-    return Target(definition, path, function, tables)
+    tables = [name for name in names if definition.initial_record(path, name.encode()) == TABLE]
+    return Target(definition, path, function, tuple((name, f"{path}.{name}") for name in tables))
 
 
 def named(objects: Objects) -> dict[str, Replicated]:

@@ -32,6 +32,9 @@ _CACHED_FUNCTION: Final = type(cache(len))
 class Source(Protocol):
     """The state behind a view or a draft. ``path`` names the object, as in ``App.flags``."""
 
+    #: True for a view, and False for a draft.
+    is_read_only: bool
+
     @property
     def time_us(self) -> int:
         """The value of `Replicated.now`, in microseconds since the epoch."""
@@ -213,7 +216,7 @@ class Replicated(_HasDict):
             with source.reading():
                 loaded = {name: getattr(self, name) for name in source.names(self._zmqraft_path)}
             # A draft has kept what it loaded, and changes to its dict are part of the transaction.
-            return attributes_of(self) or loaded
+            return loaded if source.is_read_only else attributes_of(self)
 
     def __getstate__(self) -> dict[str, Any]:
         """Let a copy be a plain object."""

@@ -74,6 +74,7 @@ class Transaction(TransactionBase, WriteSet):
     context: Context
     definition: Definition
     failure: str | None = None
+    is_read_only = False
     # The compiled base class cannot import these.
     _running, _scope_class, _table_class = running, Scope, Table
     _as_result = staticmethod(as_result)

@@ -9,9 +9,9 @@ from functools import partial
 from typing import Any, Final, NoReturn, Self
 
 from zmqraft.replicated.store import codec
-from zmqraft.replicated.store.catalog import Catalog
+from zmqraft.replicated.store.catalog import Catalog, Target
 from zmqraft.replicated.store.codec import Scope, Versioning
-from zmqraft.replicated.store.collections import Queue, Table, attach, detach, items_of
+from zmqraft.replicated.store.collections import Queue, Table, as_result, attach, detach, items_of
 from zmqraft.replicated.store.kernel import Items, read_record
 from zmqraft.replicated.store.objects import Replicated, attributes_of, bind, running
 from zmqraft.replicated.store.records import EMPTY, MARKERS, NESTED, Space, Store
@@ -26,12 +26,10 @@ _SCALARS: Final = frozenset({str, int, float, bytes, bool, type(None)})
 class _Reader:
     """Decodes the records of one top-level object as read-only values, for as long as its schema stays the same."""
 
-    #: The space of the schemas that ``versioning`` is from.
-    schemas: Space | None = None
-
-    def __init__(self, view: View, definition: Definition, versioning: Versioning) -> None:
+    def __init__(self, view: View, definition: Definition, spaces: dict[str, Space], versioning: Versioning) -> None:
         self.view = view
         self.definition = definition
+        self.schemas = spaces.get(SCHEMAS)
         self.versioning = versioning
         #: By path and name of a plain attribute: the last space that had its record, the record, and the value.
         self.attributes: dict[tuple[str, str], tuple[Space | None, bytes, Any]] = {}
@@ -47,8 +45,9 @@ class _Reader:
 class _QueryReader(_Reader):
     """Decodes private copies for one query. A read-only value would have a subclass of its type."""
 
-    def __init__(self, view: View, definition: Definition, versioning: Versioning) -> None:
-        _Reader.__init__(self, view, definition, versioning)
+    def __init__(self, view: View, definition: Definition, spaces: dict[str, Space], caller: bytes = b"") -> None:
+        versioning = definition.versioning(spaces, caller, is_query=True)
+        _Reader.__init__(self, view, definition, spaces, versioning)
         self.scope = Scope(definition.codec, versioning)
         #: False once the query has ended. It may have returned a collection, or an iterator.
         self.is_open = True
@@ -92,14 +91,6 @@ class _Pin:
         self._token = _pin.set(self)
         return self
 
-    def open(self, definition: Definition, caller: bytes = b"") -> _QueryReader:
-        """In a query, add the reader of an object. Raises the errors of `Definition.versioning`."""
-        assert self.view is not None
-        assert self.readers is not None
-        versioning = definition.versioning(self.store.spaces, caller, is_query=True)
-        reader = self.readers[definition.name] = _QueryReader(self.view, definition, versioning)
-        return reader
-
     def __exit__(self, error_class: object, *_: object) -> None:
         self.view = None
         _pin.reset(self._token)
@@ -122,6 +113,8 @@ def _pin_of(view: View) -> _Pin | None:
 
 class View:
     """The `Source` of read-only instances. ``latest`` returns the store that they show."""
+
+    is_read_only = True
 
     def __init__(self, catalog: Catalog, latest: Callable[[], Store], wall_seconds: Callable[[], float]) -> None:
         #: Whether ``latest`` may still wait for the cluster, or raise.
@@ -148,10 +141,6 @@ class View:
             self._instances[path] = bind(object.__new__(self._definition(path).classes[path]), self, path)
         return self._instances[path]
 
-    def successor(self) -> Self:
-        """Return the source for the next query of a series. Unlike a transaction, a view can be reused."""
-        return self
-
     def pinned(self) -> Store | None:
         """Return the store of the enclosing `reading` block, if any."""
         return None if (pin := _pin_of(self)) is None else pin.store
@@ -176,12 +165,12 @@ class View:
         if (pin := _pin.get()) is not None and pin.view is not self:
             pin = _pin_of(self)
         if pin is not None and pin.readers is not None:
-            return pin.readers.get(root) or pin.open(self._definitions[root])
+            if root not in pin.readers:
+                pin.readers[root] = _QueryReader(self, self._definitions[root], spaces)
+            return pin.readers[root]
         if (reader := self._readers.get(root)) is None or reader.schemas is not spaces.get(SCHEMAS):
             definition = self._definitions[root]
-            reader = _Reader(self, definition, definition.versioning(spaces))
-            reader.schemas = spaces.get(SCHEMAS)
-            self._readers[root] = reader
+            reader = self._readers[root] = _Reader(self, definition, spaces, definition.versioning(spaces))
         return reader
 
     # --- for instances and collections --------------------------------------------------------------------------------
@@ -259,6 +248,52 @@ class View:
         return self.reader(path, self.current().spaces).decode_item(path, key, data)
 
 
+class QueryView(View):
+    """Runs a series of remote queries of one object, on one store. ``caller`` is from `describe_caller`.
+
+    The queries share an instance and its collections, which keep no values. They never share a mutable value.
+    """
+
+    def __init__(self, catalog: Catalog, store: Store, wall_seconds: Callable[[], float], caller: bytes) -> None:
+        super().__init__(catalog, lambda: store, wall_seconds)
+        self._caller = caller
+        self._reader: _QueryReader | None = None
+
+    @property
+    def scope(self) -> Scope | None:
+        """The scope of the latest query, unless the caller was refused."""
+        return None if self._reader is None else self._reader.scope
+
+    def invoke(self, target: Target, arguments: bytes) -> Any:
+        """Call a query with encoded arguments, and return its result. Raises TypeError if it modifies a value."""
+        if (reader := self._reader) is None:
+            reader = self._reader = _QueryReader(self, target.definition, self._latest().spaces, self._caller)
+        running.source, reader.is_open = self, True
+        try:
+            value = as_result(target.function(self.instance(target.path), **reader.scope.decode_arguments(arguments)))
+        finally:
+            running.source, reader.is_open = None, False
+        if reader.values:
+            reader.check_unmodified()
+        return value
+
+    def successor(self) -> Self:
+        """Forget the mutable values of the latest query, and return the source of the next one."""
+        if (reader := self._reader) is not None and (reader.values or reader.scope.has_unknown_fields):
+            reader.attributes, reader.values = {}, []
+            reader.scope = Scope(reader.definition.codec, reader.versioning)
+        return self
+
+    def reader(self, path: str, spaces: dict[str, Space]) -> Any:
+        return self._reader if running.source is self else super().reader(path, spaces)
+
+    def load(self, instance: Replicated, path: str, name: str) -> Any:
+        value = super().load(instance, path, name)
+        if type(value) in (Table, Queue) and items_of(value).owner is self._reader:
+            attributes_of(instance)[name] = value
+        return value
+
+
 def unknown_fields(value: object) -> dict[str, Any]:
     """Return the stored fields of an instance that its class does not have. In ``upgrade()``, also drop them.
 
@@ -277,8 +312,8 @@ def unknown_fields(value: object) -> dict[str, Any]:
         and strings. In a command or query, this includes the default of a field that the instance predates.
     """
     pin = _pin.get()
-    if isinstance(running.source, Transaction):
-        scopes = [running.source.scope]
+    if isinstance(source := running.source, (Transaction, QueryView)) and source.scope is not None:
+        scopes = [source.scope]
     else:
         scopes = [reader.scope for reader in pin.readers.values()] if pin is not None and pin.readers else []
     implied = {name: each for scope in scopes for name, each in scope.implied_fields(value).items()}
