@@ -287,7 +287,7 @@ cdef class TransactionBase:
         self.writes = []
         self.definition = definition
         self.context = context
-        self.scope = self._scope_class(definition.codec, versioning)
+        self.scope = definition.codec.scope(versioning)
         self.is_upgrade = versioning.is_upgrade
         self.is_open = True
         self.drafts, self._loaded = {}, {}

@@ -11,7 +11,6 @@ import msgpack
 
 from zmqraft.errors import DecodeError
 from zmqraft.replicated.store import tree
-from zmqraft.replicated.store.codec import Scope
 from zmqraft.replicated.store.codec.layout import OBJECT
 from zmqraft.replicated.store.keys import encode_key
 from zmqraft.replicated.store.objects import Replicated, attributes_of, bind, running
@@ -196,7 +195,7 @@ class TransactionBase:
         self.writes: list[Any] = []
         self.definition = definition
         self.context = context
-        self.scope = Scope(definition.codec, context.versioning)
+        self.scope = definition.codec.scope(context.versioning)
         #: False once the command has ended or was aborted.
         self.is_open = True
         self.drafts: dict[str, Replicated] = {}

@@ -16,7 +16,7 @@ import msgpack
 
 from zmqraft.errors import DecodeError, shown
 from zmqraft.replicated.store import timers
-from zmqraft.replicated.store.codec import Scope, Versioning
+from zmqraft.replicated.store.codec import Versioning
 from zmqraft.replicated.store.collections import Queue, Table, as_result, attach, items_of, keys_of
 from zmqraft.replicated.store.kernel import SIZE_MAX, Items, TransactionBase
 from zmqraft.replicated.store.keys import decode_key
@@ -76,7 +76,7 @@ class Transaction(TransactionBase, WriteSet):
     failure: str | None = None
     is_read_only = False
     # The compiled base class cannot import these.
-    _running, _scope_class, _table_class = running, Scope, Table
+    _running, _table_class = running, Table
     _as_result = staticmethod(as_result)
 
     def largest_attribute(self) -> tuple[int, str]:
