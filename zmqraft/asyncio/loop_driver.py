@@ -1,7 +1,7 @@
 """Drives the session of an asyncio client from the event loop.
 
-ZMQ_FD is edge-triggered: it signals only events that occur after ZMQ_EVENTS was last read. So after each send or
-receive, `LoopDriver` reads ZMQ_EVENTS again, and waits for ZMQ_FD only when no work is left.
+ZMQ_FD is edge-triggered, and any use of the socket can consume the edge. So each iteration ends with a receive that
+finds nothing, and only then does `LoopDriver` wait for ZMQ_FD.
 
 `zmq.asyncio` is not used because it costs a future and a loop iteration per message. An I/O thread, as in the blocking
 clients, would have to hand over every result.
@@ -111,8 +111,10 @@ class LoopDriver(Driver):
             )
         super().__init__(session, options)
         self._descriptors: dict[zmq.Socket[bytes], int] = {}
-        self._is_scheduled = False
+        #: Whether an iteration is scheduled.
+        self.is_scheduled = False
         self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = math.inf
         self._closed = False
         # Commands deferred to the next iteration.
         self._commands: list[Command] = []
@@ -133,6 +135,12 @@ class LoopDriver(Driver):
         self._commands.append(command)
         self.wake()
 
+    def call_now(self, command: Command) -> None:
+        """Like `call_if_open`, but send the command's messages at once, which saves a turn of the event loop."""
+        if not self._closed:
+            command(self.loop.time())
+            self._iterate(has_input=False)
+
     def flush_early(self) -> None:
         # Otherwise a full batch would wait until every coroutine that has just received a result has run.
         try:
@@ -144,7 +152,7 @@ class LoopDriver(Driver):
 
     def post(self, command: Command) -> None:
         with contextlib.suppress(RuntimeError):  # a closed loop has no waiters
-            self.loop.call_soon_threadsafe(self.call_if_open, command)
+            self.loop.call_soon_threadsafe(self.call_now, command)
 
     def call_from_finalizer(self, command: Command) -> None:
         if self.loop.is_closed():
@@ -181,14 +189,14 @@ class LoopDriver(Driver):
 
     def wake(self) -> None:
         """Schedule an iteration. Repeated calls are coalesced."""
-        if not self._is_scheduled and not self._closed:
-            self._is_scheduled = True
-            self.loop.call_soon(self._iterate)
+        if not self.is_scheduled and not self._closed:
+            self.is_scheduled = True
+            self.loop.call_soon(self._on_wake)
 
     def watch(self, zmq_socket: zmq.Socket[bytes], monitor_fd: int) -> None:
         descriptor = int(zmq_socket.getsockopt(zmq.FD))
         self._descriptors[zmq_socket] = descriptor
-        self.loop.add_reader(descriptor, self._on_readable)
+        self.loop.add_reader(descriptor, self._iterate)
         self.loop.add_reader(monitor_fd, self._on_connection_event)
 
     def unwatch(self, zmq_socket: zmq.Socket[bytes], monitor_fd: int) -> None:
@@ -197,9 +205,9 @@ class LoopDriver(Driver):
             self.loop.remove_reader(self._descriptors.pop(zmq_socket))
             self.loop.remove_reader(monitor_fd)
 
-    def _on_readable(self) -> None:
-        if not self._is_scheduled:
-            self._iterate()
+    def _on_wake(self) -> None:
+        self.is_scheduled = False
+        self._iterate()
 
     def _on_connection_event(self) -> None:
         super()._on_connection_event()
@@ -207,42 +215,39 @@ class LoopDriver(Driver):
 
     # --- one iteration ----------------------------------------------------------------------------------------------
 
-    def _iterate(self) -> None:
-        self._is_scheduled = False
-        if self._closed:
+    def _iterate(self, *, has_input: bool = True) -> None:
+        if self._closed or self.is_scheduled:
             return
         try:
-            self._work()
+            if self._commands:
+                self._run_commands()
+            now = self.loop.time()
+            # Receive first, so that after a stall of the event loop, nothing times out whose reply has arrived.
+            if has_input or now >= self._due_at:
+                self.receive(now)
+            for _ in range(_ROUNDS_MAX):
+                deadline = self.step(now)
+                if not self.receive(now) and not (self.blocked and self._is_dealer_ready()):
+                    break
+                now = self.loop.time()
+            else:
+                deadline = now
+            if deadline <= now:
+                self.wake()
+            elif deadline < self._timer_at:  # An earlier timer is kept, because firing early is harmless.
+                self._set_timer(deadline)
         except Exception as cause:
             self._close(self._report_failure(cause))
 
-    def _work(self) -> None:
-        self._run_commands()
-        for _ in range(_ROUNDS_MAX):
-            now = self.loop.time()
-            # Receive first, so that after a stall of the event loop, nothing times out whose reply has arrived.
-            self.receive_replies(now)
-            self.receive_poll_replies(now)
-            self.receive_published(now)
-            self.step(now)
-            if not self.has_work():
-                break
-        else:
-            self.wake()
-        self._set_timer()
+    def _is_dealer_ready(self) -> bool:
+        """Return whether the DEALER is writable, or has become readable meanwhile."""
+        return self.dealer is not None and bool(self.dealer.events())
 
-    def _set_timer(self) -> None:
-        """Arm the timer for the next iteration. An earlier timer is kept, because firing early is harmless."""
-        deadline = self.next_time()
-        if deadline is None or deadline == math.inf:
-            return
-        if deadline <= self.loop.time():
-            self.wake()
-        elif self._timer is None or deadline < self._timer.when():
-            if self._timer is not None:
-                self._timer.cancel()
-            self._timer = self.loop.call_at(deadline, self._on_timer)
+    def _set_timer(self, deadline: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer, self._timer_at = self.loop.call_at(deadline, self._on_timer), deadline
 
     def _on_timer(self) -> None:
-        self._timer = None
+        self._timer, self._timer_at = None, math.inf
         self.wake()

@@ -42,7 +42,11 @@ class _AsyncCaller(Locking):
         future: asyncio.Future[Any] = asyncio.Future(loop=driver.loop)
         call.sink = future
         session.submit(call)
-        driver.wake()
+        if not driver.is_scheduled:
+            if session.is_sequential(call.kind):
+                driver.call_now(session.flush)
+            else:
+                driver.wake()
         return future
 
     async def _send_in_own_loop(self, call: Call) -> Any:

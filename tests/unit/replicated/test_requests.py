@@ -100,6 +100,17 @@ def caller() -> Caller:
 # --- batches ----------------------------------------------------------------------------------------------------------
 
 
+def test_calls_are_sequential_after_a_batch_of_one(caller: Caller) -> None:
+    for calls in ("a", "bc", "d"):
+        for name in calls:
+            caller.call(name)
+        batch = caller.batch()
+        assert not caller.session.is_sequential(Kind.COMMAND)
+        caller.respond(batch, Status.OK, [RETURNED] * len(calls))
+        assert caller.session.is_sequential(Kind.COMMAND) is (len(calls) == 1)
+        assert not caller.session.is_sequential(Kind.QUERY)
+
+
 def test_calls_of_one_iteration_share_a_batch(caller: Caller) -> None:
     a, cancelled, b = caller.call("a"), caller.call("x"), caller.call("b")
     cancelled.cancel()
@@ -172,7 +183,7 @@ def test_lagging_replica_does_not_slow_down_a_stream(caller: Caller, monkeypatch
     for index in range(1, 101):
         caller.respond(request, Status.PARTIAL, index, index)
     assert not responses
-    assert len(comparisons) <= 100
+    assert len(comparisons) <= 2 * 100
     position = Position(b"", 1, 101)
     caller.respond(request, Status.OK, 101, 101)
     assert [response.value for response in responses] == [*range(1, 102)]

@@ -37,10 +37,6 @@ _PROGRESS_INTERVAL_S = 0.02
 #: Capacity of the receive queue, in addition to two replies per update in flight.
 _RECEIVE_QUEUE_MIN = 1000
 
-# Plain integers, because operators on pyzmq's enums are slow.
-_READABLE = int(zmq.POLLIN)
-_WRITABLE = int(zmq.POLLOUT)
-
 #: A function that runs in the driver's thread and receives the current time.
 Command: TypeAlias = Callable[[float], object]
 
@@ -73,7 +69,7 @@ class Driver(ABC):
         self._keys: Keys | None = cast("Keys | None", options.keys)
         self._next_advance_at = math.inf
         self._next_progress_check_at = -math.inf
-        # The latest result of `next_time`. Until then, no timeout can fire.
+        # The latest result of `step`. Until then, no timeout can fire.
         self._due_at = -math.inf
         # Arrival times of the last complete reply and broadcast.
         self._replied_at = self._published_at = -math.inf
@@ -170,17 +166,40 @@ class Driver(ABC):
         """Whether reading from the SUB socket is paused for backpressure."""
         return self._feed is not None and self._feed.paused
 
-    def step(self, now: float) -> None:
-        """Process expired timers, open and close connections as needed, and send until the socket would block."""
+    def step(self, now: float) -> float:
+        """Process expired timers, open and close connections as needed, and send until the socket would block.
+
+        Returns:
+            The latest time for the next step, which may be infinite.
+        """
         if now >= self._next_advance_at:
             self._advance(now)
         if now >= self._due_at and now >= self._next_progress_check_at:
             self._check_progress(now)
-        self._session.tick(now)
-        if self._feed is not None:
-            self._feed.tick(now)
+        due_at = self._session.next_time()
+        if self._feed is not None or (due_at is not None and due_at <= now):
+            due_at = self._tick(now)
         self._sync_connections()
         self._flush()
+        self._due_at = self._next_advance_at if due_at is None else min(due_at, self._next_advance_at)
+        return self._due_at
+
+    def _tick(self, now: float) -> float | None:
+        """Process the timers of the session and the feed, and return the time of the next one."""
+        self._session.tick(now)
+        if self._feed is None:
+            return self._session.next_time()
+        self._feed.tick(now)
+        return min((at for at in (self._session.next_time(), self._feed.next_time()) if at is not None), default=None)
+
+    def receive(self, now: float) -> int:
+        """Handle a bounded number of messages from each socket, and return their total."""
+        count = self.receive_replies(now)
+        if self.poll_connections:
+            count += self.receive_poll_replies(now)
+        if self.subscriber is not None:
+            count += self.receive_published(now)
+        return count
 
     def receive_replies(self, now: float) -> int:
         """Handle a bounded number of replies, and return that number."""
@@ -199,8 +218,6 @@ class Driver(ABC):
     def receive_poll_replies(self, now: float) -> int:
         """Handle the replies to leader polls, and return their number."""
         session = self._session
-        if not self.poll_connections:
-            return 0
         messages = [frames for peer in self.poll_connections for frames in peer.receive_many(_ITERATION_MESSAGES_MAX)]
         for frames in messages:
             if self._poll_urls != session.poll_urls:
@@ -221,24 +238,6 @@ class Driver(ABC):
             self._published_at = now
             count += 1
         return count
-
-    def has_work(self) -> bool:
-        """Return whether a socket is readable, or the blocked DEALER has become writable."""
-        dealer, subscriber = self.dealer, self.subscriber
-        if dealer is not None and dealer.events() & (_READABLE | (_WRITABLE if self.blocked else 0)):
-            return True
-        if self.poll_connections and any(peer.events() & _READABLE for peer in self.poll_connections):
-            return True
-        return subscriber is not None and not self.paused and bool(subscriber.events() & _READABLE)
-
-    def next_time(self) -> float | None:
-        """Return the latest time at which `step` must be called, or None if no timer is pending."""
-        earliest = self._next_advance_at
-        for due in (self._session.next_time(), None if self._feed is None else self._feed.next_time()):
-            if due is not None and due < earliest:
-                earliest = due
-        self._due_at = earliest
-        return None if earliest == math.inf else earliest
 
     def _report_failure(self, cause: BaseException) -> ClosedError:
         """Return the error for all pending requests. Log the cause, unless the application terminated the context."""

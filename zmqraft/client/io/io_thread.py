@@ -254,10 +254,10 @@ class IoThread(Driver):
             commands, self._commands = self._commands, []
         for command in commands:
             command(now)
-        self.step(now)
+        deadline = self.step(now)
         self._set_poll_events(self.dealer, zmq.POLLIN | zmq.POLLOUT if self.blocked else zmq.POLLIN)
         self._set_poll_events(self.subscriber, 0 if self.paused else zmq.POLLIN)
-        self._poll(now)
+        self._poll(deadline - now)
         return True
 
     def _set_poll_events(self, polled: ZmqSocketBase | None, events: int) -> None:
@@ -265,23 +265,14 @@ class IoThread(Driver):
             self._polled[polled.socket] = events
             self._poller.modify(polled.socket, events)
 
-    def _poll(self, now: float) -> None:
-        for polled, events in self._poller.poll(self._timeout_ms(now)):
-            if polled == self._wake_in.fileno():
+    def _poll(self, timeout_s: float) -> None:
+        for polled, _ in self._poller.poll(math.ceil(min(max(timeout_s, 0.0), _POLL_MAX_S) * 1000)):
+            if not isinstance(polled, int):
+                self.receive(time.monotonic())
+            elif polled == self._wake_in.fileno():
                 self._drain_wake()
-            elif events & zmq.POLLIN and self.dealer is not None and polled is self.dealer.socket:
-                self.receive_replies(time.monotonic())
-            elif isinstance(polled, int):
+            else:
                 self._on_connection_event()
-            elif self.subscriber is not None and polled is self.subscriber.socket:
-                self.receive_published(time.monotonic())
-            elif events & zmq.POLLIN:
-                self.receive_poll_replies(time.monotonic())
-
-    def _timeout_ms(self, now: float) -> int:
-        deadline = self.next_time()
-        wait = _POLL_MAX_S if deadline is None else deadline - now
-        return math.ceil(min(max(wait, 0.0), _POLL_MAX_S) * 1000)
 
     def _drain_wake(self) -> None:
         with self._lock:

@@ -68,8 +68,10 @@ class ZmqSocketBase(Connection):
 
     def receive_many(self, count_max: int) -> list[list[bytes]]:
         """Return up to ``count_max`` available messages."""
-        self._check_open()
-        return [] if self.socket is None else receive_messages(self.socket, count_max)
+        if self.socket is None:
+            self._check_open()
+            return []
+        return receive_messages(self.socket, count_max)
 
     def events(self) -> int:
         """Return the ``ZMQ_EVENTS`` flags. Reading them re-arms the edge-triggered ``ZMQ_FD``."""

@@ -189,7 +189,8 @@ class Request:
     """A client message and the sink for its outcome.
 
     Attributes:
-        frames: The message, starting with its id. If the id is empty, the session assigns one.
+        frames: The message, starting with its id.
+        id: The message id. If it is empty, the session assigns one.
         sink: Receives the outcome.
         deadline: The time at which the request times out, on the session's clock.
         live: Whether the request is pending. The session maintains this and the following attributes.
@@ -200,12 +201,24 @@ class Request:
         duplicates: Other requests with the same id, which share its outcome.
     """
 
-    __slots__ = ("deadline", "duplicates", "frames", "live", "number", "sent_at", "sequence", "sink", "touched_at")
+    __slots__ = (
+        "deadline",
+        "duplicates",
+        "frames",
+        "id",
+        "live",
+        "number",
+        "sent_at",
+        "sequence",
+        "sink",
+        "touched_at",
+    )
 
     liveness: Liveness = Liveness.REPLIES
 
     def __init__(self, frames: list[bytes], sink: ResultSink = NO_SINK, deadline: float = math.inf) -> None:
         self.frames = frames
+        self.id = frames[0]
         self.sink = sink
         self.deadline = deadline
         self.live = False
@@ -213,11 +226,6 @@ class Request:
         self.number = 0
         self.sequence = 0
         self.duplicates: list[Request] | None = None
-
-    @property
-    def id(self) -> bytes:
-        """The message id, or empty bytes if none is assigned yet."""
-        return self.frames[0]
 
     def prepare(self, session: RequestContext, now: float) -> bool:
         """Prepare for each transmission. Return False if the request must not be sent now."""

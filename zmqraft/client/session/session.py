@@ -209,7 +209,7 @@ class ClientSession:
             self._add_duplicate(self._requests[request.id], request)
             return
         if not request.id:
-            request.frames[0] = self.new_id()
+            request.id = request.frames[0] = self.new_id()
         self._requests[request.id] = request
         if self._phase is _Phase.READY:
             self._send_request(request, now)
@@ -351,9 +351,11 @@ class ClientSession:
 
     def next_time(self) -> float | None:
         """Return the latest time at which `tick` must be called, or None if no timer is pending."""
-        if self._phase is _Phase.IDLE and self._needs_leader:
-            return -math.inf
-        earliest = min(self.detector.next_time() if self.ready else self._phase_deadline, self._deadlines.next_time())
+        if self._phase is _Phase.READY:
+            earliest = self.detector.next_time()
+        else:
+            earliest = -math.inf if self._phase is _Phase.IDLE and self._needs_leader else self._phase_deadline
+        earliest = min(earliest, self._deadlines.next_time())
         return earliest if earliest < math.inf else None
 
     def tick(self, now: float) -> None:
@@ -436,7 +438,8 @@ class ClientSession:
         """Replace the frames of a request and assign a new id. Replies to the old id are dropped from now on."""
         del self._requests[request.id]
         self.detector.stop_waiting(request)
-        request.frames = [self.new_id(), *frames]
+        request.id = self.new_id()
+        request.frames = [request.id, *frames]
         self._requests[request.id] = request
 
     def send(self, frames: list[bytes], request: Request | None = None) -> None:
@@ -571,7 +574,7 @@ class ClientSession:
         probe = _Probe(self.secret)
         probe.live = True
         probe.touched_at = probe.sent_at = now
-        probe.frames[0] = self.new_id()
+        probe.id = probe.frames[0] = self.new_id()
         self._probe = probe
         self._outbox.append((probe, probe.frames))
         return probe

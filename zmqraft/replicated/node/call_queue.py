@@ -6,13 +6,10 @@ import enum
 import math
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Any, Final, Protocol
+from typing import Any, Protocol
 
 from zmqraft.errors import OutcomeUnknownError, RequestTimeoutError
 from zmqraft.replicated.node.messages import BATCH_SIZE, CALLS_MAX, Operation
-
-#: The number of batches in flight. Each batch of commands needs a session of its own.
-_BATCHES_MAX: Final = 4
 
 
 class Sink(Protocol):
@@ -116,11 +113,8 @@ class CallQueue:
         self.batch_count = 0
         #: The seconds that the latest batch took.
         self.round_trip = 0.0
-
-    @property
-    def is_ready(self) -> bool:
-        """Whether the next batch should be sent now."""
-        return bool(self.calls) and self.batch_count < _BATCHES_MAX
+        #: The number of calls in the latest batch.
+        self.batch_length = 0
 
     def take(self, now: float) -> tuple[list[Call], list[Call]]:
         """Remove the next batch, which may be empty. Also return the calls that are too late for it.
@@ -146,6 +140,7 @@ class CallQueue:
             batch.append(call)
             if len(batch) == CALLS_MAX:
                 break
+        self.batch_length = len(batch)
         return batch, late
 
     def requeue(self, calls: Iterable[Call]) -> None:

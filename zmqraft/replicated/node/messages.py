@@ -154,13 +154,12 @@ def encode_request(operation: Operation) -> tuple[bytes, list[bytes]]:
     match operation:
         case Commands() | Queries():
             codes: dict[bytes, int] = {}
-            calls = [
-                (method, key, len(arguments), codes.setdefault(code, len(codes)))
-                for method, key, arguments, code in operation.calls
-            ]
+            calls, body = [], []
+            for method, key, arguments, code in operation.calls:
+                calls.append((method, key, len(arguments), codes.setdefault(code, len(codes))))
+                body.append(arguments)
             header = msgpack.packb((name, *operation[:-2], calls, [*codes], operation.wait_max))
-            frames = [header, b"".join([call[2] for call in operation.calls])]
-            return OBJECT_CALL if isinstance(operation, Commands) else OBJECT_QUERY, frames
+            return OBJECT_CALL if isinstance(operation, Commands) else OBJECT_QUERY, [header, b"".join(body)]
         case Announce():
             return OBJECT_ANNOUNCE, [msgpack.packb((name, *operation[:-1])), operation.manifest]
     return OBJECT_CALL if isinstance(operation, OpenSession) else OBJECT_QUERY, [msgpack.packb((name, *operation)), b""]
@@ -258,6 +257,10 @@ class Status(enum.IntEnum):
     PARTIAL = 6
 
 
+#: Calling an enum is slow.
+_STATUSES: Final = {status.value: status for status in Status}
+
+
 class Response(NamedTuple):
     """The response to a request. With `Status.OK`, a replica reflects the request once it covers the position."""
 
@@ -275,8 +278,8 @@ def decode_response(frames: Sequence[bytes]) -> Response:
     try:
         (frame,) = frames
         match fields := msgpack.unpackb(frame, use_list=False):
-            case (status, value, bytes(origin), int(term), int(index)):
-                return Response(Status(status), value, Position(origin, term, index))
+            case (int() as status, value, bytes() as origin, int() as term, int() as index) if status in _STATUSES:
+                return Response(_STATUSES[status], value, Position(origin, term, index))
         raise ValueError(errors.shown(fields))
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise RemoteProtocolError(f"malformed response for replicated objects: {error}") from None

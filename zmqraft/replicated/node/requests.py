@@ -41,6 +41,8 @@ logger = logging.getLogger(__name__)
 
 _T = TypeVar("_T")
 
+#: The number of batches of one kind in flight. Each batch of commands needs a session of its own.
+_BATCHES_MAX: Final = 4
 #: Seconds after which an idle session is not used again. It may have expired, which would make a retry ambiguous.
 _SESSION_IDLE_MAX: Final = 300.0
 #: Seconds before a postponed call is submitted again.
@@ -244,6 +246,11 @@ class CallSession(ClientSession):
         if call.deadline < self._sweep_at:
             self._sweep_at = call.deadline
 
+    def is_sequential(self, kind: Kind) -> bool:
+        """Return whether calls have been coming one at a time, so that the next one need not wait for a batch."""
+        queue = self._queues[kind]
+        return queue.batch_length == 1 and not queue.batch_count
+
     def spawn(self, routine: Routine[None], *, is_urgent: bool = False) -> Task:
         """Start a routine in the next `tick`. ``is_urgent`` becomes the `Call.is_urgent` of its calls."""
         task = Task(self, routine, is_urgent)
@@ -293,9 +300,7 @@ class CallSession(ClientSession):
             if self.sleeping.pop(task, None) is not None:
                 task.resume()
         if self._has_work:
-            self._has_work = False
-            if self.held_by is None:
-                self._flush(now)
+            self.flush(now)
         super().tick(now)
 
     def next_time(self) -> float | None:
@@ -346,9 +351,13 @@ class CallSession(ClientSession):
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
-    def _flush(self, now: float) -> None:
+    def flush(self, now: float) -> None:
+        """Send the queued calls, as far as the limit for batches allows. `tick` does this too."""
+        self._has_work = False
+        if self.held_by is not None:
+            return
         commands, queries, singles = self._queues.values()
-        while self._idle_sessions and commands.is_ready:
+        while commands.calls and commands.batch_count < _BATCHES_MAX and self._idle_sessions:
             if now >= self._idle_sessions[-1].used_at + _SESSION_IDLE_MAX:
                 self._idle_sessions.pop()
             elif calls := self._take(commands, now):
@@ -357,9 +366,9 @@ class CallSession(ClientSession):
                 member_id = None if self._route is None else self._member_id
                 batch = partial(Commands, state.id, state.number, member_id, *_batch(calls, now))
                 self._start(batch, calls, now).session_state = state
-        if commands.is_ready and self._opening is None:
+        if commands.calls and commands.batch_count < _BATCHES_MAX and self._opening is None:
             self._opening = self._start(OpenSession, [], now)
-        while queries.is_ready:
+        while queries.calls and queries.batch_count < _BATCHES_MAX:
             if calls := self._take(queries, now):
                 self._start(partial(Queries, *_batch(calls, now)), calls, now)
         while singles.calls:
@@ -413,7 +422,9 @@ class CallSession(ClientSession):
     def on_response(self, rpc: _Rpc, response: Response, now: float) -> None:
         """Handle the response to a message. Raises RemoteProtocolError if it is malformed."""
         status, value, position = response
-        if status in (Status.NOT_LEADER, Status.LEADERSHIP_LOST):
+        if status is Status.OK and rpc.calls and rpc.calls[0].kind is not Kind.OPERATION:
+            self._on_results(rpc, value, position, now)
+        elif status in (Status.NOT_LEADER, Status.LEADERSHIP_LOST):
             rpc.attempts -= status is Status.NOT_LEADER
             if rpc.is_local:
                 self._send(rpc, now)
@@ -434,7 +445,7 @@ class CallSession(ClientSession):
                 self.on_refusal(rpc, ClosedError("the client session expired during a retry"))
             else:
                 self._retire(rpc)
-                rpc.queue.requeue(rpc.calls)
+                self._requeue(rpc, rpc.calls)
         elif status is Status.PARTIAL:
             if rpc.queue is not self._queues[Kind.OPERATION] or not rpc.calls:
                 raise RemoteProtocolError("only a watch can have several responses")
@@ -446,11 +457,9 @@ class CallSession(ClientSession):
                 raise RemoteProtocolError("the response does not have a session id")
             rpc.session_state = _SessionState(value, 0, now)
             self._retire(rpc)
-        elif rpc.calls[0].kind is Kind.OPERATION:
+        else:
             self._retire(rpc)
             self._complete(position, rpc.calls, [response])
-        else:
-            self._on_results(rpc, value, position, now)
 
     def _on_results(self, rpc: _Rpc, results: Sequence[bytes], position: Position, now: float) -> None:
         if not isinstance(results, tuple) or len(results) != len(rpc.calls) or {*map(type, results)} != {bytes}:
@@ -479,12 +488,16 @@ class CallSession(ClientSession):
             else:
                 finished.append(call)
                 outcomes.append(result)
-        rpc.queue.requeue(skipped)
+        self._requeue(rpc, skipped)
         return finished, outcomes
+
+    def _requeue(self, rpc: _Rpc, calls: list[Call]) -> None:
+        rpc.queue.requeue(calls)
+        self._has_work = True
 
     def _complete(self, position: Position, calls: Sequence[Call], results: Sequence[Any]) -> None:
         outcomes, self.postponement = zip(calls, results, strict=True), None
-        if self.applied is None:
+        if self.applied is None or (not self._unapplied and self.applied().covers(position)):
             _resolve(outcomes)
         else:
             # Register before checking, because the replica's thread only reports to a session that is waiting.
@@ -517,9 +530,10 @@ class CallSession(ClientSession):
         # As its own sink, the request would keep its calls in memory until the next garbage collection.
         del self._rpcs[rpc], rpc.sink
         rpc.queue.batch_count -= 1
-        self._has_work = True
         if rpc is self._opening:
-            self._opening = None
+            self._opening, self._has_work = None, True
+        elif rpc.queue.calls:
+            self._has_work = True
         if rpc.session_state is not None:
             self._idle_sessions.append(rpc.session_state)
 
@@ -556,7 +570,7 @@ class CallSession(ClientSession):
             if not is_needed or (not rpc.attempts and len(calls) < len(rpc.calls)):
                 self.cancel(rpc)
                 self._retire(rpc)
-                rpc.queue.requeue(calls)
+                self._requeue(rpc, calls)
         lagging = "the local replica did not catch up in time"
         self._unapplied = deque(each for each in self._unapplied if live(each[1], lagging))
         interval = max(_SWEEP_INTERVAL, len(deadlines) * _SWEEP_INTERVAL_PER_CALL)
