@@ -23,7 +23,7 @@ LAYERS = {
     "zmqraft": "errors constants _msgpack _accel core protocol api storage|client common|utils server monitor "
     "replicated asyncio testing cli|pytest_plugin __main__",
     "zmqraft.client": "session arguments io *",
-    "zmqraft.replicated": "store node calls * recipes",
+    "zmqraft.replicated": "store node direct calls * recipes",
     "zmqraft.server": "config engine transport runtime *",
     "zmqraft.server.engine": "peers clients *",
     "zmqraft.storage": "_checksums|_request_index checksums|request_index fs state snapshot log memory recovery",

@@ -135,12 +135,6 @@ class LoopDriver(Driver):
         self._commands.append(command)
         self.wake()
 
-    def call_now(self, command: Command) -> None:
-        """Like `call_if_open`, but send the command's messages at once, which saves a turn of the event loop."""
-        if not self._closed:
-            command(self.loop.time())
-            self._iterate(has_input=False)
-
     def flush_early(self) -> None:
         # Otherwise a full batch would wait until every coroutine that has just received a result has run.
         try:
@@ -152,7 +146,12 @@ class LoopDriver(Driver):
 
     def post(self, command: Command) -> None:
         with contextlib.suppress(RuntimeError):  # a closed loop has no waiters
-            self.loop.call_soon_threadsafe(self.call_now, command)
+            self.loop.call_soon_threadsafe(self._run_posted, command)
+
+    def _run_posted(self, command: Command) -> None:
+        if not self._closed:
+            command(self.loop.time())
+            self._iterate()
 
     def call_from_finalizer(self, command: Command) -> None:
         if self.loop.is_closed():
@@ -215,7 +214,7 @@ class LoopDriver(Driver):
 
     # --- one iteration ----------------------------------------------------------------------------------------------
 
-    def _iterate(self, *, has_input: bool = True) -> None:
+    def _iterate(self) -> None:
         if self._closed or self.is_scheduled:
             return
         try:
@@ -223,8 +222,7 @@ class LoopDriver(Driver):
                 self._run_commands()
             now = self.loop.time()
             # Receive first, so that after a stall of the event loop, nothing times out whose reply has arrived.
-            if has_input or now >= self._due_at:
-                self.receive(now)
+            self.receive(now)
             for _ in range(_ROUNDS_MAX):
                 deadline = self.step(now)
                 if not self.receive(now) and not (self.blocked and self._is_dealer_ready()):

@@ -12,6 +12,7 @@ from threading import current_thread, main_thread
 from types import FrameType
 from typing import Any, Final, ParamSpec, Self, TypeVar, cast
 
+from zmqraft.asyncio.direct import CallDriver
 from zmqraft.asyncio.locks import Locking
 from zmqraft.asyncio.loop_driver import LoopDriver, LoopSignal
 from zmqraft.asyncio.peer import uninterrupted
@@ -30,23 +31,20 @@ _R = TypeVar("_R")
 
 
 class _AsyncCaller(Locking):
-    """Waits for calls with futures. The session runs in a `LoopDriver`."""
+    """Waits for calls with futures. The session runs in a `CallDriver`."""
 
     def _send(self, call: Call) -> Awaitable[Any]:
         # Not a coroutine function, to avoid the cost of another coroutine per call.
-        driver: LoopDriver = self._channel.driver  # type: ignore[assignment]
+        driver: CallDriver = self._channel.driver  # type: ignore[assignment]
         if asyncio._get_running_loop() is not driver.loop:
             return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._send_in_own_loop(call), driver.loop))
         if (session := self._channel.session).closed:
             raise ClosedError("the client is closed")
         future: asyncio.Future[Any] = asyncio.Future(loop=driver.loop)
         call.sink = future
-        session.submit(call)
-        if not driver.is_scheduled:
-            if session.is_sequential(call.kind):
-                driver.call_now(session.flush)
-            else:
-                driver.wake()
+        if driver.is_scheduled or not driver.direct_path.start(call):
+            session.submit(call)
+            driver.wake()
         return future
 
     async def _send_in_own_loop(self, call: Call) -> Any:
@@ -160,7 +158,7 @@ class Peer(PeerBase, _AsyncCaller):
         self._channel.check_process()
         self._node.claim_start()  # first, so that a second start() cannot close a running peer
         try:
-            self._channel.open(LoopDriver(self._channel.session, self._options))
+            self._channel.open(CallDriver(self._channel.session, self._options))
             await uninterrupted(self._node.start)
             if self._wait:
                 await self._wait_ready()
@@ -302,8 +300,8 @@ class Client(ClientBase, _AsyncCaller):
         RuntimeError: No event loop is running.
     """
 
-    def _start_driver(self, session: CallSession, options: ClientOptions) -> LoopDriver:
-        return LoopDriver(session, options)
+    def _start_driver(self, session: CallSession, options: ClientOptions) -> CallDriver:
+        return CallDriver(session, options)
 
     def apply(self, command: ClassCommand[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> Coroutine[Any, Any, _R]:
         """Run a command on the leader, as a transaction: ``await client.apply(Counter.add, 5)``.

@@ -243,6 +243,14 @@ class Connection:
             self.endpoint.demote(self.address)
         self.close()
 
+    def set_watcher(self, watcher: Watcher) -> None:
+        """Replace the watcher. The socket must be open."""
+        assert self.socket is not None
+        if self._watcher is not None:
+            self._watcher.unwatch(self.socket, self.monitor_fd)
+        self._watcher = watcher
+        watcher.watch(self.socket, self.monitor_fd)
+
     def close(self) -> None:
         """Close the socket and drop its unsent messages. Idempotent."""
         self.state, self.deadline = State.CLOSED, math.inf

@@ -15,12 +15,13 @@ from collections.abc import Awaitable, Iterable, Mapping
 from functools import partial
 from pathlib import Path
 from random import Random, SystemRandom
-from typing import Any, Final, NamedTuple, Self, cast
+from typing import Any, Final, NamedTuple, Self
 
 from zmqraft.client.arguments import ClientOptions, deadline_after
 from zmqraft.client.io.driver import Signal
 from zmqraft.client.io.io_thread import IoThread, ThreadSignal
 from zmqraft.errors import ClosedError, shown
+from zmqraft.replicated.direct import CallThread
 from zmqraft.replicated.node.call_queue import COMMAND, Call, Kind
 from zmqraft.replicated.node.messages import KEY_SIZE, QUERY_SIZE_MAX, Invocation, decode_result
 from zmqraft.replicated.node.node import SessionDriver
@@ -209,13 +210,15 @@ class _Waiter:
 
 
 class BlockingCaller(CallerBase):
-    """Waits for calls by blocking the thread. The session runs in an `IoThread`."""
+    """Waits for calls by blocking the thread. The session runs in a `CallThread`."""
 
     async def _send(self, call: Call) -> Any:
         self._check_can_wait()
-        driver = cast(IoThread, self._channel.driver)
+        driver: CallThread = self._channel.driver  # type: ignore[assignment]
+        if isinstance(outcome := driver.direct_path.run(call), bytes):
+            return outcome
         call.sink = waiter = _Waiter(driver)
-        driver.call(partial(self._channel.session.submit, call))
+        driver.call(outcome)
         try:
             waiter.lock.acquire()
         finally:
@@ -229,5 +232,5 @@ class BlockingCaller(CallerBase):
         return ThreadSignal(self._check_can_wait)
 
     def _check_can_wait(self) -> None:
-        if isinstance(driver := self._channel.driver, IoThread) and not driver.can_wait():
+        if isinstance(driver := self._channel.driver, CallThread) and not driver.can_wait():
             raise RuntimeError("a callback must not wait for the cluster; hand the work to another thread")

@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any, ParamSpec, Self, TypeVar, cast
 
 from zmqraft.client.arguments import ClientOptions, parse_urls
-from zmqraft.client.io.io_thread import IoThread
 from zmqraft.client.io.waiting import run
 from zmqraft.errors import ClosedError
 from zmqraft.replicated.calls import (
@@ -25,6 +24,7 @@ from zmqraft.replicated.calls import (
     client_options,
     value_types,
 )
+from zmqraft.replicated.direct import CallThread
 from zmqraft.replicated.locks import Locking
 from zmqraft.replicated.node.call_queue import COMMAND, QUERY, Kind
 from zmqraft.replicated.node.node import SessionDriver
@@ -247,7 +247,7 @@ class Client(ClientBase, Locking):
     """
 
     def _start_driver(self, session: CallSession, options: ClientOptions) -> SessionDriver:
-        return IoThread(session, options)
+        return CallThread(session, options)
 
     def apply(self, command: ClassCommand[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
         """Run a command on the leader, and wait until it is committed: ``client.apply(Counter.add, 5)``.

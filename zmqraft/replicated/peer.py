@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any, ClassVar, Literal, ParamSpec, Self, TypeVar, cast, overload
 
 from zmqraft.client.arguments import ClientOptions, parse_urls
-from zmqraft.client.io.io_thread import IoThread
 from zmqraft.client.io.waiting import iterate, run
 from zmqraft.errors import ConfigurationError, shown
 from zmqraft.protocol.keys import Keys
@@ -23,6 +22,7 @@ from zmqraft.replicated.calls import (
     client_arguments,
     client_options,
 )
+from zmqraft.replicated.direct import CallThread
 from zmqraft.replicated.hosting import NodeSource, RealPlatform, catalog_of, member_node
 from zmqraft.replicated.locks import Locking
 from zmqraft.replicated.node.call_queue import COMMAND, QUERY
@@ -433,7 +433,7 @@ class Peer(PeerBase, Locking):
         self._node.claim_start()
         atexit.register(self.close)
         try:
-            self._channel.open(IoThread(self._channel.session, self._options))
+            self._channel.open(CallThread(self._channel.session, self._options))
             self._node.start()
             if self._wait:
                 self._node.started.result()

@@ -142,6 +142,8 @@ class ReplicaChannel(Channel):
 
     def _on_change(self) -> None:
         node = self.node
+        if (wake_caller := self.session.wake_caller) is not None:
+            wake_caller()
         with self._shown_lock:
             is_awaited = self._shown is not None or self.session.is_waiting or self.watchers
         has_moved = node.route is not self._route or node.members is not self._members

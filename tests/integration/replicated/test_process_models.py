@@ -55,7 +55,8 @@ def test_client_works_after_fork(tmp_path: Path, kv: KeyValue) -> None:
     source = """
 client = Client.from_config(CONFIG, timeout=TIMEOUT)
 handle, watch = client.options(timeout=TIMEOUT), KeyValue.watch(client, "child", timeout=0.2)
-client.apply(KeyValue.put, "before", 1)
+for _ in range(100):  # opens the direct path
+    client.apply(KeyValue.put, "before", 1)
 with contextlib.suppress(RequestTimeoutError):
     next(watch)  # leaves a request in flight
 

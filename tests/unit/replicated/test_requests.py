@@ -105,10 +105,33 @@ def test_calls_are_sequential_after_a_batch_of_one(caller: Caller) -> None:
         for name in calls:
             caller.call(name)
         batch = caller.batch()
-        assert not caller.session.is_sequential(Kind.COMMAND)
+        assert not caller.session.is_sequential()
         caller.respond(batch, Status.OK, [RETURNED] * len(calls))
-        assert caller.session.is_sequential(Kind.COMMAND) is (len(calls) == 1)
-        assert not caller.session.is_sequential(Kind.QUERY)
+        assert caller.session.is_sequential() is (len(calls) == 1)
+
+
+@pytest.mark.parametrize(
+    ("response", "is_same_batch", "error"),
+    [
+        (None, True, OutcomeUnknownError),
+        (Response(Status.LEADERSHIP_LOST), True, OutcomeUnknownError),
+        (Response(Status.OK, "malformed"), True, OutcomeUnknownError),
+        (Response(Status.NOT_LEADER), True, DiskFullError),
+        (Response(Status.OK, (SKIPPED,)), False, DiskFullError),
+        (Response(Status.SESSION_EXPIRED), False, DiskFullError),
+    ],
+)
+def test_adopted_batch_is_retried(caller: Caller, response: Response | None, is_same_batch: bool, error: type) -> None:
+    caller.finish_slow_call()
+    state, call = caller.session.lend_session(), Call(Kind.COMMAND, "a", b"", None, caller.now + 100)
+    call.sink = future = Future[bytes]()
+    assert state is not None
+    first = caller.session.next_batch(state, [call], caller.now)
+    caller.session.adopt(call, state, first, response, caller.now)
+    retry = caller.batch()
+    assert (operation(retry)[:2] == first[:2]) is is_same_batch
+    caller.respond(retry, Status.REFUSED, DISK_FULL)
+    assert error_type(future) is error
 
 
 def test_calls_of_one_iteration_share_a_batch(caller: Caller) -> None:

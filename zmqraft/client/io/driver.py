@@ -24,7 +24,7 @@ from zmqraft.client.session.subscription import Feed
 from zmqraft.constants import BROADCAST_HEAD_FRAMES
 from zmqraft.errors import ClosedError, ConfigurationError
 from zmqraft.protocol.keys import Keys
-from zmqraft.protocol.outgoing import Failure, set_options
+from zmqraft.protocol.outgoing import Failure, Watcher, set_options
 
 _log = logging.getLogger("zmqraft.client")
 
@@ -131,6 +131,18 @@ class Driver(ABC):
             self.call(start)
         except ClosedError as error:
             feed.close(error)
+
+    def take_dealer(self, watcher: Watcher) -> ZmqSocketBase | None:
+        """Give away the connection to the leader if it is idle, and open another. Call this in the driver's thread."""
+        session, dealer = self._session, self.dealer
+        if dealer is None or not (dealer.connected and session.ready and self._link == session.link):
+            return None
+        if session.request_count:
+            return None
+        dealer.set_watcher(watcher)
+        self.dealer = None
+        session.reconnect(self.now())
+        return dealer
 
     def can_wait(self) -> bool:
         """Return whether the caller may block. Future callbacks in the I/O thread may not."""

@@ -290,14 +290,18 @@ class ClientSession:
             is_reconnect: Whether this is a reconnect. If so, ``link`` is incremented and refers to this connection.
         """
         if is_reconnect:
-            self._connect(self.url)
-            if self.follows_leader:
-                self._peers.begin(None)
-                self._begin_probing(now)
-            else:
-                self._become_ready(now)
+            self.reconnect(now)
         self.detector.on_connect(setup_s, now)
         self.on_progress(now)
+
+    def reconnect(self, now: float) -> None:
+        """Continue with a new connection to ``url``."""
+        self._connect(self.url)
+        if self.follows_leader:
+            self._peers.begin(None)
+            self._begin_probing(now)
+        else:
+            self._become_ready(now)
 
     def on_progress(self, progress_at: float) -> None:
         """Record that part of a handshake or message was transferred at ``progress_at``, which restarts timeouts."""

@@ -40,6 +40,8 @@ from zmqraft.replicated.node.messages import (
 logger = logging.getLogger(__name__)
 
 _T = TypeVar("_T")
+#: An operation, or a function that returns one for each attempt.
+_Message: TypeAlias = Operation | Callable[[], Operation]
 
 #: The number of batches of one kind in flight. Each batch of commands needs a session of its own.
 _BATCHES_MAX: Final = 4
@@ -125,7 +127,7 @@ class _TaskSink:
 
 
 @dataclass(slots=True)
-class _SessionState:
+class SessionState:
     """An open client session (Raft thesis, §6.3), which has at most one batch in flight."""
 
     id: bytes
@@ -138,33 +140,37 @@ class _Rpc(Request):
 
     __slots__ = (
         "_link",
+        "_operation",
         "_session",
         "attempts",
         "calls",
         "is_local",
         "link_sent_at",
         "liveness",
-        "operation",
         "queue",
         "session_state",
         "started_at",
     )
 
     def __init__(
-        self, session: CallSession, operation: Callable[[], Operation], calls: list[Call], queue: CallQueue, now: float
+        self, session: CallSession, operation: _Message, calls: list[Call], queue: CallQueue, now: float
     ) -> None:
         super().__init__([b""], self)
         self._session = session
-        self.operation = operation
+        self._operation = operation
         self.calls = calls
         self.queue = queue
         #: When it was first sent at all, and over the current connection. The latter excludes a failover.
         self.started_at = self.link_sent_at = now
         self._link = session.link
-        self.session_state: _SessionState | None = None
+        self.session_state: SessionState | None = None
         #: The number of transmissions that a leader may have run.
         self.attempts = 0
         self.is_local = False
+
+    def operation(self) -> Operation:
+        """Return what to send in the next attempt."""
+        return self._operation() if callable(self._operation) else self._operation
 
     def prepare(self, session: RequestContext, now: float) -> bool:
         message_type, frames = encode_request(operation := self.operation())
@@ -213,16 +219,19 @@ class CallSession(ClientSession):
         self.on_close: dict[Callable[[Exception], None], None] = {}
         #: The ids and URLs of the members, as last learned. Replaced when they change, so any thread may read it.
         self.members: tuple[tuple[str, str], ...] = ()
+        #: The local member's view of the cluster, if there is one. Any thread may read it.
+        self.route: Route | None = None
+        #: Set while a caller on the direct path waits for the local replica. Call it in any thread after a change.
+        self.wake_caller: Callable[[], None] | None = None
         # Completed calls and their results, which wait for the local replica to reach a position.
         self._unapplied: deque[tuple[Position, Sequence[Call], Sequence[Any]]] = deque()
         self._seeds = peers
         self._member_id = member_id
-        self._route: Route | None = None
         self._queues = {kind: CallQueue() for kind in Kind}
         self._postponed: deque[tuple[float, Call]] = deque()
         self._rpcs: dict[_Rpc, None] = {}
         # The client sessions without a batch in flight, and the request for another one.
-        self._idle_sessions: list[_SessionState] = []
+        self._idle_sessions: list[SessionState] = []
         self._opening: _Rpc | None = None
         self._has_work = False
         # When the latency that the timeouts allow for was measured.
@@ -246,11 +255,6 @@ class CallSession(ClientSession):
         if call.deadline < self._sweep_at:
             self._sweep_at = call.deadline
 
-    def is_sequential(self, kind: Kind) -> bool:
-        """Return whether calls have been coming one at a time, so that the next one need not wait for a batch."""
-        queue = self._queues[kind]
-        return queue.batch_length == 1 and not queue.batch_count
-
     def spawn(self, routine: Routine[None], *, is_urgent: bool = False) -> Task:
         """Start a routine in the next `tick`. ``is_urgent`` becomes the `Call.is_urgent` of its calls."""
         task = Task(self, routine, is_urgent)
@@ -268,9 +272,9 @@ class CallSession(ClientSession):
 
     def set_route(self, route: Route | None, now: float) -> None:
         """Follow the local member's view of the cluster."""
-        if route is self._route or route is None or self.closed:
+        if route is self.route or route is None or self.closed:
             return
-        is_first, self._route = self._route is None, route
+        is_first, self.route = self.route is None, route
         if is_first:
             self.set_seeds([seed for seed in self._seeds if seed[0] != self._member_id], now)
         self.cluster_id = route.cluster_id
@@ -300,7 +304,9 @@ class CallSession(ClientSession):
             if self.sleeping.pop(task, None) is not None:
                 task.resume()
         if self._has_work:
-            self.flush(now)
+            self._has_work = False
+            if self.held_by is None:
+                self._flush(now)
         super().tick(now)
 
     def next_time(self) -> float | None:
@@ -329,14 +335,14 @@ class CallSession(ClientSession):
         if peers and (members := tuple(peers)) != self.members:
             self.members = members
         # A peer never dials itself.
-        super().learn([peer for peer in peers if self._route is None or peer[0] != self._member_id])
+        super().learn([peer for peer in peers if self.route is None or peer[0] != self._member_id])
 
     def is_other_cluster(self, info: ClusterInfo) -> bool:
         """Switch to a cluster that has replaced the known one, where a restarted process would go too.
 
         Nothing carries over: the new leader knows neither the sessions nor the positions of watches.
         """
-        is_new = self._route is None and self.cluster_id not in (None, info.cluster_id)
+        is_new = self.route is None and self.cluster_id not in (None, info.cluster_id)
         # Until its first commit, a peer could belong to any cluster, so neither its role nor its members count.
         if is_new and info.cluster_id is None:
             return True
@@ -351,29 +357,28 @@ class CallSession(ClientSession):
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
-    def flush(self, now: float) -> None:
-        """Send the queued calls, as far as the limit for batches allows. `tick` does this too."""
-        self._has_work = False
-        if self.held_by is not None:
-            return
+    def _flush(self, now: float) -> None:
         commands, queries, singles = self._queues.values()
         while commands.calls and commands.batch_count < _BATCHES_MAX and self._idle_sessions:
             if now >= self._idle_sessions[-1].used_at + _SESSION_IDLE_MAX:
                 self._idle_sessions.pop()
             elif calls := self._take(commands, now):
                 state = self._idle_sessions.pop()
-                state.number += 1
-                member_id = None if self._route is None else self._member_id
-                batch = partial(Commands, state.id, state.number, member_id, *_batch(calls, now))
-                self._start(batch, calls, now).session_state = state
+                self._send(self._new_rpc(self.next_batch(state, calls, now), calls, now, state), now)
         if commands.calls and commands.batch_count < _BATCHES_MAX and self._opening is None:
-            self._opening = self._start(OpenSession, [], now)
+            self._opening = self._new_rpc(OpenSession(), [], now)
+            self._send(self._opening, now)
         while queries.calls and queries.batch_count < _BATCHES_MAX:
             if calls := self._take(queries, now):
-                self._start(partial(Queries, *_batch(calls, now)), calls, now)
+                self._send(self._new_rpc(Queries(*_batch(calls, now)), calls, now), now)
         while singles.calls:
             if not (call := singles.calls.popleft()).sink.done():
-                self._start(call.operation, [call], now)
+                self._send(self._new_rpc(call.operation, [call], now), now)
+
+    def next_batch(self, state: SessionState, calls: list[Call], now: float) -> Commands:
+        """Return the next batch of a client session. Any thread may call this for a session that it has borrowed."""
+        state.number += 1
+        return Commands(state.id, state.number, None if self.route is None else self._member_id, *_batch(calls, now))
 
     def _take(self, queue: CallQueue, now: float) -> list[Call]:
         calls, late = queue.take(now)
@@ -385,12 +390,12 @@ class CallSession(ClientSession):
         call.reason = self.postponement = reason
         self._postponed.append((now + _RETRY_DELAY, call))
 
-    def _start(self, operation: Callable[[], Operation], calls: list[Call], now: float) -> _Rpc:
+    def _new_rpc(self, operation: _Message, calls: list[Call], now: float, state: SessionState | None = None) -> _Rpc:
         self._limit_latency(calls, now)
         rpc = _Rpc(self, operation, calls, self._queues[calls[0].kind if calls else Kind.OPERATION], now)
         rpc.queue.batch_count += 1
+        rpc.session_state = state
         self._rpcs[rpc] = None
-        self._send(rpc, now)
         return rpc
 
     def _limit_latency(self, calls: list[Call], now: float) -> None:
@@ -402,7 +407,7 @@ class CallSession(ClientSession):
             self.detector.limit_latency(max(calls[0].deadline - now, 0.0) * _URGENT_LATENCY_RATIO)
 
     def _send(self, rpc: _Rpc, now: float) -> None:
-        route = self._route
+        route = self.route
         rpc.is_local = route is not None and route.submit is not None
         if route is not None and route.submit is not None:
             rpc.attempts += 1
@@ -412,6 +417,46 @@ class CallSession(ClientSession):
         self.start(rpc, now)
         if was_idle and route is not None:
             self.follow(route.leader_id, [*route.urls.items()], now)
+
+    # --- the direct path ----------------------------------------------------------------------------------------------
+
+    def is_sequential(self) -> bool:
+        """Return whether commands have been coming one at a time, so that batching would gain nothing. Thread-safe."""
+        queue = self._queues[COMMAND]
+        return queue.batch_length == 1 and not queue.batch_count
+
+    def lend_session(self) -> SessionState | None:
+        """Remove and return an idle client session, if there is one."""
+        return self._idle_sessions.pop() if self._idle_sessions else None
+
+    def return_session(self, state: SessionState, _now: float) -> None:
+        """Take back the result of `lend_session`."""
+        self._idle_sessions.insert(0, state)
+
+    def adopt(self, call: Call, state: SessionState, batch: Commands, response: Response | None, now: float) -> None:
+        """Continue a call that was sent once with a borrowed session, and has got ``response`` instead of a result."""
+        if self.closed:
+            call.fail(self.close_error)
+            return
+        self._sweep_at = min(self._sweep_at, call.deadline)
+        rpc = self._new_rpc(batch, [call], now, state)
+        # Like a local response, this one says nothing about the session's own connection.
+        rpc.attempts, rpc.is_local = 1, True
+        if response is not None:
+            try:
+                self.on_response(rpc, response, now)
+                return
+            except RemoteProtocolError:
+                self.counters.malformed_replies += 1
+        self._send(rpc, now)
+
+    def complete(self, call: Call, position: Position, result: bytes, _now: float) -> None:
+        """Complete a call that has got its result on the direct path, once the local replica includes it."""
+        if self.closed:
+            call.fail(self.close_error)
+            return
+        self._sweep_at = min(self._sweep_at, call.deadline)
+        self._complete(position, [call], [result])
 
     # --- responses ----------------------------------------------------------------------------------------------------
 
@@ -455,7 +500,7 @@ class CallSession(ClientSession):
         elif rpc is self._opening:
             if not isinstance(value, bytes):
                 raise RemoteProtocolError("the response does not have a session id")
-            rpc.session_state = _SessionState(value, 0, now)
+            rpc.session_state = SessionState(value, 0, now)
             self._retire(rpc)
         else:
             self._retire(rpc)
@@ -543,7 +588,7 @@ class CallSession(ClientSession):
         """Fail the overdue calls. With equal timeouts, this runs about once per timeout."""
         # Remove them all first, because the sinks may submit new ones.
         overdue = self._remove_overdue(now)
-        problem = self.explain() if overdue and (self._route is None or self._route.submit is None) else None
+        problem = self.explain() if overdue and (self.route is None or self.route.submit is None) else None
         for call, waiting in overdue:
             call.time_out(waiting, problem if self.held_by is None else self.held_by())
 

@@ -1,0 +1,97 @@
+"""The direct path of an asyncio caller. See `zmqraft.replicated.direct` for its purpose and its rules."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from functools import partial
+
+import zmq
+
+from zmqraft.asyncio.loop_driver import LoopDriver
+from zmqraft.client.arguments import ClientOptions
+from zmqraft.replicated.direct import NOT_RUN, PATIENCE, DirectPath, result_of
+from zmqraft.replicated.node.call_queue import Call
+from zmqraft.replicated.node.messages import Response, decode_response
+from zmqraft.replicated.node.requests import CallSession
+
+
+class LoopPath(DirectPath):
+    """Use it only in the driver's event loop."""
+
+    _driver: LoopDriver
+
+    def __init__(self, driver: LoopDriver, session: CallSession) -> None:
+        super().__init__(driver, session)
+        self._loop = driver.loop
+        self._call: Call | None = None
+        self._sent_at = 0.0
+        # It is kept from call to call, because a new one for each would be slow.
+        self._timer: asyncio.TimerHandle | None = None
+
+    def start(self, call: Call) -> bool:
+        """Send a call that has a sink, or return False if it must go through the session."""
+        if not self._admit(call, now := self._loop.time()):
+            return False
+        self._call, self._sent_at = call, now
+        if self._timer is None:
+            self._timer = self._loop.call_at(now + PATIENCE, self._on_timer, call)
+        if not self._send(call, now, partial(self._post_local_response, call)):
+            self._finish(call, NOT_RUN)
+        elif self._connection is not None:
+            self._on_readable()  # Sending may have consumed the edge of ZMQ_FD.
+        return True
+
+    def close(self, _error: Exception | None = None) -> None:
+        if self._call is not None:
+            self._on_readable()
+        if self._call is not None:
+            self._finish(self._call, None)
+        super().close()
+
+    def watch(self, socket: zmq.Socket[bytes], monitor_fd: int, /) -> None:
+        self._descriptor = int(socket.getsockopt(zmq.FD))
+        self._loop.add_reader(self._descriptor, self._on_readable)
+        self._loop.add_reader(monitor_fd, self.close)  # The only event after the handshake is a disconnect.
+
+    def unwatch(self, socket: zmq.Socket[bytes], monitor_fd: int, /) -> None:
+        # A closed loop watches nothing.
+        with contextlib.suppress(RuntimeError):
+            self._loop.remove_reader(self._descriptor)
+            self._loop.remove_reader(monitor_fd)
+
+    def _on_readable(self) -> None:
+        if (response := self._receive()) is not None and self._call is not None:
+            self._finish(self._call, response)
+
+    def _post_local_response(self, call: Call, frame: bytes) -> None:
+        with contextlib.suppress(RuntimeError):  # a closed loop has no waiters
+            self._loop.call_soon_threadsafe(self._finish, call, decode_response([frame]))
+
+    def _on_timer(self, call: Call) -> None:
+        self._timer = None
+        if call is self._call:
+            self.close()
+        elif self._call is not None:
+            self._timer = self._loop.call_at(self._sent_at + PATIENCE, self._on_timer, self._call)
+
+    def _finish(self, call: Call, response: Response | None) -> None:
+        if call is not self._call:
+            return
+        self._call, now = None, self._loop.time()
+        if response is None or (result := result_of(response)) is None:
+            self._hand_over(call, response)(now)
+            self._driver.wake()
+        else:
+            self._session.complete(call, response.position, result, now)
+            if not call.sink.done():
+                self._driver.wake()
+        self._release(call)
+
+
+class CallDriver(LoopDriver):
+    """The driver of an asyncio `Peer`, `Observer` or `Client`."""
+
+    def __init__(self, session: CallSession, options: ClientOptions) -> None:
+        super().__init__(session, options)
+        self.direct_path = LoopPath(self, session)

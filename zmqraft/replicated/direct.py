@@ -1,0 +1,275 @@
+"""The direct path, on which sequential commands bypass the `CallSession` and its thread.
+
+The session's queues, timers and thread handoffs cost more than all the rest of a call, and a caller that waits for each
+result gains nothing from batching. So the session lends such a caller a client session and, unless the leader is this
+process, a connection that it has verified. The rules:
+
+1. The path carries one small command at a time, and only handles its result. After any other response, or none within
+   `PATIENCE`, the path closes and the session adopts the batch. A retry has the same session id and number, so the
+   command runs at most once.
+2. The session never waits for the path, and a caller on the path touches none of its requests. So a signal handler
+   that interrupts the caller can raise, block, or use the client, without harm to other calls or to leases.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from functools import partial
+from queue import Empty, SimpleQueue
+from typing import Final
+
+import zmq
+
+from zmqraft.client.arguments import ClientOptions
+from zmqraft.client.io.driver import Command, Driver
+from zmqraft.client.io.io_thread import IoThread
+from zmqraft.client.io.sockets import ZmqSocketBase
+from zmqraft.constants import CLIENT_MESSAGE_ID_MAX, DENIED
+from zmqraft.errors import RemoteProtocolError
+from zmqraft.protocol.frames import decode_uint, encode_uint
+from zmqraft.replicated.node.call_queue import COMMAND, Call
+from zmqraft.replicated.node.member import Route
+from zmqraft.replicated.node.messages import (
+    POSTPONED,
+    Commands,
+    Position,
+    Response,
+    Status,
+    decode_response,
+    encode_request,
+)
+from zmqraft.replicated.node.requests import CallSession, Routine, SessionState, Task
+
+#: Seconds for which a call on the path waits for its response, and then for the local replica.
+PATIENCE: Final = 0.05
+#: The path opens after this many sequential commands, each within this many seconds of the previous one. That keeps
+#: slow commands from being sent twice, and occasional writers from holding a second connection.
+_STREAK_LENGTH, _STREAK_INTERVAL = 32, PATIENCE / 2
+#: Seconds without a call after which the path closes.
+_IDLE_TIMEOUT: Final = 10.0
+#: The maximum size of a command's arguments, in bytes.
+_SIZE_MAX: Final = 16 * 1024
+#: Stands for the response to an attempt that has certainly not run.
+NOT_RUN: Final = Response(Status.NOT_LEADER)
+
+
+class DirectPath(ABC):
+    """What the blocking and the asyncio path share. Whoever uses the connection must hold the claim."""
+
+    _batch: Commands
+
+    def __init__(self, driver: Driver, session: CallSession) -> None:
+        self.is_open = False
+        self._driver = driver
+        self._session = session
+        # A lock that names its holder. After KeyboardInterrupt, a caller could not tell whether it has a plain one.
+        self._claims: dict[None, object] = {}
+        self._state: SessionState | None = None
+        # An open path has one of these.
+        self._connection: ZmqSocketBase | None = None
+        self._submit: Callable[[Commands, Callable[[bytes], None]], None] | None = None
+        # The session's link and route when the path was opened.
+        self._link = 0
+        self._route: Route | None = None
+        self._message_number, self._message_id = 0, b""
+        self._streak, self._called_at = 0, -math.inf
+        self._idle_timer: Task | None = None
+
+    @abstractmethod
+    def watch(self, socket: zmq.Socket[bytes], monitor_fd: int, /) -> None:
+        """See `Watcher`."""
+
+    @abstractmethod
+    def unwatch(self, socket: zmq.Socket[bytes], monitor_fd: int, /) -> None:
+        """See `Watcher`."""
+
+    def close(self, _error: Exception | None = None) -> None:
+        """Close the path, at once or when the call on it ends. Thread-safe and idempotent."""
+        self.is_open = False
+        self._release(object())
+
+    def _admit(self, call: Call, now: float) -> bool:
+        """Claim the path for a call if it is suitable, or else count the call toward opening the path."""
+        if call.kind is not COMMAND or len(call.arguments) > _SIZE_MAX or call.deadline < now + PATIENCE:
+            return False
+        if not self._session.is_sequential():
+            self._streak = 0
+            return False
+        called_at, self._called_at = self._called_at, now
+        if not self.is_open:
+            self._streak = self._streak + 1 if now < called_at + _STREAK_INTERVAL else 1
+            if self._streak >= _STREAK_LENGTH:
+                self._streak = 0
+                self._driver.call_if_open(self._open)
+            return False
+        if not self._claim(call):
+            return False
+        if self._is_usable():
+            return True
+        self.is_open = False
+        self._release(call)
+        return False
+
+    def _is_usable(self) -> bool:
+        """Return whether the path is still open, and the session has seen no sign of another leader."""
+        return self.is_open and self._session.link == self._link and self._session.route is self._route
+
+    def _claim(self, holder: object) -> bool:
+        return self._claims.setdefault(None, holder) is holder
+
+    def _release(self, holder: object) -> None:
+        """Give up the claim of ``holder``, if any. The last holder of a closed path frees its resources."""
+        if self._claims.get(None) is holder:
+            del self._claims[None]
+        if not self.is_open and self._claim(holder):
+            self._free()
+            del self._claims[None]
+
+    def _free(self) -> None:
+        state, self._state = self._state, None
+        if state is not None:
+            self._driver.post(partial(self._session.return_session, state))
+        if self._connection is not None:
+            self._connection.close()
+            self._connection = None
+
+    # --- in the driver's thread ---------------------------------------------------------------------------------------
+
+    def _open(self, _now: float) -> None:
+        session = self._session
+        if self.is_open or session.closed or not self._claim(self):
+            return
+        self._free()
+        self._route, self._state = session.route, session.lend_session()
+        self._submit = None if self._route is None else self._route.submit
+        # Late replies to the session's requests may still arrive, so continue its sequence of ids.
+        self._message_number = decode_uint(session.new_id())
+        if self._state is not None and self._submit is None:
+            self._connection = self._driver.take_dealer(self)
+        if self._state is not None and (self._submit is not None or self._connection is not None):
+            self._link, self.is_open = session.link, True
+            session.on_close[self.close] = None
+            if self._idle_timer is None or self._idle_timer.done():
+                self._idle_timer = session.spawn(self._close_when_idle())
+        self._release(self)
+
+    def _close_when_idle(self) -> Routine[None]:
+        while (idle_at := self._called_at + _IDLE_TIMEOUT) > self._driver.now():
+            yield idle_at
+        self.close()
+
+    # --- for the holder of the claim ----------------------------------------------------------------------------------
+
+    def _send(self, call: Call, now: float, on_local_response: Callable[[bytes], None]) -> bool:
+        """Send a call, and return whether that has worked."""
+        assert self._state is not None
+        self._batch = self._session.next_batch(self._state, [call], now)
+        if self._submit is not None:
+            self._submit(self._batch, on_local_response)
+            return True
+        assert self._connection is not None
+        self._message_number = self._message_number % CLIENT_MESSAGE_ID_MAX + 1
+        self._message_id = encode_uint(self._message_number)
+        message_type, frames = encode_request(self._batch)
+        return self._connection.try_send([self._message_id, message_type, self._session.secret, *frames])
+
+    def _receive(self) -> Response | None:
+        """Drain the connection, and return the response to the latest call, if it has arrived and is valid."""
+        response = None
+        for message_id, *frames in () if self._connection is None else self._connection.receive_many(sys.maxsize):
+            if message_id == self._message_id:
+                try:
+                    response = NOT_RUN if frames[:1] == [DENIED] else decode_response(frames)
+                except RemoteProtocolError:
+                    self._session.counters.malformed_replies += 1
+        return response
+
+    def _hand_over(self, call: Call, response: Response | None) -> Command:
+        """Close the path, and return the command with which the session continues a call that has no result."""
+        state, self._state, self.is_open = self._state, None, False
+        assert state is not None
+        return partial(self._session.adopt, call, state, self._batch, response)
+
+
+def result_of(response: Response | None) -> bytes | None:
+    """Return the result of a command that was sent alone, or None unless it has run."""
+    if response is not None and response.status is Status.OK:
+        match response.value:
+            case (bytes() as result,) if result < POSTPONED:
+                return result
+    return None
+
+
+class BlockingPath(DirectPath):
+    """The direct path of a blocking caller, which does the I/O in its own thread."""
+
+    def run(self, call: Call) -> bytes | Command:
+        """Return the result of a call, or else the command that passes it on to the session."""
+        try:
+            if not self._admit(call, now := time.monotonic()):
+                return partial(self._session.submit, call)
+            response = self._exchange(call, now)
+            outcome: bytes | Command
+            if response is None or (result := result_of(response)) is None:
+                outcome = self._hand_over(call, response)
+            elif self._session.applied is None or self._await_replica(self._session.applied, response.position):
+                outcome = result
+            else:
+                outcome = partial(self._session.complete, call, response.position, result)
+            self._release(call)
+        except BaseException:
+            # A message may be half sent, or its response still due.
+            self.is_open = False
+            self._release(call)
+            raise
+        return outcome
+
+    def watch(self, socket: zmq.Socket[bytes], monitor_fd: int, /) -> None:
+        self._poller = zmq.Poller()
+        self._poller.register(socket, zmq.POLLIN)
+        self._poller.register(monitor_fd, zmq.POLLIN)
+
+    def unwatch(self, socket: zmq.Socket[bytes], monitor_fd: int, /) -> None:
+        """Do nothing, because each connection gets a new poller."""
+
+    def _exchange(self, call: Call, now: float) -> Response | None:
+        frames: SimpleQueue[bytes] = SimpleQueue()
+        if not self._send(call, now, frames.put):
+            return NOT_RUN
+        if self._connection is None:
+            try:
+                return decode_response([frames.get(timeout=PATIENCE)])
+            except Empty:
+                return None
+        # A disconnect also ends the wait.
+        self._poller.poll(round(PATIENCE * 1000))
+        return self._receive()
+
+    def _await_replica(self, applied: Callable[[], Position], position: Position) -> bool:
+        """Return whether the local replica reaches a position in time."""
+        if applied().covers(position):
+            return True
+        changes: SimpleQueue[None] = SimpleQueue()
+        deadline = time.monotonic() + PATIENCE
+        # Register before checking again, because the replica may have changed since.
+        self._session.wake_caller = partial(changes.put, None)
+        try:
+            while not applied().covers(position):
+                changes.get(timeout=max(deadline - time.monotonic(), 0))
+        except Empty:
+            return False
+        finally:
+            self._session.wake_caller = None
+        return True
+
+
+class CallThread(IoThread):
+    """The I/O thread of a blocking `Peer`, `Observer` or `Client`."""
+
+    def __init__(self, session: CallSession, options: ClientOptions) -> None:
+        super().__init__(session, options)
+        self.direct_path = BlockingPath(self, session)
