@@ -146,6 +146,12 @@ cdef inline uint32_t slot_value(uint32_t crc, uint64_t index, uint64_t end, uint
     return crc if crc else 4
 
 
+cdef uint32_t entry_checksum(
+    const unsigned char *entry, size_t size, uint64_t index, uint64_t end, uint32_t mark
+) noexcept nogil:
+    return slot_value(zr_crc(<uint32_t> 0xFFFFFFFF, entry, size), index, end, mark)
+
+
 cdef int hold(data, Py_buffer *view) except -1:
     try:
         PyObject_GetBuffer(data, view, PyBUF_SIMPLE)
@@ -207,9 +213,7 @@ def checksum_bytes(batch, base, mark):
     start = 0
     for position in range(entries.count):
         end = entries.offsets[position + 1] - entries.offsets[0]
-        value = slot_value(
-            zr_crc(<uint32_t> 0xFFFFFFFF, data + start, end - start), entries.first_index + position, end + shift, first
-        )
+        value = entry_checksum(data + start, end - start, entries.first_index + position, end + shift, first)
         first = 0
         slot[0] = value & 0xFF
         slot[1] = (value >> 8) & 0xFF
@@ -269,9 +273,8 @@ def count_matching(first_index, data, ends, slots, low, high):
                     last = position
                     break
                 value = slot_of[position - first]
-                if value == 0 or value & 3 == 3 or value != slot_value(
-                    zr_crc(<uint32_t> 0xFFFFFFFF, bytes_of + (start - base), end - start),
-                    index + position, end, value & 3
+                if value == 0 or value & 3 == 3 or value != entry_checksum(
+                    bytes_of + (start - base), end - start, index + position, end, value & 3
                 ):
                     last = position
                     break

@@ -1,834 +1,1265 @@
-# cython: language_level=3
-"""The hot path for updates on the leader and for all messages on the ROUTER socket.
+# cython: language_level=3, cdivision=True
+"""The append and commit loop: the iterations of a leader or a follower in a steady cluster, without the GIL.
 
-The pure-Python fallback, _commit_loop.py, documents the interface in full. Import either module through
-`zmqraft.server.engine.clients.commit_loop`.
+The Python engine is the specification, and the fallback. This loop does exactly what `Host.begin` and `Host.finish`
+would do, for the few things that happen in a steady cluster. The simulator checks that the traces are equal.
 
-An update allocates no Python object. Its frames are read from libzmq's memory, its data is copied once into the batch,
-and the route to its client is stored in a ring buffer by entry index.
+The rules:
+
+1. `load` copies the engine's state. From then until `leave`, the loop owns that state and the end of the log. One
+   thread runs both, so there are no locks, except inside the queues to other threads.
+2. Each step first decides whether it can do all of its work. If not, it returns False *before any effect*, and the
+   engine runs the rest of the iteration. So the loop never rejects, drops or retries anything.
+3. `publish` is the only place that changes the engine's state.
+4. A follower acknowledges an entry, and a leader counts its own copy, only after the sync. A failed write or sync
+   stops the peer.
+5. The loop leaves at every deadline of the engine, at least twice per second. So a leader whose Python threads are
+   stuck cannot keep its leadership with heartbeats from here.
+
+An iteration has these steps:
+
+    step       follower                             leader
+    receive    check appends and commit notices     count acknowledgments; take updates and calls
+    begin      write the entries                    release replies; propose a batch, and send it
+    persist    sync                                 write and sync
+    conclude   acknowledge; submit entries          release replies; submit entries; send the rest
 """
 
-from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
+cimport cython
+from libc.math cimport INFINITY, ceil, fabs
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
-from libc.stdlib cimport calloc, free, malloc, realloc
-from libc.string cimport memcmp, memcpy, memset, strcmp
+from libc.stdlib cimport free, realloc
+from libc.string cimport memcpy
 
-from zmqraft._speedups.frames cimport ENTRY_HEADER_SIZE, ENTRY_TYPE_OFFSET, is_secret
-from zmqraft._speedups.log_index cimport BatchBuilder, EntryBatch
-from zmqraft._speedups.request_index cimport RequestIndex
-from zmqraft._speedups.zmq_io cimport (
-    clipped_count,
-    handle_of,
-    msg_close,
-    msg_data,
-    msg_gets,
-    msg_more,
-    msg_size,
-    receive_first,
-    receive_next,
-    send_frame,
-    skip_rest,
-    zmqraft_msg_t,
+from zmqraft._speedups.checksums cimport entry_checksum
+from zmqraft._speedups.frames cimport (
+    ENTRY_HEADER_SIZE,
+    ENTRY_TYPE_OFFSET,
+    REQUEST_ID_SIZE,
+    Span,
+    bytes_of,
+    is_equal,
+    is_secret,
+    load_uint,
+    span_of,
+    store_uint,
+    table_item,
 )
+from zmqraft._speedups.log_index cimport BatchBuilder, EntryBatch, copy_batch, entry_term
+from zmqraft._speedups.loop_io cimport LINKS_MAX, ROUTER, LoopIo, Message
+from zmqraft._speedups.queues cimport (
+    CALL_ADDED,
+    CALL_FRAMES,
+    CALL_IDENTITY,
+    CALL_MESSAGE_ID,
+    ApplyQueue,
+    Call,
+    CommandQueue,
+    Proposal,
+    free_call,
+)
+from zmqraft._speedups.request_index cimport RequestIndex
+from zmqraft._speedups.router cimport IDENTITY_SIZE_MAX, Acknowledgement, ReplyQueue, RequestReader, pack_index
 
 from zmqraft import constants
-from zmqraft.errors import LocalProtocolError
 
 cdef enum:
-    REQUEST_ID_SIZE = 12
+    # The loop leaves before one of these buffers can overflow.
+    EVENTS_MAX = 1024
+    EVENTS_PER_ITERATION = 4
+    ACKNOWLEDGMENTS_MAX = 64
+    TAIL_SIZE_MAX = 8 * 1024 * 1024
+    # The loop does not start if it would have to copy more bytes of entries than this.
+    LOADED_SIZE_MAX = 2 * 1024 * 1024
+    # The number of updates that an iteration reads, so that a flood cannot delay heartbeats.
+    UPDATES_PER_ITERATION = 4096
+    # The number of requests in flight to a follower; see remote_peer.py.
+    WINDOW = 2
+    MESSAGE_ID_SIZE_MAX = 3
+    # `EntryType.STATE`, `KeyRole`, and the marks in checksum_segment.py.
     STATE = 0
-    # Identity, message id, type, secret, data.
-    UPDATE_FRAMES = 5
-    # Identity, message id, type, secret, table, data.
-    UPDATES_FRAMES = 6
-    # Identity, message id, type, secret, leader id, term, previous index, previous term, commit index; then entries.
-    APPEND_FRAMES = 9
-    RING_SIZE_MIN = 1024
-    # Larger gaps between waiting indexes are not padded with empty slots.
-    GAP_MAX = 65536
-    # Identity, message id, type, secret.
-    HEAD_FRAMES = 4
-    # The same, plus the sender's id if it is a peer.
-    UNAUTHENTICATED_FRAMES = 5
-    # `Intake.drain` returns at most this many unauthenticated messages. The rest are counted as a flood.
-    UNAUTHENTICATED_MAX = 16
-    # `Intake.drain` returns early after this many unconsumed messages, or this many bytes of them.
-    OTHERS_MAX = 1024
-    OTHERS_SIZE_MAX = 16 * 1024 * 1024
-    # The minimum accounted size of a frame (the smallest log entry), so that empty frames count towards the limits.
-    FRAME_SIZE_MIN = 21
-    # `Intake.drain` skips at most this many frames (about 25 ms), so that a huge message cannot delay heartbeats.
-    SKIPPED_FRAMES_MAX = 256 * 1024
-    # The base-2 logarithm of the capacity of the cache of authenticated connections.
-    SEEN_BITS = 14
+    ROLE_WRITER = 2
+    ROLE_PEER = 4
+    MARK_NONE = 0
+    MARK_DURABLE = 1
+    MARK_SYNCING = 2
 
-cdef bytes _OK = b"\x01"
+# The frames of a request on the ROUTER. From LEADER_ID on, they are those of an append.
+cdef enum:
+    IDENTITY
+    MESSAGE_ID
+    TYPE
+    SECRET
+    LEADER_ID
+    TERM
+    PREV_INDEX
+    PREV_TERM
+    COMMIT_INDEX
+    ENTRIES
 
-cdef bytes LOCAL_IDENTITY = constants.LOCAL_IDENTITY
-cdef bytes UPDATES = constants.UPDATES
-cdef Py_ssize_t UPDATES_MAX = constants.UPDATES_MAX
+cdef enum:
+    NOTICE_COMMIT_INDEX = 6
+    # The first frame after the secret in a client's request.
+    PAYLOAD = 4
+
+cdef int64_t INTEGER_MAX = constants.INTEGER_MAX
+cdef int64_t MESSAGE_ID_COUNT = constants.PEER_MESSAGE_ID_MAX + 1
+cdef Py_ssize_t APPEND_SIZE_MAX = constants.PACKED_APPEND_SIZE_MAX
+# A step of the wall clock above this many seconds is left to `WallClock`.
+cdef double CLOCK_STEP_MAX = 1.0
+
+# These objects keep the spans alive.
+cdef tuple FRAMES = (
+    constants.APPEND_ENTRIES,
+    constants.PACKED_APPEND,
+    constants.COMMIT_NOTICE,
+    constants.REQUEST_UPDATE,
+    constants.UPDATES,
+    constants.OBJECT_CALL,
+    b"\x01",
+    b"\0",
+)
+cdef Span APPEND = span_of(FRAMES[0]), PACKED_APPEND = span_of(FRAMES[1]), NOTICE = span_of(FRAMES[2])
+cdef Span UPDATE = span_of(FRAMES[3]), UPDATES = span_of(FRAMES[4]), CALL = span_of(FRAMES[5])
+cdef Span SUCCESS = span_of(FRAMES[6]), NOTICE_ID = span_of(FRAMES[7])
 
 
-cdef struct Span:
-    const uint8_t *start
+# --- state ------------------------------------------------------------------------------------------------------------
+
+
+# The settings, and the constants of the engine's modules. Times are in seconds, and sizes in bytes.
+cdef struct Config:
+    double election_min, election_max, heartbeat, heartbeat_slot, commit_notice, heartbeat_timeout
+    double stall, accept_after, transfer_time, bandwidth_ttl, measure_interval
+    # The range of valid request ids around the wall clock, or infinity.
+    double id_age_max, id_lead_max
+    double background_size_min
+    Py_ssize_t entry_size_max, message_size_max, append_size_min, batch_size_min, fragment_size_min
+    Py_ssize_t uncommitted_count_max, uncommitted_size_max, overload_count_min
+    Py_ssize_t apply_size_max, apply_queue_size_max, reply_size_max
+
+# The newest file of the log; see `LogTail`.
+cdef struct File:
+    int64_t data_offset, checksums_offset, table_offset
+    int64_t entry_count, capacity, data_size, data_size_max
+    int64_t allocated, allocation_size, spare_count
+    bint is_dirty, is_syncing
+
+# An append in flight: an item of both `RemotePeer.outstanding` and `Progress.pending`.
+cdef struct Request:
+    int64_t message_id, prev_index, last_index, commit_index, read
+    Py_ssize_t size
+    double timeout, sent_at
+
+# A `Progress` and its `RemotePeer`.
+cdef struct Follower:
+    Span id
+    # If False, the engine is waiting for this follower, and the loop only counts it in quorums.
+    bint is_replicating
+    bint has_capacity
+    int64_t match, next, commit_sent, awaited_index, read_sent, read_acknowledged
+    double heartbeat_at, notice_at, last_contact
+    Request requests[WINDOW]
+    int request_count
+    int64_t message_count, send_seq
+    Py_ssize_t append_size, append_size_max
+    double deadline, measure_at, round_trip, latency, replied_at, large_reply_at
+    # What has happened since the last `publish`, and in this iteration.
+    bint has_changed, has_replied, was_sent_to
+
+# What the engine's metrics and timers must learn of, in order.
+cdef enum EventKind:
+    PROPOSED
+    COMMITTED
+    SYNCED
+    SLOW_WRITE
+
+cdef struct Event:
+    EventKind kind
+    double now, seconds
+    int64_t first_index, last_index
+
+# A proposed batch whose clients get an "accepted" reply unless it is applied by the deadline.
+cdef struct Batch:
+    double deadline
+    int64_t last_index
+
+# An integer as a frame.
+cdef struct Number:
+    uint8_t data[8]
     Py_ssize_t size
 
 
-cdef inline Span span_of(bytes data) except *:
-    if data is None:
-        raise TypeError("expected bytes, not None")
-    return Span(<uint8_t *> PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data))
+cdef inline Span encode(Number *number, uint64_t value) noexcept nogil:
+    number.size = 1
+    while number.size < 8 and value >> (8 * number.size):
+        number.size += 1
+    store_uint(number.data, value, number.size)
+    return Span(&number.data[0], number.size)
 
 
-cdef inline Span content_of(zmqraft_msg_t *message) noexcept:
-    return Span(<uint8_t *> msg_data(message), msg_size(message))
+cdef inline int64_t decode(Span frame) noexcept nogil:
+    """Return the integer in a frame, or -1 if it is invalid."""
+    if not 1 <= frame.size <= 8:
+        return -1
+    cdef uint64_t value = load_uint(frame.start, frame.size)
+    return <int64_t> value if value <= <uint64_t> INTEGER_MAX else -1
 
 
-cdef inline bytes bytes_of(const void *start, Py_ssize_t size):
-    return PyBytes_FromStringAndSize(<const char *> start, size)
+cdef bytes frame_of(uint64_t value):
+    cdef Number number
+    return bytes_of(encode(&number, value))
 
 
-cdef Py_ssize_t pack_index(uint8_t *target, uint64_t index) noexcept nogil:
-    """Encode an index as MessagePack like Node.js: in the shortest form, and as a float from 2^31 up.
+cdef double quorum_value(double *values, int count) noexcept nogil:
+    """Return the highest value that a majority has reached. Indexes are exact, because they are below 2**53."""
+    cdef int position, other
+    for position in range(1, count):
+        other = position
+        while other and values[other - 1] > values[other]:
+            values[other - 1], values[other] = values[other], values[other - 1]
+            other -= 1
+    return values[(count - 1) // 2]
 
-    Returns the number of bytes, at most 9.
+
+@cython.final
+cdef class CommitLoop:
+    """Runs iterations in place of a host's engine.
+
+    Args:
+        host: The `Host`.
+        config: The fields of `Config`.
+        io: The `LoopIo`.
+        is_stepped: Whether `begin` returns after the first half of each iteration, as the simulator needs it.
     """
-    cdef int size, position
-    cdef double number
-    cdef uint64_t bits
-    if index <= 0x7F:
-        target[0] = <uint8_t> index
-        return 1
-    if index <= 0xFF:
-        target[0] = 0xCC
-        size = 1
-        bits = index
-    elif index <= 0xFFFF:
-        target[0] = 0xCD
-        size = 2
-        bits = index
-    elif index <= 0x7FFFFFFF:
-        target[0] = 0xCE
-        size = 4
-        bits = index
-    else:
-        target[0] = 0xCB
-        size = 8
-        number = <double> index
-        memcpy(&bits, &number, 8)
-    for position in range(size):
-        target[1 + position] = <uint8_t> (bits >> (8 * (size - 1 - position)))
-    return 1 + size
 
+    cdef object _host, _engine, _raft, _apply_inline
+    cdef LoopIo _io
+    cdef ApplyQueue _applier
+    cdef Config _config
+    cdef bint _is_stepped, _is_inline, _is_exclusive
+    #: Whether the loop owns the state.
+    cdef readonly bint is_active
+    #: The number of entries that the loop has written to the log.
+    cdef readonly int64_t entry_count
 
-cdef bytes packed_index(int64_t index):
-    cdef uint8_t packed[9]
-    return bytes_of(packed, pack_index(packed, index))
+    # Raft. Other threads may read the commit index.
+    cdef readonly int64_t commit_index
+    cdef bint _is_leader
+    cdef int64_t _term, _last_index, _written_index, _synced_index, _submitted_index, _applied_index
+    # The objects behind the spans.
+    cdef list _owners
+    cdef Span _secret, _leader_id, _term_frame
 
+    # The entries from _tail_index on, which are all that the loop may have to send or to submit.
+    cdef BatchBuilder _tail
+    cdef int64_t _tail_index
+    cdef File _file
+    # The last index that the engine's log knows, and the number of writes after it.
+    cdef int64_t _published_index, _write_count
+    cdef uint8_t *_scratch
+    cdef Py_ssize_t _scratch_size
+    # What the log was doing, if an exception comes from there.
+    cdef bint _is_writing, _is_syncing
 
-cdef inline bint is_local(Route *route) noexcept:
-    """Return whether this is `LOCAL_IDENTITY`. Only libzmq generates identities that start with 0, and those have 5 bytes."""
-    return route.identity_size == 4 and route.identity[0] == 0
+    # Time. The loop wakes up at _deadline. The engine's timers are due at _engine_deadline. From _expires_at on, any
+    # iteration belongs to the engine, and from _busy_at on, any that follows a change of _progress().
+    cdef double _deadline, _engine_deadline, _expires_at, _busy_at, _started_at, _clock_offset, _now, _wall_seconds
+    cdef int64_t _maintained_progress
+    cdef Event _events[EVENTS_MAX]
+    cdef int _event_count
 
+    # The follower.
+    cdef Span _leader_identity
+    cdef int64_t _verified_index
+    cdef double _election_at, _election_timeout, _timeout_extension, _leader_contact_at
+    cdef Number _last_message_id
+    cdef Number _acknowledgments[ACKNOWLEDGMENTS_MAX]
+    cdef int _acknowledgment_count
 
-cdef list frames_of(Route *route):
-    """Return the identity and the request id of a client."""
-    return [bytes_of(route.identity, route.identity_size), bytes_of(route.request_id, REQUEST_ID_SIZE)]
+    # The leader.
+    cdef Follower _followers[LINKS_MAX]
+    cdef int _follower_count
+    cdef list _peers
+    cdef RequestReader _reader
+    cdef ReplyQueue _replies
+    cdef CommandQueue _commands
+    cdef bint _may_reply, _has_sent_append
+    cdef int64_t _newest_read, _oldest_read, _recorded_index
+    cdef double _quorum_until, _stalled_at
+    cdef Batch _batches[2 * EVENTS_MAX]
+    cdef int _batch_start, _batch_end
+    # The background sync: its last index, or 0, and its deadline. Also the bytes that no sync covers yet.
+    cdef int64_t _sync_index, _unsynced_size
+    cdef double _sync_deadline
 
-
-cdef class ReplyQueue:
-    """A FIFO queue of replies for the ROUTER socket."""
-
-    cdef Acknowledgement *_acknowledgements
-    cdef Py_ssize_t _count, _capacity
-    # Other replies: (number of acknowledgements before the reply, frames, entries after them or None).
-    cdef list _others
-
-    def __cinit__(self):
-        self._others = []
+    def __init__(self, host, dict config not None, LoopIo io not None, bint is_stepped):
+        self._host, self._engine, self._raft = host, host.engine, host.engine.raft
+        self._config, self._io, self._is_stepped = config, io, is_stepped
+        self._applier, self._apply_inline = host.apply_queue, host.apply_inline
+        self._is_inline, self._is_exclusive = host.machine.is_inline, host.machine.is_exclusive
 
     def __dealloc__(self):
-        free(self._acknowledgements)
+        free(self._scratch)
 
-    cdef int acknowledge(self, Route *route, int64_t index) except -1:
-        cdef Acknowledgement *grown
-        if self._count == self._capacity:
-            grown = <Acknowledgement *> realloc(
-                self._acknowledgements, (2 * self._capacity + 64) * sizeof(Acknowledgement)
-            )
-            if grown is NULL:
-                raise MemoryError()
-            self._acknowledgements = grown
-            self._capacity = 2 * self._capacity + 64
-        self._acknowledgements[self._count].route = route[0]
-        self._acknowledgements[self._count].index = index
-        self._count += 1
-        return 0
+    # --- iterations ---------------------------------------------------------------------------------------------------
 
-    def append(self, frames, EntryBatch entries=None):
-        """Add a reply: socket identity, message id and other frames, then a frame for each of ``entries``."""
-        self._others.append((self._count, frames, entries))
+    def begin(self):
+        """Run iterations for as long as possible, loading the engine's state first if necessary.
 
-    def extend(self, replies):
-        """Add several replies without entries."""
-        for frames in replies:
-            self.append(frames)
-
-    def __len__(self):
-        return self._count + len(self._others)
-
-    cdef list _frames(self, Py_ssize_t position):
-        cdef Acknowledgement *one = &self._acknowledgements[position]
-        return [*frames_of(&one.route), _OK, *([packed_index(one.index)] if one.index else [])]
-
-    def __iter__(self):
-        cdef Py_ssize_t position = 0
-        for before, frames, entries in list(self._others):
-            while position < before:
-                yield self._frames(position)
-                position += 1
-            yield frames if entries is None else [*frames, *entries.frames()]
-        while position < self._count:
-            yield self._frames(position)
-            position += 1
-
-    def flush(self, socket, send):
-        """Send all replies. Those that are not update acknowledgments go through ``send``.
-
-        ``send`` has the signature of `send_message`. A reply is dropped if its client has disconnected or has reached
-        the high-water mark.
+        Returns:
+            True if the first half of an iteration is done. Otherwise the engine must begin one, and the loop has left.
         """
-        cdef void *handle = handle_of(socket)
-        cdef Py_ssize_t position = 0, before
-        for before, frames, entries in self._others:
-            self._send(handle, position, before)
-            position = before
-            send(socket, frames, entries)
-        self._send(handle, position, self._count)
-        self._count = 0
-        self._others.clear()
-
-    cdef int _send(self, void *handle, Py_ssize_t position, Py_ssize_t end) except -1:
-        cdef Acknowledgement *one
-        cdef uint8_t packed[9]
-        while position < end:
-            one = &self._acknowledgements[position]
-            position += 1
-            if not send_frame(handle, one.route.identity, one.route.identity_size, True):
-                continue
-            send_frame(handle, one.route.request_id, REQUEST_ID_SIZE, True)
-            send_frame(handle, "\x01", 1, one.index != 0)
-            if one.index:
-                send_frame(handle, packed, pack_index(packed, one.index), False)
-        return 0
-
-
-cdef class WaitingUpdates:
-    """The clients that wait for their update to be applied, by entry index."""
-
-    # A ring of _length slots for the indexes from _base on; its capacity is a power of two.
-    cdef Route *_slots
-    cdef Py_ssize_t _capacity, _head, _length, _live
-    cdef int64_t _base
-    # By index: (identity, request id, size), for clients that do not fit into the ring.
-    cdef dict _others
-    #: The total size of the pending updates, in bytes.
-    cdef readonly int64_t size
-
-    def __cinit__(self):
-        self._others = {}
-        self._slots = <Route *> calloc(RING_SIZE_MIN, sizeof(Route))
-        if self._slots is NULL:
-            raise MemoryError()
-        self._capacity = RING_SIZE_MIN
-
-    def __dealloc__(self):
-        free(self._slots)
-
-    def __len__(self):
-        return self._live + len(self._others)
-
-    cdef inline Route *_slot(self, int64_t index) noexcept:
-        return &self._slots[(self._head + (index - self._base)) & (self._capacity - 1)]
-
-    cdef int _extend_to(self, int64_t index) except -1:
-        """Extend the ring up to ``index`` with empty slots."""
-        cdef Py_ssize_t needed, capacity, first
-        cdef Route *grown
-        if self._length == 0:
-            self._base = index
-            self._head = 0
-        needed = index - self._base + 1
-        if needed > self._capacity:
-            capacity = self._capacity
-            while capacity < needed:
-                capacity *= 2
-            grown = <Route *> calloc(capacity, sizeof(Route))
-            if grown is NULL:
-                raise MemoryError()
-            first = min(self._length, self._capacity - self._head)
-            memcpy(grown, self._slots + self._head, first * sizeof(Route))
-            memcpy(grown + first, self._slots, (self._length - first) * sizeof(Route))
-            free(self._slots)
-            self._slots, self._capacity, self._head = grown, capacity, 0
-        while self._length < needed:
-            self._length += 1
-            self._slot(self._base + self._length - 1).identity_size = 0
-        return 0
-
-    cdef int add_route(self, int64_t index, Span identity, Span request_id, Py_ssize_t size) except -1:
-        cdef Route *slot
-        cdef bint fits = 0 < identity.size <= IDENTITY_SIZE_MAX and not (self._others and index in self._others)
-        if not fits or (self._length and not self._base <= index <= self._base + self._length + GAP_MAX):
-            return self._add_other(
-                index, bytes_of(identity.start, identity.size), bytes_of(request_id.start, request_id.size), size
-            )
-        self._extend_to(index)
-        slot = self._slot(index)
-        if slot.identity_size == 0:
-            slot.size = <uint32_t> size
-            self.size += size
-            self._live += 1
-        slot.identity_size = <uint8_t> identity.size
-        memcpy(slot.identity, identity.start, identity.size)
-        memcpy(slot.request_id, request_id.start, REQUEST_ID_SIZE)
-        return 0
-
-    cdef int _add_other(self, int64_t index, bytes identity, bytes request_id, Py_ssize_t size) except -1:
-        cdef Route *slot
-        known = self._others.get(index)
-        if known is not None:
-            size = known[2]
-        elif self._length and self._base <= index < self._base + self._length and self._slot(index).identity_size:
-            slot = self._slot(index)
-            size = slot.size
-            slot.identity_size = 0
-            self._live -= 1
+        cdef bint has_begun = False
+        if not self.is_active and not self._load():
+            return False
+        try:
+            with nogil:
+                while self._begin():
+                    has_begun = self._is_stepped or not self._finish()
+                    if has_begun:
+                        break
+        except BaseException as error:
+            self._fail(error)
+            raise
+        if has_begun and self._is_stepped:
+            self.publish()
         else:
-            self.size += size
-        self._others[index] = (identity, request_id, size)
+            self.leave()
+        return has_begun
+
+    def finish(self):
+        """Run the second half of a stepped iteration. Return False if the engine must, and the loop has left."""
+        cdef bint has_finished = False
+        try:
+            has_finished = self.is_active and self._finish()
+        except BaseException as error:
+            self._fail(error)
+            raise
+        if has_finished:
+            self.publish()
+        else:
+            self.leave()
+        return has_finished
+
+    cdef int _fail(self, error) except -1:
+        """Leave after an exception. If it came from the log, fail the log, which raises StorageFailedError."""
+        self.leave()
+        if self._is_writing:
+            self._engine.log.write_failed(f"append entries {self._written_index + 1} to {self._last_index}", error)
+        elif self._is_syncing:
+            self._engine.log.write_failed("sync", error)
         return 0
 
-    def add(self, int64_t index, bytes identity not None, bytes request_id not None, Py_ssize_t size):
-        """Register a client for the entry at ``index``, which has ``size`` bytes.
-
-        It replaces any earlier client for this index, but the original size is kept.
-        """
-        if len(request_id) != REQUEST_ID_SIZE:
-            raise LocalProtocolError(f"a request id must have {REQUEST_ID_SIZE} bytes, not {len(request_id)}")
-        self.add_route(index, span_of(identity), span_of(request_id), size)
-
-    def applied(self, int64_t first, int64_t last, ReplyQueue replies not None):
-        """Acknowledge the applied entries from ``first`` to ``last``, and remove their clients."""
-        self._answer(first, last, replies, True)
-
-    def accepted(self, int64_t first, int64_t last, ReplyQueue replies not None):
-        """Send "accepted" to the clients of the entries from ``first`` to ``last``, which keep waiting."""
-        self._answer(first, last, replies, False)
-
-    cdef int _answer(self, int64_t first, int64_t last, ReplyQueue replies, bint is_applied) except -1:
-        cdef int64_t index
-        cdef Route *slot
-        if self._others:
-            for index in self._indexes(first, last):
-                reply = [*self._route(index), _OK]
-                if is_applied:
-                    reply.append(packed_index(index))
-                    if index in self._others:
-                        self.size -= self._others.pop(index)[2]
-                    else:
-                        self._release(self._slot(index))
-                if reply[0] != LOCAL_IDENTITY:
-                    replies.append(reply)
-        elif self._length:
-            for index in range(max(first, self._base), min(last, self._base + self._length - 1) + 1):
-                slot = self._slot(index)
-                if slot.identity_size:
-                    if not is_local(slot):
-                        replies.acknowledge(slot, index if is_applied else 0)
-                    if is_applied:
-                        self._release(slot)
-        self._trim()
-        return 0
-
-    cdef void _release(self, Route *slot) noexcept:
-        self.size -= slot.size
-        self._live -= 1
-        slot.identity_size = 0
-
-    cdef void _trim(self) noexcept:
-        while self._length and self._slots[self._head].identity_size == 0:
-            self._head = (self._head + 1) & (self._capacity - 1)
-            self._base += 1
-            self._length -= 1
-
-    cdef list _indexes(self, int64_t first, int64_t last):
-        """Return the indexes in a range for which a client waits, in ascending order."""
-        cdef int64_t index
-        cdef list indexes = [index for index in self._others if first <= index <= last]
-        for index in range(max(first, self._base), min(last, self._base + self._length - 1) + 1):
-            if self._slot(index).identity_size:
-                indexes.append(index)
-        indexes.sort()
-        return indexes
-
-    cdef list _route(self, int64_t index):
-        """Return the identity and the request id of the client that waits for an index."""
-        other = self._others.get(index)
-        return frames_of(self._slot(index)) if other is None else [other[0], other[1]]
-
-    def refuse_all(self, refusal, ReplyQueue replies not None):
-        """Send ``refusal`` to all waiting clients in index order, and remove them."""
-        for index in self._indexes(0, 0x7FFFFFFFFFFFFFFE):
-            route = self._route(index)
-            if route[0] != LOCAL_IDENTITY:
-                replies.append([*route, *refusal])
-        self._others.clear()
-        self._length = self._live = 0
-        self.size = 0
-
-
-cdef class Intake:
-    """Reads messages from the ROUTER socket, and batches the leader's new updates between `open` and `close`.
-
-    Each new update becomes the next entry of the batch, and its client is registered in ``waiting``. `ClientRequests`
-    decides which updates are new. As an optimization, the compiled module directly consumes updates that cannot
-    be duplicates. It uses ``find_request``, which returns the log index of a request id or None.
-    """
-
-    cdef bytes _secret
-    cdef Py_ssize_t _data_size_max
-    cdef WaitingUpdates _waiting
-    cdef object _find_request
-    cdef RequestIndex _index
-    cdef BatchBuilder _builder
-    # An open-addressing hash table from request id to batch position + 1. Its size is a power of two, and its load
-    # factor at most 0.5.
-    cdef uint32_t *_table
-    cdef Py_ssize_t _table_size
-    cdef bint _is_open
-    cdef uint64_t _term
-    cdef int64_t _first_index
-    cdef double _after_seconds, _before_seconds
-    cdef Py_ssize_t _count_left, _size_left, _others_size
-    #: Whether the last call of `drain` ended inside a message. The next call skips the rest of it.
-    cdef readonly bint is_skipping
-    #: The number of flood messages that the last `drain` dropped, and the file descriptor of one of their connections,
-    #: or -1.
-    cdef readonly Py_ssize_t flood_count
-    cdef readonly int flood_source
-    #: The identity and file descriptor of each connection that first authenticated in the last `drain`. A connection
-    #: may be reported more than once.
-    cdef readonly list new_connections
-    # A direct-mapped cache of the identities of authenticated connections.
-    cdef uint64_t _seen[1 << SEEN_BITS]
-    #: The messages that the last `drain` denied: (sender's key, frame count, first three frames).
-    cdef readonly list denied
-    #: The sender's key for each message that the last `drain` returned, if it was given ``allows``.
-    cdef readonly list sender_keys
-    cdef Py_ssize_t _unauthenticated_count
-    # The key most recently authorized for updates in the current `drain`.
-    cdef bytes _writer
-
-    def __init__(self, bytes secret not None, Py_ssize_t data_size_max, WaitingUpdates waiting not None, find_request):
-        self._secret = secret
-        self._data_size_max = data_size_max
-        self._waiting = waiting
-        self._find_request = find_request
-        # Call the compiled RequestIndex directly, bypassing Python.
-        owner = getattr(find_request, "__self__", None)
-        if type(owner) is RequestIndex and find_request == owner.find:
-            self._index = owner
-        self._builder = BatchBuilder()
-        self._first_index = 1
-        self.denied = []
-        self.sender_keys = []
-        self.new_connections = []
-        self.flood_source = -1
-        self._grow()
-
-    def __dealloc__(self):
-        free(self._table)
-
-    def open(
-        self,
-        uint64_t term,
-        int64_t first_index,
-        *,
-        double after_seconds,
-        double before_seconds,
-        Py_ssize_t count_max,
-        Py_ssize_t size_max,
-    ):
-        """Start collecting updates as the leader of ``term``. The next entry gets ``first_index``.
-
-        Updates that `take` has not returned yet are kept if the term and index are unchanged.
-
-        The remaining arguments bound what `offer` accepts. The timestamp of a request id must be strictly between the
-        two Unix times. At most ``count_max`` updates are consumed, and none once their data has reached ``size_max``
-        bytes.
-        """
-        if term != self._term or first_index != self._first_index:
-            self.close()
-        self._is_open = True
-        self._term, self._first_index = term, first_index
-        self._after_seconds, self._before_seconds = after_seconds, before_seconds
-        self._count_left, self._size_left = count_max, size_max
-
-    def close(self):
-        """Stop collecting updates, and drop those that `take` has not returned yet."""
-        self._is_open = False
-        self.take()
-
-    def find(self, bytes request_id not None):
-        """Return the index of an update in the current batch, or None."""
-        cdef uint32_t position = 0
-        if len(request_id) == REQUEST_ID_SIZE:
-            position = self._table[self._bucket_of(span_of(request_id).start)]
-        return self._first_index + position - 1 if position else None
-
-    cdef int _grow(self) except -1:
-        """Double the size of the table."""
-        cdef Py_ssize_t size = max(2 * self._table_size, 2048), position
-        cdef uint32_t *table = <uint32_t *> calloc(size, sizeof(uint32_t))
-        if table is NULL:
-            raise MemoryError()
-        free(self._table)
-        self._table, self._table_size = table, size
-        for position in range(self._builder.count):
-            table[self._bucket_of(self._id_at(position))] = <uint32_t> (position + 1)
-        return 0
-
-    cdef inline const uint8_t *_id_at(self, Py_ssize_t position) noexcept:
-        return self._builder.data + self._builder.offsets[position]
-
-    cdef inline Py_ssize_t _bucket_of(self, const uint8_t *request_id) noexcept:
-        """Return the bucket that holds an id, or the empty bucket for it."""
-        cdef uint64_t hash
-        cdef Py_ssize_t bucket
-        memcpy(&hash, request_id + 4, 8)
-        hash = (hash ^ (hash >> 29)) * <uint64_t> 0x9E3779B97F4A7C15
-        bucket = <Py_ssize_t> (hash >> 32) & (self._table_size - 1)
-        while self._table[bucket] and memcmp(self._id_at(self._table[bucket] - 1), request_id, REQUEST_ID_SIZE):
-            bucket = (bucket + 1) & (self._table_size - 1)
-        return bucket
-
-    # --- updates ----------------------------------------------------------------------------------------------------
-
-    cdef bint _is_new(self, const uint8_t *request_id) except -1:
-        cdef uint32_t seconds = (
-            (<uint32_t> request_id[0] << 24) | (<uint32_t> request_id[1] << 16) | (request_id[2] << 8) | request_id[3]
-        )
-        if not self._after_seconds < seconds < self._before_seconds or self._table[self._bucket_of(request_id)]:
-            return False
-        if self._index is not None:
-            return self._index.find_c(request_id) == 0
-        return self._find_request(bytes_of(request_id, REQUEST_ID_SIZE)) is None
-
-    cdef inline bint _is_secret(self, Span secret) noexcept:
-        return is_secret(self._secret, secret.start, secret.size)
-
-    cdef bint _offer(self, Span identity, Span request_id, Span secret, Span data) except -1:
-        if not (
-            self._is_open
-            and request_id.size == REQUEST_ID_SIZE
-            and self._is_secret(secret)
-            and 0 < data.size <= self._data_size_max
-            and self._count_left > 0
-            and self._size_left > 0
-            and self._is_new(request_id.start)
-        ):
-            return False
-        self._add(identity, request_id, request_id, data)
-        return True
-
-    cdef bint _offer_many(self, Span identity, Span message_id, Span secret, Span table, Span data) except -1:
-        """Consume the certainly new updates of a batch. Return whether all were consumed."""
-        cdef Py_ssize_t count = table.size // 4, position, start = 0, end
-        cdef const uint8_t *entry
-        cdef Span update
-        cdef uint64_t type_and_term
-        cdef bint all_taken = True, is_last
-        cdef Span local = span_of(LOCAL_IDENTITY)
-        if not (
-            self._is_open
-            and message_id.size == REQUEST_ID_SIZE
-            and self._is_secret(secret)
-            and table.size % 4 == 0
-            and 0 < count <= UPDATES_MAX
-        ):
-            return False
-        for position in range(count):
-            end = _table_item(&table, position)
-            if not start + ENTRY_HEADER_SIZE < end <= data.size:
-                return False
-            # The type STATE and the term 0 are 8 bytes of zeros.
-            memcpy(&type_and_term, data.start + start + ENTRY_TYPE_OFFSET, 8)
-            if type_and_term != 0:
-                return False
-            start = end
-        if start != data.size:
-            return False
-        start = 0
-        for position in range(count):
-            end = _table_item(&table, position)
-            entry = data.start + start
-            update = Span(entry + ENTRY_HEADER_SIZE, end - start - ENTRY_HEADER_SIZE)
-            start = end
-            if not (
-                update.size <= self._data_size_max
-                and self._count_left > 0
-                and self._size_left > 0
-                and self._is_new(entry)
-            ):
-                # Consume the rest anyway, so that the client's later messages cannot overtake it.
-                all_taken = False
-                continue
-            is_last = all_taken and position == count - 1
-            self._add(identity if is_last else local, message_id, Span(entry, REQUEST_ID_SIZE), update)
-        return all_taken
-
-    cdef int _add(self, Span identity, Span message_id, Span request_id, Span data) except -1:
-        cdef int64_t index = self._first_index + self._builder.count
-        if 2 * self._builder.count >= self._table_size:
-            self._grow()
-        self._builder.add(request_id.start, STATE, self._term, data.start, data.size)
-        self._table[self._bucket_of(request_id.start)] = <uint32_t> self._builder.count
-        self._count_left -= 1
-        self._size_left -= data.size
-        return self._waiting.add_route(index, identity, message_id, data.size)
-
-    def offer(self, frames):
-        """Consume a message if its updates cannot be duplicates and are within the limits. Return whether it was.
-
-        The fallback never consumes any. The compiled module returns False if it consumed only some of the updates.
-        """
-        if len(frames) == UPDATES_FRAMES and frames[2] == UPDATES:
-            return self._offer_many(
-                span_of(frames[0]), span_of(frames[1]), span_of(frames[3]), span_of(frames[4]), span_of(frames[5])
-            )
-        return len(frames) >= UPDATE_FRAMES and frames[2] == b"=" and self._offer(
-            span_of(frames[0]), span_of(frames[1]), span_of(frames[3]), span_of(frames[4])
-        )
-
-    def add(self, bytes identity not None, bytes request_id not None, bytes data not None):
-        """Append a new update to the batch, and register its client.
-
-        Raises:
-            LocalProtocolError: The id has the wrong size, or the data is empty. No state has changed.
-        """
-        if len(request_id) != REQUEST_ID_SIZE or len(data) == 0:
-            raise LocalProtocolError(
-                f"an update needs an id of {REQUEST_ID_SIZE} bytes and some data, not {len(request_id)} and "
-                f"{len(data)} bytes"
-            )
-        self._add(span_of(identity), span_of(request_id), span_of(request_id), span_of(data))
-
-    def take(self):
-        """Return the entries since the last call as a batch, or None. The next update gets the index after them."""
-        cdef EntryBatch batch
-        if self._builder.count == 0:
-            return None
-        batch = self._builder.take(self._first_index)
-        self._first_index += batch.count
-        memset(self._table, 0, self._table_size * sizeof(uint32_t))
-        return batch
-
-    # --- the socket -------------------------------------------------------------------------------------------------
-
-    def drain(self, socket, count_max, size_max, allows=None):
-        """Read the available messages and `offer` each. Return those that were not consumed.
-
-        Stops after ``count_max`` messages, counting each update of a batch, or after 1024 unconsumed messages or 16 MiB
-        of them. The entries of an AppendEntries are returned separately, as a batch with first index 0. If an entry is
-        malformed, the whole message is returned as frames.
-
-        A message with a wrong secret is truncated to five frames. A message larger than ``size_max`` bytes is truncated
-        to its identity frame. Each call skips a limited number of frames, so discarding the rest may take several calls
-        (`is_skipping`). Only the first 16 unauthenticated messages are returned; the rest count as a flood.
-
-        If connections have keys, ``allows`` authorizes each message, given the sender's key, the message type and the
-        frame count (at most 9). Rejected messages are listed in `denied`.
-        """
-        cdef void *handle = handle_of(socket)
-        cdef zmqraft_msg_t parts[APPEND_FRAMES]
-        cdef Py_ssize_t taken = 0, allowed = clipped_count(count_max), message_size_max = clipped_count(size_max)
-        cdef Py_ssize_t skippable = SKIPPED_FRAMES_MAX
-        cdef int count, position
-        cdef Span name
-        # Whether the previous message may have unread frames.
-        cdef bint more = True
-        cdef list others = []
-        self._others_size = self._unauthenticated_count = self.flood_count = 0
-        self.flood_source = -1
-        self.denied = []
-        self.sender_keys = []
-        self.new_connections = []
-        self._writer = None
-        while taken < allowed and len(others) < OTHERS_MAX and self._others_size < OTHERS_SIZE_MAX:
-            self.is_skipping = more and not skip_rest(handle, &skippable)
-            if self.is_skipping or not receive_first(handle, &parts[0]):
-                break
-            taken += 1
-            count = 1
-            more = msg_more(&parts[0])
-            while more and count < APPEND_FRAMES:
-                receive_next(handle, &parts[count])
-                more = msg_more(&parts[count])
-                if count == 1 and self._index is not None and msg_size(&parts[1]) == REQUEST_ID_SIZE:
-                    self._index.prefetch(<uint8_t *> msg_data(&parts[1]))
-                count += 1
-            if _is_updates(parts, count) and self._has_secret(parts, count):
-                taken += msg_size(&parts[HEAD_FRAMES]) // 4
-            try:
-                name = content_of(&parts[0])
-                self._note_connection(name, parts, count)
-                if allows is not None and self._is_denied(parts, count, allows):
-                    pass
-                elif self._take_update(name, parts, count):
-                    pass
-                elif self._is_flood(parts, count):
-                    self.flood_count += 1
-                    self.flood_source = _source_of(&parts[0])
-                else:
-                    others.append(self._read_rest(handle, parts, count, more, message_size_max))
-                    if allows is not None:
-                        self.sender_keys.append(_key_of(&parts[0]))
-            finally:
-                for position in range(count):
-                    msg_close(&parts[position])
-        return others
-
-    def forget_connections(self):
-        """Clear the connection cache, so that each connection is reported in `new_connections` again."""
-        memset(self._seen, 0, sizeof(self._seen))
-
-    cdef bint _has_secret(self, zmqraft_msg_t *parts, int count) noexcept:
-        """Return whether a message contains the secret."""
-        return count >= HEAD_FRAMES and self._is_secret(content_of(&parts[3]))
-
-    cdef inline int _note_connection(self, Span name, zmqraft_msg_t *parts, int count) except -1:
-        """Report an authenticated connection in `new_connections`, unless it is cached."""
-        cdef uint64_t identity = 0
-        if name.size == 5:
-            memcpy(&identity, name.start, 5)
-        cdef uint64_t *bucket = &self._seen[(identity * <uint64_t> 0x9E3779B97F4A7C15) >> (64 - SEEN_BITS)]
-        # Identities generated by libzmq start with a zero byte and are never reused.
-        if (name.start[0] or bucket[0] != identity) and self._has_secret(parts, count):
-            bucket[0] = identity
-            self.new_connections.append((_frame(&parts[0]), _source_of(&parts[0])))
-        return 0
-
-    cdef bint _is_denied(self, zmqraft_msg_t *parts, int count, object allows) except -1:
-        """Return whether an authenticated message is unauthorized, and if so add it to `denied`."""
-        if not self._has_secret(parts, count):
-            return False
-        cdef const char *user = msg_gets(&parts[0], "User-Id")
-        cdef bint is_update = _is_type(&parts[2], 61)  # =
-        cdef bytes key = b""
-        cdef str name
-        if user is not NULL:
-            # Most messages are consecutive updates from the same client.
-            if is_update and self._writer is not None and strcmp(user, PyBytes_AS_STRING(self._writer)) == 0:
-                return False
-            key = user
-        # Without a ZAP handler, the client controls this value.
-        name = key.decode(errors="replace")
-        if allows(name, _frame(&parts[2]), count):
-            if is_update:
-                self._writer = key
-            return False
-        self.denied.append((name, count, [_frame(&parts[0]), _frame(&parts[1]), _frame(&parts[2])]))
-        return True
-
-    cdef bint _is_flood(self, zmqraft_msg_t *parts, int count) noexcept:
-        if self._has_secret(parts, count):
-            return False
-        self._unauthenticated_count += 1
-        return self._unauthenticated_count > UNAUTHENTICATED_MAX
-
-    cdef bint _take_update(self, Span name, zmqraft_msg_t *parts, int count) except -1:
-        if count == UPDATES_FRAMES and _is_updates(parts, count):
-            return self._offer_many(
-                content_of(&parts[0]),
-                content_of(&parts[1]),
-                content_of(&parts[3]),
-                content_of(&parts[4]),
-                content_of(&parts[5]),
-            )
-        return count >= UPDATE_FRAMES and _is_type(&parts[2], 61) and self._offer(  # =
-            name, content_of(&parts[1]), content_of(&parts[3]), content_of(&parts[4])
-        )
-
-    cdef tuple _read_rest(self, void *handle, zmqraft_msg_t *parts, int count, bint more, Py_ssize_t size_max):
-        """Read the rest of a message unless it is too large or lacks the secret. `drain` skips what is left."""
-        cdef list frames = []
-        cdef Py_ssize_t size = 0
+    cdef bint _begin(self) except -1 nogil:
         cdef int position
-        if not self._has_secret(parts, count):
-            count, more = min(count, UNAUTHENTICATED_FRAMES), False
-        for position in range(count):
-            size += _cost(&parts[position])
-        if size <= size_max:
-            for position in range(count):
-                frames.append(_frame(&parts[position]))
-        cdef bint is_append = more and _is_type(&parts[2], 43)  # +
-        cdef BatchBuilder builder = BatchBuilder() if is_append else None
-        cdef zmqraft_msg_t message
-        while more and size <= size_max:
-            receive_next(handle, &message)
-            try:
-                more = msg_more(&message)
-                size += _cost(&message)
-                if size > size_max:
-                    break
-                if builder is None:
-                    frames.append(_frame(&message))
-                elif builder.add_frame(<uint8_t *> msg_data(&message), msg_size(&message)) != 0:
-                    frames += builder.finish(0).frames()
-                    frames.append(_frame(&message))
-                    builder = None
-            finally:
-                msg_close(&message)
-        self._others_size += size
-        if size > size_max:
-            return [_frame(&parts[0])], None
-        return frames, builder.finish(0) if builder is not None else None
+        if not self._io.wait(self._deadline):
+            return False
+        cdef double now = self._io.now(), wall_seconds = self._io.wall_seconds()
+        if (
+            now >= self._expires_at
+            or now > self._deadline + self._config.stall
+            or fabs(wall_seconds - now - self._clock_offset) > CLOCK_STEP_MAX
+            or self._event_count + EVENTS_PER_ITERATION > EVENTS_MAX
+            or self._batch_end == 2 * EVENTS_MAX
+            or self._tail.used() > TAIL_SIZE_MAX
+        ):
+            return False
+        self._now, self._wall_seconds = now, wall_seconds
+        if not self._receive(now):
+            return False
+        self._on_applied(self._applier.get_applied_index())
+        self._started_at = now = self._io.now()
+        if self._is_engine_due(now):
+            return False
+        if not self._is_leader:
+            return self._write()
+        for position in range(self._follower_count):
+            self._followers[position].was_sent_to = False
+        return self._release_replies() and self._accept_proposals() and self._check_quorum(now) and self._propose(now)
 
+    cdef bint _finish(self) except -1 nogil:
+        cdef double now = self._io.now()
+        cdef bint is_slow = now - self._started_at > min(self._config.stall, self._config.election_min / 2)
+        if is_slow or self._is_engine_due(now) or not self._persist(now):
+            return False
+        return self._conclude(self._io.now())
 
-cdef int _source_of(zmqraft_msg_t *message) except? -2:
-    """Return the file descriptor of a message's connection, or -1 if there is none."""
-    cdef const char *descriptor = msg_gets(message, "__fd")
-    return -1 if descriptor is NULL else int(descriptor)
+    cdef bint _is_engine_due(self, double now) noexcept nogil:
+        """Return whether a timer has expired that only the engine can handle."""
+        cdef int position
+        if now >= self._expires_at:
+            return True
+        if not self._is_leader:
+            return now >= self._election_at
+        for position in range(self._follower_count):
+            if now >= self._followers[position].deadline:
+                return True
+        return now >= self._accept_deadline()
 
+    cdef bint _conclude(self, double now) except -1 nogil:
+        if self._is_leader:
+            if self._has_confirmed_read() or not self._can_replicate(now, self._last_index + 1):
+                return False
+            if not self._release_replies():
+                return False
+        self._send_acknowledgments()
+        if not self._submit():
+            return False
+        self._send_acknowledgments()
+        if self._needs_preallocation() or (now >= self._busy_at and self._progress() != self._maintained_progress):
+            return False
+        if self._is_leader:
+            if self.commit_index > self._recorded_index:
+                self._record(Event(COMMITTED, now, 0, 0, self.commit_index))
+                self._recorded_index = self.commit_index
+            self._send_remaining(now)
+        self._deadline = self._next_deadline()
+        return True
 
-cdef str _key_of(zmqraft_msg_t *message):
-    """Return the public key of a message's connection, or "" if there is none."""
-    cdef const char *user = msg_gets(message, "User-Id")
-    return "" if user is NULL else user.decode("utf-8", "replace")
+    cdef inline int64_t _progress(self) noexcept nogil:
+        return self._last_index + self._applied_index
 
+    cdef inline void _record(self, Event event) noexcept nogil:
+        self._events[self._event_count] = event
+        self._event_count += 1
 
-cdef inline Py_ssize_t _cost(zmqraft_msg_t *message) noexcept:
-    return max(<Py_ssize_t> msg_size(message), FRAME_SIZE_MIN)
+    cdef double _next_deadline(self) noexcept nogil:
+        """`Engine.next_deadline`."""
+        cdef Follower *follower
+        cdef int position
+        if not self._is_leader:
+            return min(self._engine_deadline, self._election_at)
+        cdef double deadline = min(self._engine_deadline, self._quorum_until, self._accept_deadline())
+        if 0 < self._sync_index <= self.commit_index:
+            deadline = min(deadline, self._sync_deadline)
+        for position in range(self._follower_count):
+            follower = &self._followers[position]
+            deadline = min(deadline, follower.deadline)
+            if follower.is_replicating and follower.request_count == 0:
+                deadline = min(deadline, follower.heartbeat_at, follower.notice_at)
+        return deadline
 
+    # --- receiving ----------------------------------------------------------------------------------------------------
 
-cdef bint _is_type(zmqraft_msg_t *message, uint8_t character) noexcept:
-    return msg_size(message) == 1 and (<uint8_t *> msg_data(message))[0] == character
+    cdef bint _receive(self, double now) except -1 nogil:
+        """Handle the available messages. Return False at the first one that belongs to the engine."""
+        cdef Message *message = &self._io.message
+        cdef Py_ssize_t count_max = self._reader.batch.count + UPDATES_PER_ITERATION
+        cdef bint is_handled
+        while self._reader.batch.count < count_max and self._io.receive():
+            if message.source != ROUTER:
+                is_handled = self._on_reply(&self._followers[message.source], message, now)
+            elif not self._is_authentic(message):
+                is_handled = False
+            elif self._is_leader:
+                is_handled = self._on_client_request(message, now)
+            else:
+                is_handled = self._on_leader_request(message, now)
+            if not is_handled:
+                return False
+            self._io.consume()
+        return True
 
+    cdef bint _is_authentic(self, Message *message) noexcept nogil:
+        cdef Py_ssize_t position, size = 0
+        for position in range(message.count):
+            size += message.frames[position].size + ENTRY_HEADER_SIZE + 1
+        return (
+            message.count > SECRET + 1
+            and size <= self._config.message_size_max
+            and message.frames[MESSAGE_ID].size > 0
+            and is_secret(self._secret, message.frames[SECRET])
+        )
 
-cdef bint _is_updates(zmqraft_msg_t *parts, int count) noexcept:
-    """Return whether a message is a batch of updates with an offset table."""
-    cdef Span type
-    if count < UPDATES_FRAMES:
+    # --- the follower -------------------------------------------------------------------------------------------------
+
+    cdef bint _on_leader_request(self, Message *message, double now) except -1 nogil:
+        """Handle a request on the connection that the engine has already accepted from the leader of this term."""
+        cdef Span *frames = message.frames
+        cdef int64_t commit_index
+        if not (
+            message.count > NOTICE_COMMIT_INDEX
+            and message.role >= ROLE_PEER
+            and is_equal(frames[IDENTITY], self._leader_identity)
+            and frames[MESSAGE_ID].size <= MESSAGE_ID_SIZE_MAX
+            and is_equal(frames[LEADER_ID], self._leader_id)
+            and is_equal(frames[TERM], self._term_frame)
+        ):
+            return False
+        if is_equal(frames[TYPE], NOTICE):
+            commit_index = decode(frames[NOTICE_COMMIT_INDEX]) if message.count == NOTICE_COMMIT_INDEX + 1 else -1
+            if commit_index < 0:
+                return False
+        else:
+            commit_index = decode(frames[COMMIT_INDEX]) if message.count > COMMIT_INDEX else -1
+            if commit_index < 0 or not self._on_append(frames, message.count - ENTRIES):
+                return False
+        self._leader_contact_at = now
+        self._election_at = now + self._election_timeout + self._timeout_extension
+        self.commit_index = max(self.commit_index, min(commit_index, self._verified_index))
+        return True
+
+    cdef bint _on_append(self, Span *frames, int entry_frame_count) except -1 nogil:
+        """Accept a heartbeat, or entries that continue the log (figure 2 of the Raft paper, AppendEntries)."""
+        cdef Span message_id = frames[MESSAGE_ID]
+        cdef Py_ssize_t count = self._tail.count
+        cdef bint is_valid
+        if (
+            decode(frames[PREV_INDEX]) != self._last_index
+            or not is_equal(frames[PREV_TERM], self._term_frame)
+            or is_equal(message_id, Span(&self._last_message_id.data[0], self._last_message_id.size))
+            or self._acknowledgment_count == ACKNOWLEDGMENTS_MAX
+        ):
+            return False
+        if is_equal(frames[TYPE], APPEND):
+            is_valid = entry_frame_count == 0 or (entry_frame_count == 1 and self._add_entry(frames[ENTRIES]))
+        else:
+            is_valid = is_equal(frames[TYPE], PACKED_APPEND) and entry_frame_count == 2
+            is_valid = is_valid and self._add_packed(frames[ENTRIES], frames[ENTRIES + 1])
+        if not is_valid or self._tail_index + self._tail.count > INTEGER_MAX:
+            self._tail.count = count
+            return False
+        self._verified_index = self._last_index = self._tail_index + self._tail.count - 1
+        memcpy(self._last_message_id.data, message_id.start, message_id.size)
+        self._last_message_id.size = message_id.size
+        self._acknowledgments[self._acknowledgment_count] = self._last_message_id
+        self._acknowledgment_count += 1
+        return True
+
+    cdef bint _add_packed(self, Span table, Span data) except -1 nogil:
+        cdef Py_ssize_t position, start = 0, end
+        for position in range(table.size // 4):
+            end = table_item(table, position)
+            if not (start < end <= data.size and self._add_entry(Span(data.start + start, end - start))):
+                return False
+            start = end
+        return table.size % 4 == 0 and start == data.size
+
+    cdef bint _add_entry(self, Span entry) except -1 nogil:
+        """Add an entry to the tail, if it is an update of the current term."""
+        return (
+            entry.size > ENTRY_HEADER_SIZE
+            and entry.start[ENTRY_TYPE_OFFSET] == STATE
+            and entry_term(entry.start) == <uint64_t> self._term
+            and self._tail.add_frame(entry.start, entry.size) == 0
+        )
+
+    # --- the leader: requests -----------------------------------------------------------------------------------------
+
+    cdef bint _on_client_request(self, Message *message, double now) except -1 nogil:
+        cdef Span *frames = message.frames
+        cdef Span call[CALL_FRAMES]
+        if not message.is_from_known_client or message.role < ROLE_WRITER:
+            return False
+        if self._is_exclusive:
+            if not (is_equal(frames[TYPE], CALL) and message.count == PAYLOAD + 2 and self._may_reply):
+                return False
+            call[:] = [frames[IDENTITY], frames[MESSAGE_ID], message.key, frames[PAYLOAD], frames[PAYLOAD + 1]]
+            return self._commands is not None and self._commands.add_call(call, now) == CALL_ADDED
+        if frames[IDENTITY].size > IDENTITY_SIZE_MAX:
+            return False
+        self._limit_updates()
+        if is_equal(frames[TYPE], UPDATES):
+            return message.count == PAYLOAD + 2 and self._reader.offer_many(frames, True)
+        return (
+            is_equal(frames[TYPE], UPDATE)
+            and message.count == PAYLOAD + 1
+            and self._reader.offer_one(frames[IDENTITY], frames[MESSAGE_ID], frames[SECRET], frames[PAYLOAD])
+        )
+
+    cdef void _limit_updates(self) noexcept nogil:
+        """Let the reader take the updates that `ClientRequests` would accept, judging by the local clock alone."""
+        cdef double expired_until = self._reader.index.forgotten
+        self._reader.set_limits(
+            max(self._wall_seconds - self._config.id_age_max, expired_until),
+            self._wall_seconds + self._config.id_lead_max,
+            min(self._config.uncommitted_count_max, self._config.overload_count_min) - self._reader.waiting.live_count,
+            self._config.uncommitted_size_max // 2 - self._reader.waiting.size,
+        )
+
+    cdef bint _accept_proposals(self) except -1 nogil:
+        """Add the executor's entries to the next batch; see `Engine.accept_proposals`."""
+        cdef Proposal *proposal
+        cdef Py_ssize_t position
+        cdef int64_t index = 0
+        while self._commands is not None:
+            proposal = self._commands.peek_proposal()
+            if proposal is NULL:
+                break
+            if not self._can_accept(proposal):
+                return False
+            for position in range(proposal.payloads.count):
+                index = self._reader.add_local(proposal.payloads.spans[position])
+            for position in range(proposal.member_ids.count):
+                self._request_commit_notice(proposal.member_ids.spans[position], index)
+            self._commands.accept_proposal(index)
+        return True
+
+    cdef bint _can_accept(self, Proposal *proposal) noexcept nogil:
+        cdef Py_ssize_t position
+        for position in range(proposal.payloads.count):
+            if not 0 < proposal.payloads.spans[position].size <= self._config.entry_size_max:
+                return False
+        return (
+            proposal.payloads.count > 0
+            and self._reader.waiting.live_count < self._config.uncommitted_count_max
+            and self._reader.waiting.size < self._config.uncommitted_size_max
+        )
+
+    cdef void _request_commit_notice(self, Span member_id, int64_t index) noexcept nogil:
+        cdef Follower *follower
+        cdef int position
+        for position in range(self._follower_count):
+            follower = &self._followers[position]
+            if is_equal(follower.id, member_id):
+                if follower.awaited_index <= follower.commit_sent < index:
+                    follower.notice_at -= self._config.commit_notice
+                follower.awaited_index = max(follower.awaited_index, index)
+                follower.has_changed = True
+
+    cdef bint _release_replies(self) except -1 nogil:
+        """Send the replies to the committed calls. Large ones belong to the engine, which tracks their memory."""
+        cdef Call call
+        cdef Span frames[3]
+        cdef int result = 1
+        cdef Py_ssize_t size_max = self._config.reply_size_max if self._may_reply else 0
+        while self._commands is not None and result > 0:
+            result = self._commands.release_call(self.commit_index, size_max, &call)
+            if result > 0:
+                frames[:] = [call.frames.spans[CALL_IDENTITY], call.frames.spans[CALL_MESSAGE_ID], call.reply.spans[0]]
+                try:
+                    self._io.send(ROUTER, frames, 3, True)
+                finally:
+                    free_call(&call)
+        return result >= 0
+
+    cdef double _accept_deadline(self) noexcept nogil:
+        while self._batch_start < self._batch_end:
+            if self._batches[self._batch_start].last_index > self._applied_index:
+                return self._batches[self._batch_start].deadline
+            self._batch_start += 1
+        return INFINITY
+
+    # --- the leader: replication --------------------------------------------------------------------------------------
+
+    cdef bint _propose(self, double now) except -1 nogil:
+        """Append the next batch, and send entries before they are written (thesis §10.2.1)."""
+        cdef int64_t first_new = self._last_index + 1
+        cdef Py_ssize_t count = self._reader.batch.count if self._can_send() else 0
+        cdef Follower *follower
+        cdef int position
+        if count:
+            self._tail.extend(self._reader.batch.data, self._reader.batch.offsets, count)
+            self._last_index += count
+        if not self._can_replicate(now, first_new):
+            self._tail.count -= count
+            self._last_index -= count
+            return False
+        if count:
+            self._remember_ids(first_new)
+            self._reader.begin_batch(self._last_index + 1)
+            self._record(Event(PROPOSED, now, 0, first_new, self._last_index))
+            self._batches[self._batch_end] = Batch(now + self._config.accept_after, self._last_index)
+            self._batch_end += 1
+        for position in range(self._follower_count):
+            follower = &self._followers[position]
+            if follower.is_replicating and follower.has_capacity and follower.next <= self._last_index:
+                self._send_append(position, self._append_end(follower, first_new), now)
+        return True
+
+    cdef int _remember_ids(self, int64_t first_index) except -1 nogil:
+        """Deduplicate against the new entries until the log has indexed them."""
+        cdef int64_t index
+        for index in range(first_index, self._last_index + 1):
+            self._reader.unindexed.insert_c(self._entries(index, index).start, index)
+        return 0
+
+    cdef bint _can_send(self) noexcept nogil:
+        """While every link is busy, updates accumulate instead, so that they share one sync."""
+        cdef int position
+        for position in range(self._follower_count):
+            if self._followers[position].has_capacity:
+                return True
+        return self._follower_count == 0
+
+    cdef inline int64_t _append_end(self, Follower *follower, int64_t first_new) noexcept nogil:
+        """Return the last index of the next append. It has either written or unwritten entries, never both."""
+        return self._last_index if follower.next >= first_new else first_new - 1
+
+    cdef bint _can_replicate(self, double now, int64_t first_new) noexcept nogil:
+        """Return whether the next append to each follower certainly fits into one unfragmented message."""
+        cdef Follower *follower
+        cdef Py_ssize_t size, size_max
+        cdef int64_t last
+        cdef int position
+        for position in range(self._follower_count):
+            follower = &self._followers[position]
+            if not (follower.is_replicating and follower.has_capacity and follower.next <= self._last_index):
+                continue
+            last = self._append_end(follower, first_new)
+            size = self._entries(follower.next, last).size
+            size_max = max(self._config.append_size_min, min(follower.append_size, follower.append_size_max))
+            # From half of the limit on, the log's cache may return fewer entries than fit.
+            if last > follower.next and (size > size_max if follower.next >= first_new else 2 * size >= size_max):
+                return False
+            if size > self._append_size(follower, now):
+                return False
+        return True
+
+    cdef inline Py_ssize_t _append_size(self, Follower *follower, double now) noexcept nogil:
+        """Return the follower's message size, unless the bandwidth estimate has expired."""
+        cdef bint has_expired = now > follower.large_reply_at + self._config.bandwidth_ttl
+        return self._config.fragment_size_min if has_expired else follower.append_size
+
+    cdef int _send_remaining(self, double now) except -1 nogil:
+        """Send what else is due: entries, heartbeats and commit notices; see `Raft.message_to`."""
+        cdef Follower *follower
+        cdef int position
+        for position in range(self._follower_count):
+            follower = &self._followers[position]
+            if not (follower.is_replicating and follower.has_capacity):
+                continue
+            if follower.next <= self._last_index or follower.read_sent < self._newest_read:
+                self._send_append(position, self._last_index, now)
+            elif follower.request_count == 0 and now >= follower.heartbeat_at:
+                self._send_append(position, self._last_index, now)
+            elif follower.request_count == 0:
+                self._maybe_send_notice(position, now)
+        return 0
+
+    cdef int _send_append(self, int position, int64_t last_index, double now) except -1 nogil:
+        cdef Follower *follower = &self._followers[position]
+        cdef Span entries = self._entries(follower.next, last_index)
+        cdef Py_ssize_t count = last_index + 1 - follower.next
+        cdef double timeout = self._config.heartbeat
+        if count:
+            follower.append_size = self._append_size(follower, now)
+        else:
+            timeout = max(self._config.heartbeat_timeout, self._heartbeat_deadline(now) - now)
+        follower.message_count += 1
+        cdef Request request = Request(
+            follower.message_count % MESSAGE_ID_COUNT,
+            follower.next - 1,
+            last_index,
+            self.commit_index,
+            self._newest_read,
+            entries.size,
+            timeout,
+            now,
+        )
+        self._reserve_scratch(4 * count)
+        self._on_sent(follower, request)
+
+        cdef Number numbers[3]
+        cdef Span frames[10]
+        frames[:] = [
+            encode(&numbers[0], request.message_id),
+            PACKED_APPEND if count > 1 else APPEND,
+            self._secret,
+            self._leader_id,
+            self._term_frame,
+            encode(&numbers[1], request.prev_index),
+            self._term_frame,
+            encode(&numbers[2], request.commit_index),
+            self._table(request.prev_index + 1, last_index, 0) if count > 1 else entries,
+            entries,
+        ]
+        return self._io.send(position, frames, 8 + <int> min(count, 2), True)
+
+    cdef void _on_sent(self, Follower *follower, Request request) noexcept nogil:
+        """`Progress.record_sent` and `RemotePeer.request`."""
+        if follower.request_count == 0:
+            follower.deadline = request.sent_at + request.timeout
+        follower.requests[follower.request_count] = request
+        follower.request_count += 1
+        follower.has_capacity = follower.request_count < WINDOW
+        follower.next, follower.read_sent, follower.notice_at = request.last_index + 1, request.read, INFINITY
+        follower.send_seq += 1
+        follower.has_changed = follower.was_sent_to = self._has_sent_append = True
+
+    cdef int _maybe_send_notice(self, int position, double now) except -1 nogil:
+        """Send the commit index if no append has carried it in time; see `Progress.maybe_notify_commit`."""
+        cdef Follower *follower = &self._followers[position]
+        cdef int64_t commit_index = min(self.commit_index, follower.match)
+        if commit_index <= follower.commit_sent:
+            return 0
+        follower.has_changed = True
+        if follower.notice_at == INFINITY:
+            follower.notice_at = now + self._config.commit_notice
+        if now < follower.notice_at and follower.awaited_index <= follower.commit_sent:
+            return 0
+        follower.notice_at, follower.commit_sent, follower.was_sent_to = INFINITY, commit_index, True
+        cdef Number number
+        cdef Span frames[6]
+        frames[:] = [NOTICE_ID, NOTICE, self._secret, self._leader_id, self._term_frame, encode(&number, commit_index)]
+        return self._io.send(position, frames, 6, False)
+
+    cdef bint _on_reply(self, Follower *follower, Message *message, double now) noexcept nogil:
+        """Handle the timely success of a request in flight, which also acknowledges the earlier one."""
+        cdef Number number
+        cdef int count
+        if not (
+            message.count == 3
+            and is_equal(message.frames[1], self._term_frame)
+            and is_equal(message.frames[2], SUCCESS)
+            and now - follower.last_contact <= self._config.election_min
+        ):
+            return False
+        for count in range(1, follower.request_count + 1):
+            if is_equal(message.frames[0], encode(&number, follower.requests[count - 1].message_id)):
+                self._on_success(follower, follower.requests[count - 1], now)
+                self._close_requests(follower, count, now)
+                return True
         return False
-    type = content_of(&parts[2])
-    return type.size == PyBytes_GET_SIZE(UPDATES) and memcmp(type.start, PyBytes_AS_STRING(UPDATES), type.size) == 0
 
+    cdef void _on_success(self, Follower *follower, Request request, double now) noexcept nogil:
+        """`Raft.step_append_reply`."""
+        follower.last_contact = now
+        follower.heartbeat_at = self._next_heartbeat(now)
+        follower.read_acknowledged = request.read
+        follower.commit_sent = max(follower.commit_sent, min(request.commit_index, request.last_index))
+        follower.match = max(follower.match, request.last_index)
+        follower.has_changed = follower.has_replied = True
+        self._maybe_commit()
 
-cdef inline Py_ssize_t _table_item(Span *table, Py_ssize_t position) noexcept:
-    cdef const uint8_t *item = table.start + 4 * position
-    return item[0] | <Py_ssize_t> item[1] << 8 | <Py_ssize_t> item[2] << 16 | <Py_ssize_t> item[3] << 24
+    cdef void _close_requests(self, Follower *follower, int count, double now) noexcept nogil:
+        """`RemotePeer.close_requests`."""
+        cdef Request oldest = follower.requests[0]
+        if now >= follower.measure_at:
+            follower.round_trip, follower.measure_at = now - oldest.sent_at, now + self._config.measure_interval
+        if 2 * oldest.size > self._config.fragment_size_min:
+            self._adapt(follower, oldest, now)
+        follower.requests[0] = follower.requests[1]
+        follower.request_count -= count
+        follower.has_capacity = True
+        follower.deadline = now + follower.requests[0].timeout if follower.request_count else INFINITY
 
+    cdef void _adapt(self, Follower *follower, Request request, double now) noexcept nogil:
+        """Adapt the message size to the bandwidth; see `RemotePeer._adapt`."""
+        cdef double seconds = now - max(request.sent_at + follower.latency, follower.replied_at)
+        if 2 * request.size > follower.append_size:
+            if seconds < self._config.transfer_time / 2:
+                follower.append_size = min(2 * follower.append_size, APPEND_SIZE_MAX)
+            elif seconds > self._config.transfer_time and follower.append_size > self._config.batch_size_min:
+                follower.append_size //= 2
+        if request.size >= self._config.fragment_size_min or 2 * request.size > follower.append_size:
+            follower.large_reply_at = now
+        follower.replied_at = now
 
-cdef bytes _frame(zmqraft_msg_t *message):
-    return bytes_of(msg_data(message), msg_size(message))
+    cdef inline double _heartbeat_deadline(self, double now) noexcept nogil:
+        return ceil((now + self._config.heartbeat) / self._config.heartbeat_slot) * self._config.heartbeat_slot
+
+    cdef double _next_heartbeat(self, double now) noexcept nogil:
+        """Join another follower's earlier heartbeat, so that all heartbeats converge on one wake-up."""
+        cdef double due = self._heartbeat_deadline(now), earliest = now + self._config.heartbeat / 2
+        cdef int position
+        for position in range(self._follower_count):
+            if earliest < self._followers[position].heartbeat_at < due:
+                due = self._followers[position].heartbeat_at
+        return due
+
+    # --- the leader: quorums ------------------------------------------------------------------------------------------
+
+    cdef void _maybe_commit(self) noexcept nogil:
+        """Commit what is durable on a majority. An entry of this term is committed, so later ones have this term."""
+        cdef double matches[LINKS_MAX + 1]
+        cdef int position
+        for position in range(self._follower_count):
+            matches[position] = self._followers[position].match
+        matches[self._follower_count] = self._synced_index
+        self.commit_index = max(self.commit_index, <int64_t> quorum_value(matches, self._follower_count + 1))
+
+    cdef bint _has_confirmed_read(self) noexcept nogil:
+        """Return whether a majority has confirmed the oldest read, which the engine then serves (thesis §6.4)."""
+        cdef double reads[LINKS_MAX + 1]
+        cdef int position
+        for position in range(self._follower_count):
+            reads[position] = self._followers[position].read_acknowledged
+        reads[self._follower_count] = self._newest_read
+        return 0 < self._oldest_read <= quorum_value(reads, self._follower_count + 1)
+
+    cdef bint _check_quorum(self, double now) noexcept nogil:
+        """Renew the CheckQuorum deadline. Return False if it has passed, so that the engine steps down."""
+        cdef double contacts[LINKS_MAX + 1]
+        cdef int position
+        if now < self._quorum_until - 2 * self._config.heartbeat:
+            return True
+        for position in range(self._follower_count):
+            contacts[position] = self._followers[position].last_contact
+        contacts[self._follower_count] = now
+        cdef double contact_at = max(quorum_value(contacts, self._follower_count + 1), self._stalled_at)
+        self._quorum_until = contact_at + self._config.election_max + self._timeout_extension
+        return now < self._quorum_until
+
+    # --- the log ------------------------------------------------------------------------------------------------------
+
+    cdef inline const uint64_t *_offsets(self, int64_t index) noexcept nogil:
+        return self._tail.offsets + (index - self._tail_index)
+
+    cdef Span _entries(self, int64_t first, int64_t last) noexcept nogil:
+        if first > last:
+            return Span(NULL, 0)
+        return Span(self._tail.data + self._offsets(first)[0], self._offsets(last)[1] - self._offsets(first)[0])
+
+    cdef EntryBatch _batch(self, int64_t first, int64_t last):
+        if first > last:
+            return EntryBatch.empty(first)
+        return copy_batch(first, self._entries(first, last).start, self._offsets(first), last + 1 - first)
+
+    cdef int _reserve_scratch(self, Py_ssize_t size) except -1 nogil:
+        cdef uint8_t *grown
+        if size > self._scratch_size:
+            grown = <uint8_t *> realloc(self._scratch, 2 * size)
+            if grown is NULL:
+                with gil:
+                    raise MemoryError()
+            self._scratch, self._scratch_size = grown, 2 * size
+        return 0
+
+    cdef Span _table(self, int64_t first, int64_t last, int64_t base) noexcept nogil:
+        """Return the end offsets of entries that begin at ``base``. They are in the scratch, which must be reserved."""
+        cdef Py_ssize_t position, count = last + 1 - first
+        cdef const uint64_t *offsets = self._offsets(first)
+        cdef uint8_t *table = self._scratch
+        for position in range(count):
+            store_uint(table + 4 * position, base + offsets[position + 1] - offsets[0], 4)
+        return Span(table, 4 * count)
+
+    cdef Span _checksums(self, int64_t first, int64_t last, int64_t end, uint32_t mark) noexcept nogil:
+        """Like `_table`, for the checksums. Only the first entry has the mark."""
+        cdef Py_ssize_t position, count = last + 1 - first
+        cdef uint8_t *table = self._scratch
+        cdef Span entry
+        for position in range(count):
+            entry = self._entries(first + position, first + position)
+            end += entry.size
+            store_uint(table + 4 * position, entry_checksum(entry.start, entry.size, first + position, end, mark), 4)
+            mark = MARK_NONE
+        return Span(table, 4 * count)
+
+    cdef bint _write(self) except -1 nogil:
+        """Write the new entries if they fit into the file: data, checksums, and then offsets; see `IndexFile.write`."""
+        cdef int64_t first = self._written_index + 1, last = self._last_index, count = last + 1 - first
+        cdef Span data = self._entries(first, last)
+        cdef File *file = &self._file
+        if count == 0:
+            return True
+        if file.entry_count + count > file.capacity or file.data_size + data.size > file.data_size_max:
+            return False
+        cdef uint32_t mark = MARK_NONE if file.is_dirty else MARK_SYNCING if file.is_syncing else MARK_DURABLE
+        self._reserve_scratch(4 * count)
+        self._is_writing = file.is_dirty = True
+        self._io.write(data, file.data_offset + file.data_size)
+        self._io.write(self._checksums(first, last, file.data_size, mark), file.checksums_offset + 4 * file.entry_count)
+        self._io.write(self._table(first, last, file.data_size), file.table_offset + 4 * file.entry_count)
+        self._is_writing = False
+        file.entry_count += count
+        file.data_size += data.size
+        self._written_index = last
+        self._write_count += 1
+        self._unsynced_size += data.size if self._is_leader else 0
+        self.entry_count += count
+        return True
+
+    cdef bint _persist(self, double now) except -1 nogil:
+        """Make the entries durable. A large batch is synced in the background, which the engine starts."""
+        if not self._write():
+            return False
+        if self._sync_index or not self._file.is_dirty:
+            return True
+        if self._is_leader and self._unsynced_size >= self._config.background_size_min:
+            return False
+        self._is_syncing = True
+        self._io.sync()
+        self._is_syncing = self._file.is_dirty = False
+        self._synced_index, self._unsynced_size = self._written_index, 0
+        if self._is_leader:
+            self._maybe_commit()
+        cdef double synced_at = self._io.now()
+        self._record(Event(SYNCED, synced_at, synced_at - now, 0, 0))
+        if synced_at - self._started_at > self._config.election_min / 2:
+            self._record(Event(SLOW_WRITE, synced_at, synced_at - self._started_at, 0, 0))
+            return False
+        return True
+
+    cdef bint _needs_preallocation(self) noexcept nogil:
+        """`FileLog.needs_preallocation`."""
+        cdef File *file = &self._file
+        cdef int64_t available = file.allocated - file.data_size
+        return file.entry_count >= file.spare_count or (
+            available < (file.allocation_size + 3) // 4
+            and available * file.entry_count < (file.capacity - file.entry_count) * file.data_size
+        )
+
+    # --- applying and acknowledging -----------------------------------------------------------------------------------
+
+    cdef bint _submit(self) except -1 nogil:
+        """Pass the committed entries to the state machine. Only an inline one needs the GIL."""
+        cdef int64_t first = self._submitted_index + 1, last = min(self.commit_index, self._synced_index)
+        cdef Span entries = self._entries(first, last)
+        cdef bint may_continue
+        if first > last or (not self._is_inline and self._applier.get_size() >= self._config.apply_queue_size_max):
+            return True
+        if last > first and 2 * entries.size >= self._config.apply_size_max:
+            return False
+        self._submitted_index = last
+        if not self._is_inline:
+            self._applier.put_entries(first, entries.start, self._offsets(first), last + 1 - first)
+            return True
+        with gil:
+            may_continue = self._apply_inline(self._batch(first, last))
+        self._on_applied(last)
+        return may_continue
+
+    cdef int _on_applied(self, int64_t index) except -1 nogil:
+        if index > self._applied_index:
+            self._reader.waiting.answer(self._applied_index + 1, index, self._replies, True)
+            self._applied_index = index
+        return 0
+
+    cdef int _send_acknowledgments(self) except -1 nogil:
+        """Reply to the leader's appends, which must be durable by now, and to the updates that are applied."""
+        cdef Acknowledgement *update
+        cdef Number *message_id
+        cdef uint8_t index[9]
+        cdef Span frames[4]
+        cdef Py_ssize_t position, count = self._acknowledgment_count
+        self._acknowledgment_count = 0
+        for position in range(count):
+            message_id = &self._acknowledgments[position]
+            frames[:] = [self._leader_identity, Span(&message_id.data[0], message_id.size), self._term_frame, SUCCESS]
+            self._io.send(ROUTER, frames, 4, True)
+        count, self._replies.count = self._replies.count, 0
+        for position in range(count):
+            update = &self._replies.acknowledgements[position]
+            frames[:] = [
+                Span(&update.route.identity[0], update.route.identity_size),
+                Span(&update.route.request_id[0], REQUEST_ID_SIZE),
+                SUCCESS,
+                Span(&index[0], pack_index(index, update.index)),
+            ]
+            self._io.send(ROUTER, frames, 4, True)
+        return 0
+
+    # --- from the engine ----------------------------------------------------------------------------------------------
+
+    cdef bint _load(self) except -1:
+        """Take over the engine's state between two iterations. Return False if the engine has to continue."""
+        host, engine, raft = self._host, self._engine, self._raft
+        if not engine.is_steady:
+            return False
+        self._is_leader, self._term = raft.is_leader, raft.current_term
+        self._last_index = self._written_index = self._published_index = raft.log.last_index
+        self._synced_index, self._recorded_index = raft.synced_index, raft.commit_index
+        self._submitted_index, self._applied_index = engine.submitted_index, engine.last_applied
+        self._tail_index = self._submitted_index + 1
+        self._owners = [engine.settings.secret, raft.leader_id.encode(), frame_of(self._term)]
+        self._secret, self._leader_id = span_of(self._owners[0]), span_of(self._owners[1])
+        self._term_frame = span_of(self._owners[2])
+        self._reader, self._replies = engine.clients.reader, engine.clients.replies
+        self._engine_deadline = min(host.timer_deadline, engine.timer_deadline)
+        self._follower_count, self._peers, self._commands = 0, [], None
+        self._sync_index = self._unsynced_size = self._batch_start = self._batch_end = 0
+        if self._reader.index is None or self._reader.waiting.other_count:
+            return False
+        if not (self._load_leader() if self._is_leader else self._load_follower()) or not self._load_log():
+            return False
+        peer_ids = [peer.id if self._followers[k].is_replicating else None for k, peer in enumerate(self._peers)]
+        if not self._io.open(self._reader, peer_ids):
+            return False
+        self._deadline, self._clock_offset = host.deadline, engine.clock.offset
+        self._expires_at = min(self._engine_deadline, host.idle_at, engine.expires_at)
+        self._busy_at, self._maintained_progress = host.busy_at, host.maintained_progress
+        self._timeout_extension, self._started_at = raft.timeout_extension, host.started_at
+        self._now = -INFINITY
+        self._reader.unindexed = RequestIndex()
+        self.commit_index, self.is_active = raft.commit_index, True
+        return True
+
+    cdef bint _load_follower(self) except -1:
+        raft = self._raft
+        connection = self._engine.inbound.leader_connection()
+        if connection is None:
+            return False
+        identity, message_id = connection
+        self._owners.append(identity)
+        self._leader_identity = span_of(identity)
+        self._last_message_id.size = min(len(message_id), 8)
+        memcpy(self._last_message_id.data, span_of(message_id).start, self._last_message_id.size)
+        self._verified_index, self._leader_contact_at = raft._verified_index, raft.leader_contact_at
+        self._election_at, self._election_timeout = raft._election_at, raft._timeout
+        return True
+
+    cdef bint _load_leader(self) except -1:
+        engine, raft = self._engine, self._raft
+        clients, writer = engine.clients, engine.writer
+        self._peers = [*engine.outbound.peers.values()]
+        if len(self._peers) > LINKS_MAX or len(clients.unapplied_batches) > EVENTS_MAX:
+            return False
+        for peer in self._peers:
+            if not self._load_peer(&self._followers[self._follower_count], peer):
+                return False
+            self._follower_count += 1
+        for deadline, _, last_index in clients.unapplied_batches:
+            self._batches[self._batch_end] = Batch(deadline, last_index)
+            self._batch_end += 1
+        clients.open_reader()
+        self._commands, self._may_reply = engine.open_commands, engine.unread.is_low
+        self._newest_read, self._oldest_read, self._has_sent_append = raft._newest_read, clients.oldest_read, False
+        self._quorum_until, self._stalled_at = raft._quorum_until, raft._stalled_at
+        self._sync_index = 0 if writer.running_sync is None else writer.running_sync.last_index
+        self._sync_deadline, self._unsynced_size = writer.sync_deadline, writer.unsynced_size
+        return True
+
+    cdef bint _load_peer(self, Follower *follower, peer) except -1:
+        progress = peer.progress
+        if progress is None or progress.has_lost_data or peer.fragments is not None:
+            return False
+        follower.is_replicating = peer.is_replicating and self._raft.log.term_at(progress.match) == self._term
+        if not (follower.is_replicating or peer.is_blocked):
+            return False
+        self._owners.append(peer.id.encode())
+        follower.id, follower.has_capacity = span_of(self._owners[-1]), peer.has_capacity
+        follower.match, follower.next, follower.commit_sent = progress.match, progress.next, progress.commit_sent
+        follower.read_sent, follower.read_acknowledged = progress.read_sent, progress.read_acknowledged
+        follower.heartbeat_at, follower.notice_at = progress.heartbeat_at, progress.notice_at
+        follower.awaited_index, follower.last_contact = progress.awaited_index, progress.last_contact
+        follower.deadline, follower.request_count = peer.deadline, 0
+        follower.has_changed = follower.has_replied = follower.was_sent_to = False
+        self._engine_deadline = min(self._engine_deadline, <double> peer.snapshot_at)
+        if not follower.is_replicating:
+            return True
+        follower.message_count, follower.send_seq = peer.message_counts[peer.id], peer.send_seq
+        follower.append_size, follower.append_size_max = peer.append_size, peer.append_size_max
+        follower.measure_at, follower.round_trip, follower.latency = peer.measure_at, -1, peer._latency
+        follower.replied_at, follower.large_reply_at = peer._replied_at, peer._large_reply_at
+        for (message, timeout, size, sent_at), (prev, last, commit, read) in zip(peer.outstanding, progress.pending):
+            request = Request(decode(span_of(message[0][0])), prev, last, commit, read, size, timeout, sent_at)
+            follower.requests[follower.request_count] = request
+            follower.request_count += 1
+        self._tail_index = min(self._tail_index, follower.next)
+        return True
+
+    cdef bint _load_log(self) except -1:
+        cdef EntryBatch entries
+        tail = self._engine.log.open_tail(self._tail_index, LOADED_SIZE_MAX)
+        # A sync that the engine has abandoned must end before the next one.
+        if tail is None or (tail.is_syncing and not self._sync_index):
+            return False
+        self._file = tail._asdict()
+        self._io.file, self._io.descriptor = tail.file, tail.descriptor
+        if self._host.is_preallocating:
+            self._file.spare_count, self._file.allocation_size, self._file.allocated = INTEGER_MAX, 0, 1LL << 40
+        self._tail, self._write_count = BatchBuilder(), 0
+        for entries in tail.batches:
+            self._tail.extend(entries.start, entries.offsets, entries.count)
+        return True
+
+    # --- to the engine ------------------------------------------------------------------------------------------------
+
+    def leave(self):
+        """Return the state to the engine, together with the unfinished part of the iteration. Idempotent."""
+        cdef Number *message_id
+        if not self.is_active:
+            return
+        self.publish()
+        self.is_active = False
+        self._io.close()
+        if self._last_index > self._written_index:
+            self._engine.writer.adopt_unwritten(self._batch(self._written_index + 1, self._last_index))
+        for position in range(self._acknowledgment_count):
+            message_id = &self._acknowledgments[position]
+            route = [bytes_of(self._leader_identity), bytes_of(Span(&message_id.data[0], message_id.size))]
+            self._replies.append([*route, bytes_of(self._term_frame), bytes_of(SUCCESS)])
+        self._acknowledgment_count = 0
+        self._reader.unindexed = self._tail = self._commands = self._io.file = None
+
+    def publish(self):
+        """Bring the engine's state up to date, while the loop keeps running."""
+        if not self.is_active:
+            return
+        host, engine, raft = self._host, self._engine, self._raft
+        host.deadline, host.started_at = self._deadline, self._started_at
+        if self._now > -INFINITY:
+            engine.clock.update(self._now, self._wall_seconds)
+        self._publish_events()
+        if self._written_index > self._published_index:
+            first, self._published_index = self._published_index + 1, self._written_index
+            write_count, self._write_count = self._write_count, 0
+            engine.log.adopt(self._batch(first, self._written_index), write_count)
+        engine.log.adopt_sync(not self._file.is_dirty)
+        raft.log.last_index, raft.synced_index = self._last_index, self._synced_index
+        raft.commit_index, engine.submitted_index = self.commit_index, self._submitted_index
+        engine.on_apply(self._applied_index)
+        if self._is_leader:
+            self._publish_leader()
+        else:
+            raft._verified_index, raft._election_at = self._verified_index, self._election_at
+            raft.leader_contact_at = self._leader_contact_at
+            engine.inbound.adopt(bytes_of(Span(&self._last_message_id.data[0], self._last_message_id.size)))
+
+    cdef int _publish_events(self) except -1:
+        cdef Event event
+        cdef int position, count = self._event_count
+        self._event_count, counters = 0, self._engine.counters
+        for position in range(count):
+            event = self._events[position]
+            if event.kind == PROPOSED:
+                counters.record_proposal(event.last_index, event.last_index + 1 - event.first_index, event.now)
+                self._engine.clients.record_proposal(event.first_index, event.last_index, event.now)
+            elif event.kind == COMMITTED:
+                counters.record_commit(event.last_index, event.now)
+            elif event.kind == SYNCED:
+                counters.sync_seconds.add(event.seconds)
+            else:
+                self._raft.record_write(event.seconds, event.now)
+        return 0
+
+    cdef int _publish_leader(self) except -1:
+        cdef int position
+        engine, raft = self._engine, self._raft
+        raft._quorum_until, engine.writer.unsynced_size = self._quorum_until, self._unsynced_size
+        if self._has_sent_append:
+            raft._append_sent_since_read = True
+        engine.outbound.adopt([peer.id for k, peer in enumerate(self._peers) if self._followers[k].was_sent_to])
+        for position, peer in enumerate(self._peers):
+            if self._followers[position].has_changed:
+                self._publish_peer(&self._followers[position], peer)
+        return 0
+
+    cdef int _publish_peer(self, Follower *follower, peer) except -1:
+        cdef Request *request
+        cdef int position
+        progress = peer.progress
+        progress.awaited_index, progress.notice_at = follower.awaited_index, follower.notice_at
+        follower.has_changed = False
+        if not follower.is_replicating:
+            return 0
+        progress.match, progress.next, progress.commit_sent = follower.match, follower.next, follower.commit_sent
+        progress.read_sent, progress.read_acknowledged = follower.read_sent, follower.read_acknowledged
+        progress.heartbeat_at, progress.last_contact = follower.heartbeat_at, follower.last_contact
+        peer.message_counts[peer.id], peer.send_seq = follower.message_count, follower.send_seq
+        peer.deadline, peer.append_size, peer.measure_at = follower.deadline, follower.append_size, follower.measure_at
+        peer._replied_at, peer._large_reply_at = follower.replied_at, follower.large_reply_at
+        if follower.round_trip >= 0:
+            peer.round_trip = follower.round_trip
+        if follower.has_replied:
+            peer.overdue_since = INFINITY
+        # The entries of a request from before `load` need not be in the tail.
+        known = {item[0][0][0]: item for item in peer.outstanding}
+        peer.outstanding.clear()
+        progress.pending.clear()
+        for position in range(follower.request_count):
+            request = &follower.requests[position]
+            peer.outstanding.append(known.get(frame_of(request.message_id)) or self._outstanding(request))
+            progress.pending.append((request.prev_index, request.last_index, request.commit_index, request.read))
+        return 0
+
+    cdef tuple _outstanding(self, Request *request):
+        """Return a request as `RemotePeer.outstanding` keeps it for a retransmission."""
+        secret, leader_id, term = self._owners[:3]
+        header = [bytes_of(APPEND), secret, leader_id, term, frame_of(request.prev_index), term]
+        frames = [frame_of(request.message_id), *header, frame_of(request.commit_index)]
+        entries = self._batch(request.prev_index + 1, request.last_index)
+        return (frames, entries), request.timeout, request.size, request.sent_at

@@ -145,6 +145,17 @@ cdef EntryBatch new_batch(
     return batch
 
 
+cdef EntryBatch copy_batch(
+    long long first_index, const unsigned char *start, const uint64_t *offsets, Py_ssize_t count
+):
+    cdef _Memory memory = _Memory.__new__(_Memory)
+    memory.allocate_offsets(count)
+    memory.allocate_data(offsets[count] - offsets[0])
+    memcpy(memory.offsets, offsets, (count + 1) * sizeof(uint64_t))
+    memcpy(memory.data, start, offsets[count] - offsets[0])
+    return new_batch(first_index, memory.data, memory.offsets, count, memory)
+
+
 # --- batches --------------------------------------------------------------------------------------------------------
 
 
@@ -572,10 +583,10 @@ cdef class BatchBuilder:
         """The total size of the entries so far, in bytes."""
         return self.used()
 
-    cdef Py_ssize_t used(self) noexcept:
+    cdef Py_ssize_t used(self) noexcept nogil:
         return <Py_ssize_t> self.offsets[self.count] if self.offsets != NULL else 0
 
-    cdef unsigned char *reserve(self, Py_ssize_t size) except NULL:
+    cdef unsigned char *reserve(self, Py_ssize_t size) except NULL nogil:
         cdef Py_ssize_t used = self.used(), capacity
         cdef unsigned char *data
         cdef uint64_t *offsets
@@ -583,7 +594,8 @@ cdef class BatchBuilder:
             capacity = max(2 * self.offsets_capacity, <Py_ssize_t> _BUILDER_OFFSETS)
             offsets = <uint64_t *> realloc(self.offsets, capacity * sizeof(uint64_t))
             if offsets == NULL:
-                raise MemoryError()
+                with gil:
+                    raise MemoryError()
             offsets[self.count] = used
             self.offsets = offsets
             self.offsets_capacity = capacity
@@ -591,12 +603,13 @@ cdef class BatchBuilder:
             capacity = max(2 * self.data_capacity, used + size, <Py_ssize_t> _BUILDER_DATA_SIZE)
             data = <unsigned char *> realloc(self.data, capacity)
             if data == NULL:
-                raise MemoryError()
+                with gil:
+                    raise MemoryError()
             self.data = data
             self.data_capacity = capacity
         return self.data + used
 
-    cdef void commit(self, Py_ssize_t size, uint64_t term) noexcept:
+    cdef void commit(self, Py_ssize_t size, uint64_t term) noexcept nogil:
         self.offsets[self.count + 1] = self.offsets[self.count] + size
         self.count += 1
         self.last_term = term
@@ -604,13 +617,15 @@ cdef class BatchBuilder:
     cdef int add(
         self, const unsigned char *request_id, unsigned char type, uint64_t term, const unsigned char *data,
         Py_ssize_t size
-    ) except -1:
+    ) except -1 nogil:
         cdef unsigned char *entry
         cdef int position
         if size <= 0 or type > ENTRY_TYPE_MAX or term > INTEGER_MAX:
-            raise LocalProtocolError(f"an entry cannot have type {type}, term {term} and {size} bytes of data")
+            with gil:
+                raise LocalProtocolError(f"an entry cannot have type {type}, term {term} and {size} bytes of data")
         if term < self.last_term:
-            raise LocalProtocolError(self.term_goes_back(term))
+            with gil:
+                raise LocalProtocolError(self.term_goes_back(term))
         entry = self.reserve(ENTRY_HEADER_SIZE + size)
         memcpy(entry, request_id, _REQUEST_ID_SIZE)
         entry[ENTRY_TYPE_OFFSET] = type
@@ -620,7 +635,7 @@ cdef class BatchBuilder:
         self.commit(ENTRY_HEADER_SIZE + size, term)
         return 0
 
-    cdef int add_frame(self, const unsigned char *frame, Py_ssize_t size) except -1:
+    cdef int add_frame(self, const unsigned char *frame, Py_ssize_t size) except -1 nogil:
         cdef EntryFault fault = entry_fault(frame, size)
         if fault == ENTRY_GOOD and entry_term(frame) < self.last_term:
             fault = ENTRY_TERM_GOES_BACK
@@ -628,6 +643,15 @@ cdef class BatchBuilder:
             memcpy(self.reserve(size), frame, size)
             self.commit(size, entry_term(frame))
         return fault
+
+    cdef int extend(self, const unsigned char *start, const uint64_t *offsets, Py_ssize_t count) except -1 nogil:
+        cdef Py_ssize_t position, size
+        for position in range(count):
+            size = offsets[position + 1] - offsets[position]
+            memcpy(self.reserve(size), start, size)
+            self.commit(size, entry_term(start))
+            start += size
+        return 0
 
     def append_entry(self, request_id, entry_type, term, data):
         """Add an entry. If a value is invalid (see `encode_entry`), raise LocalProtocolError and add nothing."""

@@ -56,7 +56,7 @@ cdef uint64_t _SECRET_1 = int.from_bytes(os.urandom(8), "little")
 cdef uint64_t _SECRET_2 = int.from_bytes(os.urandom(8), "little")
 
 
-cdef inline uint32_t hash_of(const unsigned char *request_id) noexcept:
+cdef inline uint32_t hash_of(const unsigned char *request_id) noexcept nogil:
     cdef uint64_t first, value
     cdef uint32_t last
     memcpy(&first, request_id, 8)
@@ -83,12 +83,12 @@ cdef inline uint64_t packed_index(const unsigned char *record) noexcept:
     return index
 
 
-cdef inline uint32_t tag_of(uint64_t sequence) noexcept:
+cdef inline uint32_t tag_of(uint64_t sequence) noexcept nogil:
     """Return the tag of a record, which is never 0."""
     return <uint32_t> (sequence % TAG_COUNT) + 1
 
 
-cdef inline int64_t index_of(const Record *record) noexcept:
+cdef inline int64_t index_of(const Record *record) noexcept nogil:
     return <int64_t> (<uint64_t> record.index_high << 32 | record.index_low)
 
 
@@ -338,11 +338,11 @@ cdef class RequestIndex:
         """
         return last_index if self.tail == self.head else index_of(self.record(self.head)) - 1
 
-    cdef void prefetch(self, const unsigned char *request_id) noexcept:
+    cdef void prefetch(self, const unsigned char *request_id) noexcept nogil:
         if self.slot_count:
             zr_prefetch(&self.slots[hash_of(request_id) & (self.slot_count - 1)])
 
-    cdef long long find_c(self, const unsigned char *request_id) noexcept:
+    cdef long long find_c(self, const unsigned char *request_id) noexcept nogil:
         cdef uint64_t *slot
         if self.slot_count:
             slot = self.slot_of(request_id, hash_of(request_id))
@@ -350,7 +350,7 @@ cdef class RequestIndex:
                 return index_of(self.record(self.sequence_of(<uint32_t> slot[0])))
         return 0 if self.ahead is None else self.ahead.find_c(request_id)
 
-    cdef int insert_c(self, const unsigned char *request_id, long long index) except -1:
+    cdef int insert_c(self, const unsigned char *request_id, long long index) except -1 nogil:
         cdef uint32_t hash
         cdef uint64_t *slot
         cdef Record *record
@@ -373,17 +373,19 @@ cdef class RequestIndex:
 
     # --- records ----------------------------------------------------------------------------------------------------
 
-    cdef Record *record(self, uint64_t sequence) noexcept:
+    cdef Record *record(self, uint64_t sequence) noexcept nogil:
         cdef uint64_t number = sequence // _RECORDS_IN_BLOCK
         return &self.blocks[number & (self.directory_size - 1)][sequence % _RECORDS_IN_BLOCK]
 
-    cdef int reserve(self) except -1:
+    cdef int reserve(self) except -1 nogil:
         """Reserve capacity for one more record and its slot."""
         if self.tail - self.head >= TAG_COUNT - 1:
-            raise MemoryError()
+            with gil:
+                raise MemoryError()
         if 4 * (self.tail - self.head + 1) > 3 * self.slot_count:
             if self.resize(max(2 * self.slot_count, <uint64_t> _SLOTS_MIN)) < 0:
-                raise MemoryError()
+                with gil:
+                    raise MemoryError()
         if self.directory_size == 0 or self.blocks[
             (self.tail // _RECORDS_IN_BLOCK) & (self.directory_size - 1)
         ] == NULL or (
@@ -393,7 +395,7 @@ cdef class RequestIndex:
             self.add_block()
         return 0
 
-    cdef int add_block(self) except -1:
+    cdef int add_block(self) except -1 nogil:
         """Add the block that contains `tail`."""
         cdef uint64_t first = self.head // _RECORDS_IN_BLOCK, number = self.tail // _RECORDS_IN_BLOCK
         cdef uint64_t size, old
@@ -402,7 +404,8 @@ cdef class RequestIndex:
             size = max(2 * self.directory_size, <uint64_t> _DIRECTORY_MIN)
             blocks = <Record **> calloc(size, sizeof(Record *))
             if blocks == NULL:
-                raise MemoryError()
+                with gil:
+                    raise MemoryError()
             for old in range(first, number):
                 blocks[old & (size - 1)] = self.blocks[old & (self.directory_size - 1)]
             free(self.blocks)
@@ -412,7 +415,8 @@ cdef class RequestIndex:
             _RECORDS_IN_BLOCK * sizeof(Record)
         )
         if self.blocks[number & (self.directory_size - 1)] == NULL:
-            raise MemoryError()
+            with gil:
+                raise MemoryError()
         return 0
 
     cdef void forget_first(self) noexcept:
@@ -433,12 +437,12 @@ cdef class RequestIndex:
 
     # --- the hash table ---------------------------------------------------------------------------------------------
 
-    cdef uint64_t sequence_of(self, uint32_t tag) noexcept:
+    cdef uint64_t sequence_of(self, uint32_t tag) noexcept nogil:
         """Return the sequence number of the record with a tag. There are fewer records than tags, so it is unique."""
         cdef uint64_t ahead = (<uint64_t> tag - 1 + TAG_COUNT - self.head % TAG_COUNT) % TAG_COUNT
         return self.head + ahead
 
-    cdef uint64_t *slot_of(self, const unsigned char *request_id, uint32_t hash) noexcept:
+    cdef uint64_t *slot_of(self, const unsigned char *request_id, uint32_t hash) noexcept nogil:
         """Return the slot of an id, or the empty slot where it belongs."""
         cdef uint64_t mask = self.slot_count - 1, position = hash & mask, slot
         while True:
@@ -450,7 +454,7 @@ cdef class RequestIndex:
                 return &self.slots[position]
             position = (position + 1) & mask
 
-    cdef int resize(self, uint64_t slot_count) noexcept:
+    cdef int resize(self, uint64_t slot_count) noexcept nogil:
         """Return 0, or -1 without any change if there is not enough memory."""
         cdef uint64_t mask = slot_count - 1, position, old
         cdef uint64_t *slots = <uint64_t *> calloc(slot_count, sizeof(uint64_t))

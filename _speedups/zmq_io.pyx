@@ -57,12 +57,13 @@ cdef void *handle_of(object socket) except NULL:
     return <void *> <uintptr_t> socket.underlying
 
 
-cdef int _fail(zmqraft_msg_t *message, int error) except -1:
-    msg_close(message)
+cdef int _fail(zmqraft_msg_t *message, int error) except -1 with gil:
+    if message is not NULL:
+        msg_close(message)
     raise zmq.ZMQError(error)
 
 
-cdef int receive_first(void *socket, zmqraft_msg_t *message) except -1:
+cdef int receive_first(void *socket, zmqraft_msg_t *message) except -1 nogil:
     cdef int error
     msg_init(message)
     while msg_recv(message, socket, ZMQ_DONTWAIT) < 0:
@@ -75,7 +76,7 @@ cdef int receive_first(void *socket, zmqraft_msg_t *message) except -1:
     return 1
 
 
-cdef int receive_next(void *socket, zmqraft_msg_t *message) except -1:
+cdef int receive_next(void *socket, zmqraft_msg_t *message) except -1 nogil:
     cdef int error
     msg_init(message)
     while msg_recv(message, socket, 0) < 0:
@@ -109,11 +110,12 @@ cdef int skip_rest(void *socket, Py_ssize_t *budget) except -1:
     return not more
 
 
-cdef int send_frame(void *socket, const void *data, size_t size, bint more) except -1:
+cdef int send_frame(void *socket, const void *data, size_t size, bint more) except -1 nogil:
     cdef zmqraft_msg_t message
     cdef int error
     if msg_init_size(&message, size) < 0:
-        raise MemoryError()
+        with gil:
+            raise MemoryError()
     memcpy(msg_data(&message), data, size)
     while msg_send(&message, socket, ZMQ_DONTWAIT | (ZMQ_SNDMORE if more else 0)) < 0:
         error = c_errno()
@@ -123,6 +125,15 @@ cdef int send_frame(void *socket, const void *data, size_t size, bint more) exce
         if error != EINTR:
             _fail(&message, error)
     return 1
+
+
+cdef int events_of(void *socket) except -1 nogil:
+    cdef int events = 0
+    cdef size_t size = sizeof(int)
+    while c_getsockopt(socket, ZMQ_EVENTS, &events, &size) < 0:
+        if c_errno() != EINTR:
+            _fail(NULL, c_errno())
+    return events
 
 
 cdef Py_ssize_t clipped_count(count_max) except? -2:

@@ -43,7 +43,7 @@ class Operations:
         yield from self._log_index_operations()
         yield from self._request_index_operations()
         yield from self._checksums_operations()
-        yield from self._commit_loop_operations()
+        yield from self._router_operations()
 
     def _frames_operations(self) -> Iterator[tuple[str, Operation]]:
         frames = build_module("frames", self._build)
@@ -103,29 +103,29 @@ class Operations:
             lambda: checksums.count_matching(1, data, ends, slots, 0, ENTRY_COUNT),
         )
 
-    def _commit_loop_operations(self) -> Iterator[tuple[str, Operation]]:
-        loop = build_module("commit_loop", self._build)
+    def _router_operations(self) -> Iterator[tuple[str, Operation]]:
+        loop = build_module("router", self._build)
         applied, accepted = loop.WaitingUpdates(), loop.WaitingUpdates()
-        receive = self._receiver(loop.Intake(SECRET, 1000, applied, {}.get))
+        receive = self._receiver(loop.RequestReader(SECRET, 1000, applied, {}.get))
 
         def receive_and_respond() -> None:
             receive()
             applied.applied(1, ENTRY_COUNT, loop.ReplyQueue())
 
-        self._receiver(loop.Intake(SECRET, 1000, accepted, {}.get))()
-        yield "commit_loop: receive and respond", receive_and_respond
-        yield "commit_loop: send accepted responses", lambda: accepted.accepted(1, ENTRY_COUNT, loop.ReplyQueue())
+        self._receiver(loop.RequestReader(SECRET, 1000, accepted, {}.get))()
+        yield "router: receive and respond", receive_and_respond
+        yield "router: send accepted responses", lambda: accepted.accepted(1, ENTRY_COUNT, loop.ReplyQueue())
 
-    def _receiver(self, intake: Any) -> Operation:
-        """Return a function that adds the updates of one loop iteration to an intake."""
+    def _receiver(self, reader: Any) -> Operation:
+        """Return a function that adds the updates of one loop iteration to a reader."""
         capacity = {"count_max": ENTRY_COUNT, "size_max": 1 << 30}
 
         def receive() -> None:
-            intake.open(7, 1, after_seconds=0.0, before_seconds=2.0**32, **capacity)
-            add = intake.add
+            reader.open(7, 1, after_seconds=0.0, before_seconds=2.0**32, **capacity)
+            add = reader.add
             for request_id in REQUEST_IDS[:ENTRY_COUNT]:
                 add(b"12345", request_id, DATA)
-            intake.take()
+            reader.take()
 
         return receive
 

@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import functools
 import json
+import os
+import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 from _pytest.outcomes import Failed
 
 from simulator.run import Workload, run_seed
-from support.mutant import Mutant, MutantError, Scenario, changed
+from support import mutants_of_commit_loop
+from support.builds import BUILDS, COMPILED
+from support.mutant import TESTS, Mutant, MutantError, Scenario, changed
 from support.mutants import MUTANTS, first_seed, workload_for
 from zmqraft.core.raft import Raft
 from zmqraft.errors import ZmqRaftError
@@ -50,6 +56,17 @@ def test_simulator_catches_mutant(mutant: Mutant, pytestconfig: pytest.Config) -
         known[mutant.name] = found.seed
         seeds = {each.name: known[each.name] for each in MUTANTS if known.get(each.name, 1) > 1}
         _SEEDS.write_text(json.dumps(seeds, indent=2) + "\n", encoding="utf-8")
+
+
+@pytest.mark.skipif(COMPILED not in BUILDS or not shutil.which("gcc"), reason="needs the compiled modules and gcc")
+def test_simulator_catches_mutants_of_commit_loop(tmp_path: Path) -> None:
+    """This is one test, so that the module is built only once."""
+    pytest.importorskip("Cython")
+    command = [sys.executable, "-m", mutants_of_commit_loop.__name__, str(mutants_of_commit_loop.build(tmp_path))]
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(TESTS), *sys.path])}
+    result = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert result.stdout.count(": seed ") == len(mutants_of_commit_loop.MUTANTS)
 
 
 def test_patching_missing_code_fails() -> None:

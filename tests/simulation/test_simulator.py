@@ -91,12 +91,12 @@ def hashes(seeds: int, tmp_path: Path, *options: str, **environment: str) -> str
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [[], ["--objects"]], ids=["log", "objects"])
 def test_seed_replays_exactly(options: list[str], tmp_path: Path) -> None:
-    """Traces do not depend on the hash seed, the fast path, the build, or the number of processes."""
+    """Traces do not depend on the hash seed, the commit loop, the build, or the number of processes."""
     first = hashes(12, tmp_path, *options, PYTHONHASHSEED="1")
     assert len(first.splitlines()) == 12
     assert len({line.split()[1] for line in first.splitlines()}) == 12
     pure = {"ZMQRAFT_NO_EXTENSIONS": "1", "ZMQRAFT_REQUIRE_EXTENSIONS": "0"}
-    assert hashes(12, tmp_path, *options, "--no-fast-path", "--jobs", "2", PYTHONHASHSEED="2", **pure) == first
+    assert hashes(12, tmp_path, *options, "--no-loop", "--jobs", "2", PYTHONHASHSEED="2", **pure) == first
 
 
 @pytest.mark.slow
@@ -170,7 +170,7 @@ def test_command_reports_violation(capsys: pytest.CaptureFixture[str], tmp_path:
     assert status == 1
     assert f"--- seed {found.seed}: " in printed
     assert f"1 violations (seeds {found.seed})" in printed.splitlines()[-1]
-    assert "AppendEntries" in trace.read_text(encoding="utf-8")
+    assert "RequestVote" in trace.read_text(encoding="utf-8")
 
 
 def test_command_reports_progress(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:

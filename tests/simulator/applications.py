@@ -5,6 +5,7 @@ Everything above the sockets and threads is the real code. `ObjectHistory` check
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -135,7 +136,7 @@ class Applications:
         self._coordination = Coordination(cluster, self.history, self.counts)
         self._exit_stack = ExitStack()
         cluster.make_machine = self._make_member
-        cluster.apply_handler = self._on_apply
+        cluster.apply_handler, cluster.commit_handler = self._on_apply, self._on_leader_commit
 
     # --- processes ----------------------------------------------------------------------------------------------------
 
@@ -234,8 +235,6 @@ class Applications:
             assert app.node._opened is not None
             member = app.node._opened[0]
             process.call_later(0.0, app.node.start)
-        # Real batches can be much larger than these, and then go to the applier thread.
-        member.inline_size_max = self._random.choice((0, 400, member.inline_size_max))
         self._members[peer.id] = app
         self._handovers.clear()
         if app.code == LATEST:
@@ -397,7 +396,15 @@ class Applications:
 
     # --- checks -------------------------------------------------------------------------------------------------------
 
-    def _on_apply(self, peer: SimulatedPeer, batch: EntryBatch) -> None:
+    def _on_leader_commit(self, peer: SimulatedPeer) -> None:
+        """Record the committed entries, since a leader replies to calls before any replica has applied them."""
+        log, last = peer.log, min(peer.running.raft.commit_index, peer.log.last_index)
+        # A peer that cannot read an entry is about to stop.
+        with contextlib.suppress(StorageError):
+            while log.first_index <= (first := len(self.history.stores)) <= last:
+                self._on_commit(peer, log.read(first, last, 1 << 30))
+
+    def _on_commit(self, peer: SimulatedPeer, batch: EntryBatch) -> None:
         history, faults, cluster = self.history, self._faults, self._cluster
         announced = history.stores[-1].space(manifests.MEMBERS)
         has_fixed_members = not (faults["membership change"] or faults["peer list change"] or self.history.is_recovered)
@@ -416,9 +423,12 @@ class Applications:
         self._coordination.on_commit()
         if history.stores[-1].space(manifests.MEMBERS) is not announced:
             self._handovers.clear()
+
+    def _on_apply(self, peer: SimulatedPeer, batch: EntryBatch) -> None:
+        self._on_commit(peer, batch)
         assert isinstance(peer.machine, Member)
         if (replica := peer.machine.replica).failure is None:
-            history.check_replica(peer.id, replica.state)
+            self.history.check_replica(peer.id, replica.state)
         elif not self.counts["corrupted replicas"]:
             raise Violation("replica", f"the replica of {peer.id} has failed: {replica.failure}")
 

@@ -137,6 +137,8 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         self.crash_handler: Callable[[SimulatedPeer, BaseException], None] = self._fail
         #: Called with the peer and the batch after a peer has applied entries.
         self.apply_handler: Callable[[SimulatedPeer, EntryBatch], None] = lambda peer, batch: None
+        #: Called with a leader after each of its steps, in which it may have committed entries.
+        self.commit_handler: Callable[[SimulatedPeer], None] = lambda peer: None
         #: Called with the peer and an operation name, such as ``"election"``, during that operation.
         self.on_operation: Callable[[SimulatedPeer, str], None] = lambda peer, what: None
         #: Called with the peer and the error when a peer fails to start.
@@ -258,6 +260,8 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
 
     def before_crash(self, peer: SimulatedPeer) -> None:
         self.invariants.before_crash(peer)
+        if peer.running.raft.is_leader:
+            self.commit_handler(peer)
 
     def on_crash(self, peer: SimulatedPeer, failure: BaseException) -> None:
         self.trace.note(self.now, f"{peer.id} crashes: {failure!r}" if str(failure) else f"{peer.id} loses power")
@@ -280,6 +284,8 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         if peer.engine is not None:
             self.invariants.check(peer)
             self.responses.after_iteration(peer)
+            if peer.engine.raft.is_leader:
+                self.commit_handler(peer)
 
     def on_role_change(self, peer: SimulatedPeer) -> None:
         self.trace.note(self.now, f"{peer.id} is {peer.role} in term {peer.running.raft.current_term}")
@@ -290,6 +296,7 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         self.on_operation(peer, "file allocation")
 
     def on_append(self, peer: SimulatedPeer, batch: EntryBatch) -> None:
+        self.written_entries += len(batch)
         self.invariants.on_append(peer, batch)
         if batch.config_positions():
             self.on_operation(peer, "configuration")

@@ -42,7 +42,7 @@ def main(arguments: list[str] | None = None) -> int:
         slowest = max(slowest, (seconds, result.seed))
         hashes[result.seed] = result.trace_hash
         totals.update(events=result.events, committed=result.committed, leaders=result.leaders)
-        totals.update(iterations=result.iterations, fast_iterations=result.fast_iterations)
+        totals.update(written=result.written_entries, in_loop=result.loop_entries)
         totals.update(result.counts)
         if result.violation is not None:
             failed.append(result.seed)
@@ -56,7 +56,7 @@ def main(arguments: list[str] | None = None) -> int:
         f"seeds {options.first_seed} to {last} ({'compiled' if EXTENSIONS else 'pure'}): "
         f"{len(failed)} violations{failed_seeds}; "
         f"{totals['events']} events, {totals['committed']} entries, {totals['leaders']} terms with a leader; "
-        f"{totals['fast_iterations'] / max(totals['iterations'], 1):.0%} fast-path iterations; "
+        f"{totals['in_loop'] / max(totals['written'], 1):.0%} of the entries written by the commit loop; "
         f"{elapsed:.1f} s; the slowest was seed {slowest[1]}, with {slowest[0]:.2f} s of CPU time"
     )
     return 1 if failed else 0
@@ -68,7 +68,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--first-seed", type=int, default=1, metavar="S", help="first seed (default: 1)")
     parser.add_argument("--jobs", type=int, default=1, metavar="J", help="number of processes (default: 1)")
     parser.add_argument("--objects", action="store_true", help="run applications with replicated objects on the peers")
-    parser.add_argument("--no-fast-path", action="store_true", help="disable the fast path (traces must not change)")
+    parser.add_argument("--no-loop", action="store_true", help="disable the commit loop (traces must not change)")
     parser.add_argument("--hashes", metavar="FILE", help="write the hash of each seed's trace")
     parser.add_argument("--trace", metavar="FILE", help="write the full trace of the last failed seed")
     parser.add_argument("--no-shrink", action="store_true", help="do not minimize the faults of a failed seed")
@@ -86,7 +86,7 @@ def _results(options: argparse.Namespace) -> Iterator[tuple[RunResult, float]]:
 
 
 def _workload(options: argparse.Namespace) -> Workload:
-    return replace(OBJECTS if options.objects else Workload(), uses_fast_path=not options.no_fast_path)
+    return replace(OBJECTS if options.objects else Workload(), uses_commit_loop=not options.no_loop)
 
 
 def _run_once(workload: Workload, seed: int) -> tuple[RunResult, float]:

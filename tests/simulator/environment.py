@@ -41,14 +41,16 @@ class Environment(Generic[_Peer]):
     Attributes:
         now: The virtual time, in seconds.
         limits: The resource limits of all peers.
-        iterations: The number of loop iterations of all peers.
-        fast_iterations: The number of fast-path iterations.
+        uses_commit_loop: Whether peers that start use the compiled commit loop, if there is one.
+        written_entries: The number of entries that peers have written to their logs.
+        loop_entries: How many of them the commit loop has written.
     """
 
     def __init__(self, limits: Limits) -> None:
         self.now = 0.0
         self.limits = limits
-        self.iterations = self.fast_iterations = 0
+        self.uses_commit_loop = True
+        self.written_entries = self.loop_entries = 0
         self._events: list[tuple[float, int, Callable[[], object]]] = []
         self._sequence = itertools.count()
 

@@ -17,15 +17,18 @@ from typing import Any, cast
 from simulator.disk import PowerCut, SimulatedDisk
 from simulator.driver import ClientNetwork, SimulatedConnection, SimulatedDriver
 from simulator.environment import Environment
+from zmqraft._accel import EXTENSIONS
 from zmqraft.api import SnapshotBase, StateMachineBase
 from zmqraft.client.session.session import ClientSession
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.errors import PeerFailedError, StorageError, ZmqRaftError
 from zmqraft.protocol import EntryBatch
+from zmqraft.protocol.keys import ANONYMOUS, Caller
 from zmqraft.server.config.settings import Settings
-from zmqraft.server.engine.clients.commit_loop import ReplyQueue
+from zmqraft.server.engine.clients.router import ReplyQueue
 from zmqraft.server.engine.engine import Changes, Engine
 from zmqraft.server.engine.peers.outbound import LinkAction
+from zmqraft.server.engine.queues import Wakeup
 from zmqraft.server.runtime.host import Host, HostedMachine, Route, ThreadName
 from zmqraft.server.runtime.local_updates import InternalClient
 from zmqraft.storage import FileLog, RaftPersistence
@@ -57,8 +60,8 @@ class SimulatedLog(FileLog):
         self.on_install(snapshot)
         super().install(snapshot)
 
-    def append(self, batch: EntryBatch) -> None:
-        super().append(batch)
+    def _add(self, batch: EntryBatch, runs: list[tuple[int, int]]) -> None:
+        super()._add(batch, runs)
         self.on_append(batch)
 
     def truncate_after(self, index: int) -> None:
@@ -199,9 +202,13 @@ class SimulatedPeer:
         # The URLs of the open DEALER sockets, by peer id.
         self._links: dict[str, str] = {}
         self._next_iteration_at = math.inf
-        # The ``iterate`` of each pending wake-up.
-        self._wakes: list[bool] = []
-        self._spin_iterations = 0
+        #: Whether callbacks are waiting for the peer's thread.
+        self.is_woken = False
+        # Whether a queue has work for the peer's thread, and whether the applier thread is scheduled.
+        self._is_notified = self._is_applying = False
+        # The applied batches that the peer's thread has not seen yet.
+        self._applied: deque[EntryBatch] = deque()
+        self._spin_iterations = self._loop_entries = 0
         self._last_iteration_at = -1.0
 
     @property
@@ -225,17 +232,36 @@ class SimulatedPeer:
         self.disk.wall_seconds = self.wall_seconds()
         self._open()
         self.machine, self.random = self._make_machine(), Random(self._random.random())
+        self.peer_wakeup, self.applier_wakeup = self._new_wakeup(self._notify), self._new_wakeup(self._wake_applier)
         host = self.host = Host(self.settings, self.log, self.persistence, self.machine, self, self._cluster.limits)
         self._observe(host.machine)
         self.engine = host.engine
+        if EXTENSIONS and self._cluster.uses_commit_loop:
+            from zmqraft._speedups.loop_io import SimulatedIo
+
+            host.use_commit_loop(SimulatedIo(self), is_stepped=True)
         self._run_in_thread(host.start, in_peer_thread=True)
         self.schedule(self._cluster.now)
+
+    def _new_wakeup(self, callback: Callable[[], None]) -> Wakeup:
+        incarnation = self.incarnation
+        return Wakeup(lambda: callback() if self.incarnation == incarnation else None)
+
+    def _publish(self) -> None:
+        """Let the checks see what the commit loop has done so far."""
+        if self.host.loop is not None:
+            self.host.loop.publish()
+
+    def _leave_loop(self) -> None:
+        if self.host.loop is not None:
+            self.host.loop.leave()
 
     def _observe(self, machine: Any) -> None:
         """Run the checks as soon as the state machine has changed, in whichever thread, since others can read it."""
         apply_entries, restore, on_request = machine.apply_entries, machine.restore, machine.on_request
 
         def observed_apply(batch: EntryBatch, term: int) -> Any:
+            self._publish()
             results = apply_entries(batch, term)
             self._cluster.on_apply(self, batch)
             return results
@@ -283,8 +309,9 @@ class SimulatedPeer:
             self.last_configuration = self.engine.raft.configuration
         self.engine = None
         self.inbox = []
-        self._wakes = []
+        self.is_woken = self._is_notified = self._is_applying = False
         self._jobs.clear()
+        self._applied.clear()
         self._links = {}
         self.in_iteration = False
         self._next_iteration_at = math.inf
@@ -322,7 +349,12 @@ class SimulatedPeer:
 
     def call_later(self, delay: float, step: Callable[[], None]) -> None:
         """Run a step in the peer's thread after a delay. A restart cancels it."""
-        self._defer(delay, partial(self.run_step, step))
+
+        def run() -> None:
+            self._leave_loop()
+            step()
+
+        self._defer(delay, partial(self.run_step, run))
 
     def call_at(self, when: float, step: Callable[[], None]) -> None:
         """Run a step in another thread at the monotonic time ``when``. A restart cancels it."""
@@ -364,13 +396,13 @@ class SimulatedPeer:
             self._in_peer_thread = before
 
     def run_iteration(self) -> None:
-        """Run an iteration if there is work. With a slow disk, it finishes in a later event."""
+        """Run an iteration. With a slow disk, it finishes in a later event."""
         raft, changes = self.running.raft, self.disk.changes
         self.iteration_start = self.now()
         self.iteration_term, self.iteration_commit = raft.current_term, raft.commit_index
-        if not self.host.begin():
-            self._schedule_next()
-            return
+        self._is_notified, loop = False, self.host.loop
+        self._loop_entries = 0 if loop is None else loop.entry_count
+        self.host.begin()
         self.in_iteration = True
         has_written = self.disk.changes > changes or raft.synced_index < raft.log.last_index
         if self.disk.sync_s and has_written and not self.running.writer.syncs_in_background:
@@ -382,16 +414,20 @@ class SimulatedPeer:
             self._finish_iteration()
 
     def _finish_iteration(self) -> None:
+        if self.is_woken:
+            self._leave_loop()  # A background thread may have changed the log.
         self.host.finish()
+        while self._applied and self._applied[0].last_index <= self.running.last_applied:
+            self._cluster.on_applied(self, self._applied.popleft())
         self.timeout_extension = max(self.timeout_extension, self.running.raft.timeout_extension)
-        self._cluster.iterations += 1
-        self._cluster.fast_iterations += self.running.fast_path.is_active
+        if self.host.loop is not None:
+            self._cluster.loop_entries += self.host.loop.entry_count - self._loop_entries
         self.in_iteration = False
         self._schedule_next()
 
     def _schedule_next(self) -> None:
         now, deadline = self.now(), self.host.deadline
-        is_due = deadline <= now or bool(self.inbox or self._wakes)
+        is_due = deadline <= now or bool(self.inbox) or self.is_woken or self._is_notified
         self._check_spin(is_due)
         when = self._cluster.now if is_due else max(self.clock.to_virtual(deadline), self._cluster.now)
         # Rounding could otherwise schedule the iteration just before the deadline.
@@ -452,21 +488,49 @@ class SimulatedPeer:
         self.slow_iterations += self.disk.sync_s > 0
         self._defer(max(self.disk.sync_s, self._random.uniform(0.0001, 0.004)), finish)
 
-    def wake(self, iterate: bool = True) -> None:
-        self._wakes.append(iterate)
+    def wake(self) -> None:
+        self.is_woken = True
         self.schedule(self._cluster.now)
 
-    def receive(self, deadline: float) -> bool:
+    def _notify(self) -> None:
+        self._is_notified = True
+        self.schedule(self._cluster.now)
+
+    def _wake_applier(self) -> None:
+        def run() -> None:
+            self._is_applying = False
+            if self.host.run_applier():
+                self._wake_applier()
+
+        if not self._is_applying:
+            self._is_applying = True
+            self._defer(self._random.choice(_JOB_SECONDS["applier"]), partial(self.run_step, run, in_peer_thread=False))
+
+    def hurry(self) -> None:
+        """Do nothing, because the applier thread's delays are random."""
+
+    def identify(self, key: str) -> Caller:
+        return ANONYMOUS
+
+    def receive(self, deadline: float) -> None:
         engine, now = self.running, self.now()
-        wakes, self._wakes = self._wakes, []
-        has_work = bool(wakes) and self.host.on_wake(any(wakes))
+        if self.is_woken:
+            self.is_woken = False
+            self.host.on_wake()
         inbox, self.inbox = self.inbox, []
         for peer_id, frames in inbox:
             if peer_id:
-                has_work = engine.receive_reply(peer_id, frames, now) or has_work
+                engine.receive_reply(peer_id, frames, now)
             else:
-                has_work = engine.receive(frames, now, self.wall_seconds()) or has_work
-        return has_work
+                engine.receive(frames, now, self.wall_seconds())
+
+    def send_frames(self, peer_id: str, frames: list[bytes], keep: bool) -> None:
+        """Send a message of the commit loop to a peer, or a reply if ``peer_id`` is empty."""
+        if peer_id:
+            self._cluster.send(self, [LinkAction(peer_id, (frames, None), keep)])
+        else:
+            self._publish()
+            self._cluster.reply(self, frames)
 
     def send(self, actions: list[LinkAction]) -> None:
         self._cluster.send(self, actions)
@@ -494,7 +558,7 @@ class SimulatedPeer:
 
     def on_applied(self, index: int, batch: EntryBatch | None) -> None:
         if batch is not None:
-            self._cluster.on_applied(self, batch)
+            self._applied.append(batch)
 
     def on_message(self, route: Route, message_type: bytes) -> bool:
         return False

@@ -61,8 +61,8 @@ class RunResult:
         committed: The number of committed entries.
         acknowledged: The number of acknowledged updates.
         leaders: The number of terms with a leader.
-        iterations: The number of loop iterations of all peers.
-        fast_iterations: The number of fast-path iterations.
+        written_entries: The number of entries that peers have written to their logs.
+        loop_entries: How many of them the commit loop has written.
         counts: The number of faults that had an effect, and of notable events in the applications, by kind.
     """
 
@@ -76,8 +76,8 @@ class RunResult:
     committed: int = 0
     acknowledged: int = 0
     leaders: int = 0
-    iterations: int = 0
-    fast_iterations: int = 0
+    written_entries: int = 0
+    loop_entries: int = 0
     counts: Counter[str] = field(default_factory=Counter)
 
 
@@ -87,11 +87,11 @@ class Workload:
 
     Attributes:
         has_applications: Whether peers run an application with replicated objects instead of a `KeyValueMachine`.
-        uses_fast_path: Whether iterations may take the fast path. This must not affect the trace.
+        uses_commit_loop: Whether peers use the compiled commit loop. This must not affect the trace.
     """
 
     has_applications: bool = False
-    uses_fast_path: bool = True
+    uses_commit_loop: bool = True
 
 
 _DEFAULT = Workload()
@@ -148,7 +148,7 @@ def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None,
         syncs_in_background=random.random() < 0.4,
         trace_kept=trace_kept,
         peer_msg_data_size=random.choice(sizes),
-        index_file_capacity=random.choice((4, 16, 16)),
+        index_file_capacity=random.choice((4, 16, 128, 128)),
         election_timeout_min=timeouts[0],
         election_timeout_max=timeouts[1],
         # Clocks jump by up to 9 hours, which is between these two TTLs.
@@ -156,8 +156,7 @@ def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None,
         **settings,
     )
     cluster.make_machine = lambda peer: KeyValueMachine(inline=peer.incarnation % 2 == seed % 2)
-    if not workload.uses_fast_path:
-        cluster.limits.fast_path_s = 0.0
+    cluster.uses_commit_loop = workload.uses_commit_loop
     applications = Applications(cluster, drawn) if workload.has_applications else None
     run = _Run(cluster, drawn, random, applications)
     violation, message = None, ""
@@ -187,8 +186,8 @@ def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None,
         len(cluster.invariants.committed),
         cluster.invariants.acknowledged,
         len(cluster.invariants.leaders),
-        cluster.iterations,
-        cluster.fast_iterations,
+        cluster.written_entries,
+        cluster.loop_entries,
         run.faults.delivered + (Counter() if applications is None else applications.counts),
     )
 

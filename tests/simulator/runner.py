@@ -15,6 +15,7 @@ from simulator.driver import WAKE_UP_SECONDS, SimulatedDriver
 from simulator.peer import SimulatedPeer
 from zmqraft.replicated.node.requests import CallSession
 from zmqraft.replicated.node.worker import Aborted, Job, Steps
+from zmqraft.server.engine.queues import Wakeup
 
 #: The durations of a job, in seconds. The longest one exceeds the executor's time slice.
 _JOB_SECONDS: Final = (0.0,) * 12 + (0.0005, 0.002, 0.002, 0.006, 0.006, 0.02, 0.02, 0.06)
@@ -176,6 +177,7 @@ class SimulatedWorker:
         self.process = process
         #: A job sets this to simulate an endless loop after the changes that it has made.
         self.hangs = False
+        self.wakeup = Wakeup(self.wake)
         self._steps = steps
         self._is_stopped = self._is_idle = self._is_woken = False
         # The deadline of the running job.

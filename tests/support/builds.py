@@ -16,8 +16,8 @@ from zmqraft import _accel
 _PACKAGES: Final = {
     **dict.fromkeys(("frames", "log_index", "zmq_io"), "zmqraft.protocol"),
     **dict.fromkeys(("request_index", "checksums"), "zmqraft.storage"),
-    "commit_loop": "zmqraft.server.engine.clients",
-    "fast_path": "zmqraft.server.engine",
+    "router": "zmqraft.server.engine.clients",
+    "queues": "zmqraft.server.engine",
     "packing": "zmqraft.replicated.store.codec",
     **dict.fromkeys(("tree", "kernel"), "zmqraft.replicated.store"),
 }

@@ -165,6 +165,9 @@ class Cluster(contextlib.ExitStack):
             campaign = raft.become_pre_candidate
 
             def campaign_if_ahead(now: float, reason: str) -> None:
+                # While the commit loop runs, the leader's log looks shorter than it is.
+                if leader.is_leader and leader.current_term >= raft.log.last_term:
+                    return
                 # Until the peer leads, it may lack entries, and then it cannot win.
                 if (raft.log.last_term, raft.log.last_index) > (leader.log.last_term, leader.log.last_index):
                     campaign(now, reason)

@@ -18,7 +18,7 @@ class Appender(HostedMachine):
     """Appends the frames of each call, and replies once they are applied. Other requests get the caller's identity."""
 
     peer: Host
-    inline_size_max: float = 4096
+    is_inline = True
 
     def __init__(self) -> None:
         #: The applied payloads.

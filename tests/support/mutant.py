@@ -21,6 +21,8 @@ from unittest import mock
 
 import pytest
 
+from zmqraft.server.runtime.host import Host
+
 TESTS = Path(__file__).parent.parent
 
 Patch = Callable[[], contextlib.AbstractContextManager[object]]
@@ -121,6 +123,8 @@ class Scenario:
             if isinstance(test, type):
                 test = test()
         with contextlib.ExitStack() as stack:
+            # The commit loop would bypass the mutated code.
+            stack.enter_context(without(Host, "use_commit_loop"))
             cache = dict(self.arguments)
             test(**{name: self._fixture(name, module, cache, stack) for name in inspect.signature(test).parameters})
 

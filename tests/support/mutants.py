@@ -11,6 +11,7 @@ import sys
 import time
 from collections.abc import Iterable
 from concurrent.futures import ProcessPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 
 if __name__ == "__main__":
@@ -29,8 +30,8 @@ MUTANTS = RAFT + SERVER + ADMISSION + STORAGE + OBJECTS
 
 
 def workload_for(mutant: Mutant) -> Workload:
-    """Return the simulator workload that exercises a mutant."""
-    return OBJECTS_WORKLOAD if mutant in OBJECTS else Workload()
+    """Return the simulator workload that exercises a mutant. The commit loop would bypass the mutated code."""
+    return replace(OBJECTS_WORKLOAD if mutant in OBJECTS else Workload(), uses_commit_loop=False)
 
 
 def first_seed(mutant: Mutant, seeds: Iterable[int]) -> RunResult | None:

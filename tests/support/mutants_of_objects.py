@@ -20,6 +20,7 @@ from zmqraft.replicated.store.codec import Codec, Scope
 from zmqraft.replicated.store.locks import Locks
 from zmqraft.replicated.watch import _Cursor, _Request
 from zmqraft.server.engine.clients.requests import ClientRequests
+from zmqraft.server.engine.engine import Engine
 
 OBJECTS = (
     # A write set applies only to the state that it was computed from.
@@ -34,7 +35,15 @@ OBJECTS = (
     RareMutant(
         "objects: the speculative state survives a refusal",
         "",
-        changed(Leader, "_append", "self._discard_speculation()", "pass"),
+        both(
+            changed(
+                Leader,
+                "on_refusal",
+                "self._proposed.clear()",
+                "self._refused = [each for _, each in self._proposed]; self._proposed.clear()",
+            ),
+            changed(Leader, "_start_executor", "values()]", "values()] + vars(self).pop('_refused', [])"),
+        ),
         "simulation/test_objects.py::test_call_runs_again_after_refusal",
     ),
     Mutant(
@@ -52,19 +61,16 @@ OBJECTS = (
     Mutant(
         "objects: a result does not wait for the commit",
         "",
-        changed(
-            Leader,
-            "_append",
-            "for request, _, _ in proposal.responses:",
-            "for request, *result in proposal.responses:\n"
-            "        self._respond(request, Response(*result, self._state.position))",
-        ),
+        changed(Engine, "take_committed_replies", "release(self.raft.commit_index)", "release(1 << 62)"),
     ),
     Mutant(
         "objects: a query reads the speculative state",
         "",
         changed(
-            Leader, "_query", "(queries, self._state,", "(queries, self._state._replace(store=self._appended_store),"
+            Leader,
+            "_query",
+            "(queries, self._state,",
+            "(queries, self._state._replace(store=[self._state.store, *self.speculative().values()][-1]),",
         ),
     ),
     RareMutant(

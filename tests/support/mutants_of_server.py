@@ -8,7 +8,6 @@ from zmqraft.server.engine import startup
 from zmqraft.server.engine.clients.config_updates import ConfigUpdates
 from zmqraft.server.engine.clients.requests import ClientRequests
 from zmqraft.server.engine.engine import Engine
-from zmqraft.server.engine.fast_path import FastPath
 from zmqraft.server.engine.log_writer import LogWriter
 from zmqraft.server.engine.peers.inbound import InboundRpcs
 from zmqraft.server.engine.peers.snapshot_transfer import Chunk, IncomingSnapshot
@@ -17,7 +16,6 @@ from zmqraft.server.runtime import compaction
 _ELECTIONS, _READS = "simulation/engine/test_elections.py", "simulation/engine/test_read_index.py"
 _UPDATES, _SCENARIOS = "simulation/engine/test_updates.py", "simulation/test_scenarios.py"
 _INSTALL, _SYNC = "simulation/engine/test_install_snapshot.py", "simulation/engine/test_background_sync.py"
-_FAST_PATH = "simulation/engine/test_fast_path.py"
 
 
 SERVER = (
@@ -26,21 +24,6 @@ SERVER = (
         "1, 3, W1",
         lambda: without(LogWriter, "store_vote"),
         transcript("01_vote_survives_crash"),
-    ),
-    Mutant(
-        "a new term is not persisted on the fast path",
-        "1, 3, W1",
-        both(
-            changed(Engine, "_dispatch", "self.fast_path.suspend()", "pass"),
-            changed(Engine, "_after_step", "self.fast_path.suspend()", "pass"),
-        ),
-        f"{_FAST_PATH}::test_persists_new_term_before_reply",
-    ),
-    Mutant(
-        "the fast path ignores pending work",
-        "31",
-        changed(FastPath, "renew", "raft, clients = self._raft, self._clients", "self.until = math.inf\n    return"),
-        "simulation/engine/test_membership.py::test_retried_change_is_idempotent",
     ),
     # The simulator does not swap state files.
     UnsimulatedMutant(
@@ -91,10 +74,10 @@ SERVER = (
         "updates are appended in a later term than they arrived in",
         "14",
         both(
-            changed(ClientRequests, "on_leadership_lost", "self.intake.close()\n", "pass\n"),
+            changed(ClientRequests, "on_leadership_lost", "self.reader.close()\n", "pass\n"),
             changed(
                 Engine,
-                "_begin_full_iteration",
+                "begin_iteration",
                 "if self.raft.is_leader:\n        self._propose",
                 "if True:\n        self._propose",
             ),
@@ -105,7 +88,7 @@ SERVER = (
         "retried updates are not deduplicated",
         "42",
         both(
-            changed(ClientRequests, "_new_intake", "self._log.request_index.find", "lambda request_id: None"),
+            changed(ClientRequests, "_new_reader", "self._log.request_index.find", "lambda request_id: None"),
             changed(ClientRequests, "_find_request", " or self._log.find_request(request_id)", ""),
         ),
         f"{_UPDATES}::test_deduplicates_across_restarts",
@@ -147,7 +130,7 @@ SERVER = (
         "W23",
         both(
             changed(ClientRequests, "_reached_limit", "if len(self._waiting) >=", "if False and len(self._waiting) >="),
-            changed(ClientRequests, "open_intake", "count_max=count_max", "count_max=1 << 20"),
+            changed(ClientRequests, "open_reader", "count_max=count_max", "count_max=1 << 20"),
         ),
         f"{_UPDATES}::test_uncommitted_updates_are_bounded",
     ),

@@ -95,7 +95,7 @@ class ScriptedCluster(VirtualCluster):
                     peer.host.deadline = max(peer.host.deadline, self.now)
                     self.limits.background_size_min = 0 if peer.id in self.slow else math.inf
                     if self.extended and peer.role == "leader":
-                        for other in peer.running._outbound.peers.values():
+                        for other in peer.running.outbound.peers.values():
                             other.append_size_max = constants.PACKED_APPEND_SIZE_MAX
                     self.around_iteration(peer, lambda peer=peer: peer.run_step(peer.run_iteration))  # type: ignore[misc]
 

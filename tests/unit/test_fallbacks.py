@@ -28,7 +28,10 @@ MAKE: dict[str, Callable[[Any], Any]] = {
     "RequestIndex": lambda module: module.RequestIndex(),
     "ReplyQueue": lambda module: module.ReplyQueue(),
     "WaitingUpdates": lambda module: module.WaitingUpdates(),
-    "Intake": lambda module: module.Intake(b"secret", 1000, module.WaitingUpdates(), {}.get),
+    "RequestReader": lambda module: module.RequestReader(b"secret", 1000, module.WaitingUpdates(), {}.get),
+    "Wakeup": lambda module: module.Wakeup(),
+    "ApplyQueue": lambda module: module.ApplyQueue(0, module.Wakeup(), module.Wakeup()),
+    "CommandQueue": lambda module: module.CommandQueue(1, module.Wakeup(), 10, 1000),
 }
 FUNCTIONS = [(module, name) for module in MODULES for name in public_names(module) if not name[0].isupper()]
 CLASSES = [(module, name) for module in MODULES for name in public_names(module) if name[0].isupper()]
@@ -46,11 +49,12 @@ def public(value: Any) -> list[str]:
 
 
 def constructor(module: str, name: str) -> list[tuple[str, str | None]]:
-    """Return the parameters and defaults of a compiled class's __init__. They are only in the source."""
+    """Return the parameters and defaults of a compiled class's constructor. They are only in the source."""
     source = (SOURCES / f"{module}.pyx").read_text(encoding="utf-8")
     body = re.split(r"^(?=cdef class )", source, flags=re.MULTILINE)
     (own,) = [text for text in body if text.startswith(f"cdef class {name}:")]
-    found = re.search(r"def __init__\(self,?(.*?)\):", own, re.DOTALL)
+    method = "__init__" if "def __init__(" in own else "__cinit__"
+    found = re.search(rf"def {method}\(self,?(.*?)\):", own, re.DOTALL)
     parameters = [text.strip() for text in found[1].split(",")] if found else []
     split = [text.removesuffix(" not None").partition("=") for text in parameters if text]
     return [(declared.split()[-1], default if equals else None) for declared, equals, default in split]

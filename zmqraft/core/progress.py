@@ -84,21 +84,15 @@ class Progress:
         A new commit index waits ``delay`` seconds for a request to piggyback on, and is capped at the match index. If
         the notice is lost, the next request carries the commit index anyway.
         """
-        if not self.plan_notice(commit_index, now, delay):
+        if self.state is not ProgressState.REPLICATE or min(commit_index, self.match) <= self.commit_sent:
+            return None
+        if self.notice_at == math.inf:
+            self.notice_at = now + delay
+        if now < self.notice_at and self.awaited_index <= self.commit_sent:
             return None
         self.notice_at = math.inf
         self.commit_sent = min(commit_index, self.match)
         return self.commit_sent
-
-    def plan_notice(self, commit_index: int, now: float, delay: float) -> bool:
-        """Schedule a notice if the follower's commit index is behind. Return whether it is due."""
-        if self.state is not ProgressState.REPLICATE or min(commit_index, self.match) <= self.commit_sent:
-            return False
-        if self.awaited_index > self.commit_sent:
-            self.notice_at = now
-        elif self.notice_at == math.inf:
-            self.notice_at = now + delay
-        return now >= self.notice_at
 
     def record_snapshot(self, index: int) -> bool:
         """Record that the follower has installed the snapshot at ``index``. Return whether the match index advanced."""

@@ -124,6 +124,11 @@ class Timing:
     commit_notice: float = 0.002
     vote_retry: float = 0.05
 
+    @property
+    def heartbeat_slot(self) -> float:
+        """The length of the time slots to which heartbeats are aligned."""
+        return self.heartbeat / _HEARTBEAT_GRID
+
 
 class Raft:
     """The Raft state of one peer.
@@ -185,7 +190,7 @@ class Raft:
         self._newest_read = 0
         # Whether an append has been sent since that read arrived.
         self._append_sent_since_read = True
-        self._timing = timing or Timing()
+        self.timing = timing or Timing()
         self._random = random
         self._prevent_spiral_elections = prevent_spiral_elections
         self._effects: list[LogEffect] = []
@@ -200,7 +205,7 @@ class Raft:
         self._quorum_until = now
         #: Seconds added to the election and CheckQuorum timeouts while disks are slow.
         self.timeout_extension = 0.0
-        self._extension_expires_at = math.inf
+        self.extension_expires_at = math.inf
         #: Whether the last write was so slow that another blocking write could trigger an election.
         self.has_slow_disk = False
         # The time at which `record_stall` last extended the timeouts.
@@ -221,7 +226,7 @@ class Raft:
         self._highest_term = 0
         self._randomize_timeout()
         self._restart_election_timer(now)
-        self._election_at += self._timing.election_start_extra
+        self._election_at += self.timing.election_start_extra
         if set(self.configuration.urls) == {peer_id} and is_admitted and is_configuration_known:
             self.become_candidate(now, f"{peer_id} is the only member")
 
@@ -305,8 +310,8 @@ class Raft:
 
     def _randomize_timeout(self) -> None:
         """Pick a new randomized election timeout. It is kept until it expires or the leader changes."""
-        self._timeout = self._random.uniform(self._timing.election_min, self._timing.election_max)
-        if self.role is Role.CANDIDATE and not self.in_pre_vote and self._vote_latency > self._timing.vote_retry:
+        self._timeout = self._random.uniform(self.timing.election_min, self.timing.election_max)
+        if self.role is Role.CANDIDATE and not self.in_pre_vote and self._vote_latency > self.timing.vote_retry:
             # Split votes recur unless the timeouts differ by more than the round-trip time (thesis §9.2).
             self._timeout += self._vote_latency * self._random.uniform(1, 4)
 
@@ -320,8 +325,8 @@ class Raft:
         The lease only prevents disruptive elections: reads never rely on it.
         """
         if self.is_leader:
-            return self._quorum_contact_at(now) >= now - self._timing.election_min - self.timeout_extension
-        return self.leader_id is not None and now - self.leader_contact_at < self._timing.election_min
+            return self._quorum_contact_at(now) >= now - self.timing.election_min - self.timeout_extension
+        return self.leader_id is not None and now - self.leader_contact_at < self.timing.election_min
 
     # --- roles ------------------------------------------------------------------------------------------------------
 
@@ -409,7 +414,7 @@ class Raft:
             raise InvariantError(f"a {self.role.value} cannot become leader")
         self.role = Role.LEADER
         self.leader_id = self.id
-        if self._vote_latency > self._timing.election_min / 2:
+        if self._vote_latency > self.timing.election_min / 2:
             self._extend_timeouts(2 * self._vote_latency, now)
         self._add_progress(now)
         index = self.log.last_index + 1
@@ -421,7 +426,7 @@ class Raft:
         for peer_id, url in self.configuration.urls.items():
             if peer_id != self.id and peer_id not in self.progress:
                 self.progress[peer_id] = Progress(url, self.log.last_index + 1, now)
-        self._quorum_until = max(self._update_quorum_deadline(now), now + self._timing.vote_retry)
+        self._quorum_until = max(self._update_quorum_deadline(now), now + self.timing.vote_retry)
 
     def _update_progress(self, now: float) -> None:
         """Update the leader's `progress` for a new configuration.
@@ -437,14 +442,14 @@ class Raft:
         for peer_id, progress in self.progress.items():
             progress.url = self.configuration.urls.get(peer_id, progress.url)
             if peer_id not in self.configuration:
-                progress.leaves_at = now + _REMOVAL_GRACE_FACTOR * self._timing.election_max
+                progress.leaves_at = now + _REMOVAL_GRACE_FACTOR * self.timing.election_max
 
     # --- timers -----------------------------------------------------------------------------------------------------
 
     def tick(self, now: float) -> None:
         """Handle expired timers: start an election, or step down if the leader has lost its quorum (CheckQuorum)."""
-        if now >= self._extension_expires_at:
-            self.timeout_extension, self._extension_expires_at = 0.0, math.inf
+        if now >= self.extension_expires_at:
+            self.timeout_extension, self.extension_expires_at = 0.0, math.inf
         if self.is_leader:
             if now >= self.tick_at and now >= self._update_quorum_deadline(now):
                 logger.warning("%s: quorum is not active; stepping down in term %d", self.id, self.current_term)
@@ -455,7 +460,7 @@ class Raft:
         elif self.role is not Role.LEARNER and now >= self._election_at:
             if self.role is Role.CANDIDATE and not self.in_pre_vote and not self._rejected_by:
                 # The election timed out without a rejection, so the voters may still be persisting their votes.
-                self._extend_timeouts(2 * self.timeout_extension or self._timing.election_max, now)
+                self._extend_timeouts(2 * self.timeout_extension or self.timing.election_max, now)
             self._randomize_timeout()
             self._restart_election_timer(now)
             if self.id not in self.configuration:
@@ -472,8 +477,8 @@ class Raft:
         """The deadline for the next `tick`, not counting the expiry of removed peers."""
         if self.is_leader:
             # Check early, together with a heartbeat, to save a wake-up between two heartbeats.
-            return min(self._quorum_until - 2 * self._timing.heartbeat, self._extension_expires_at)
-        return min(math.inf if self.role is Role.LEARNER else self._election_at, self._extension_expires_at)
+            return min(self._quorum_until - 2 * self.timing.heartbeat, self.extension_expires_at)
+        return min(math.inf if self.role is Role.LEARNER else self._election_at, self.extension_expires_at)
 
     def _campaign_reason(self, now: float) -> str:
         if self.role is Role.CANDIDATE:
@@ -502,7 +507,7 @@ class Raft:
         If it was slow, the other peers' disks probably are too, so timeouts are extended by that duration. Otherwise a
         cluster whose syncs exceed the election timeout could never elect a leader.
         """
-        self.has_slow_disk = seconds > self._timing.election_min / 2
+        self.has_slow_disk = seconds > self.timing.election_min / 2
         if self.has_slow_disk:
             self._extend_timeouts(seconds, now)
             if not self.is_leader:
@@ -510,8 +515,8 @@ class Raft:
 
     def _extend_timeouts(self, seconds: float, now: float) -> None:
         if seconds >= self.timeout_extension / 2:
-            self._extension_expires_at = now + _TIMEOUT_EXTENSION_TTL
-        limit = _TIMEOUT_EXTENSION_FACTOR_MAX * self._timing.election_max
+            self.extension_expires_at = now + _TIMEOUT_EXTENSION_TTL
+        limit = _TIMEOUT_EXTENSION_FACTOR_MAX * self.timing.election_max
         self.timeout_extension = min(max(seconds, self.timeout_extension), limit)
 
     def last_contact(self, now: float) -> float:
@@ -530,7 +535,7 @@ class Raft:
         it, so it is recomputed lazily.
         """
         contact_at = max(self._quorum_contact_at(now), self._stalled_at)
-        self._quorum_until = contact_at + self._timing.election_max + self.timeout_extension
+        self._quorum_until = contact_at + self.timing.election_max + self.timeout_extension
         return self._quorum_until
 
     def next_deadline(self, now: float) -> float:
@@ -570,7 +575,7 @@ class Raft:
 
     @property
     def _early_step(self) -> float:
-        return min(_EARLY_STEP_RATIO * self._timing.election_min, self._timing.vote_retry)
+        return min(_EARLY_STEP_RATIO * self.timing.election_min, self.timing.vote_retry)
 
     def step_request_vote(self, request: RequestVote, now: float) -> VoteReply | None:
         """Handle a vote or pre-vote request (figure 2, RequestVote). Return None for this peer's own request."""
@@ -601,7 +606,7 @@ class Raft:
         win at any moment.
         """
         has_voted = self.voted_for not in (None, request.candidate_id)
-        if self._in_leader_lease(now) or (has_voted and now - self._voted_at < self._timing.election_min):
+        if self._in_leader_lease(now) or (has_voted and now - self._voted_at < self.timing.election_min):
             return False
         # A learner first waits for its election timeout. Meanwhile it tries to catch up, in case a leader exists.
         is_eligible = self.role is Role.FOLLOWER or (self.role is Role.LEARNER and now >= self._election_at)
@@ -636,7 +641,7 @@ class Raft:
             self._adopt_term(reply.term, peer_id, now)
             return
         if reply.granted and (self.in_pre_vote or reply.term == self.current_term):
-            self._vote_latency = min(now - self._vote_sent_at.get(peer_id, now), self._timing.election_max)
+            self._vote_latency = min(now - self._vote_sent_at.get(peer_id, now), self.timing.election_max)
             self._votes.add(peer_id)
             self._rejected_by.discard(peer_id)
             self._vote_retry_at.pop(peer_id, None)
@@ -645,7 +650,7 @@ class Raft:
             self._rejected_by.add(peer_id)
             if self.in_pre_vote or reply.term < self.current_term:
                 # The voter may be in a leader lease, which expires soon; see `_in_leader_lease`.
-                delay = self._early_step if self.in_early_election(now) else self._timing.vote_retry
+                delay = self._early_step if self.in_early_election(now) else self.timing.vote_retry
                 self._vote_retry_at[peer_id] = now + delay
 
     # --- replication: follower --------------------------------------------------------------------------------------
@@ -679,20 +684,6 @@ class Raft:
         self._verified_index = max(self._verified_index, verified)
         self._commit_to(min(request.commit_index, verified))
         return AppendReply(self.current_term, True)
-
-    def step_next_entries(self, entries: Entries | None, commit_index: int, now: float) -> None:
-        """Fast path of `step_append_entries`, for an append from the known leader that starts at the end of the log.
-
-        The entries, if any, must all be from the current term, and must not include a configuration.
-        """
-        self.leader_contact_at = now
-        self._restart_election_timer(now)
-        if entries is not None:
-            self.log.last_index = entries.last_index
-            self._effects.append(AppendToLog(entries))
-        self._verified_index = self.log.last_index
-        if commit_index > self.commit_index:
-            self._commit_to(min(commit_index, self._verified_index))
 
     def _accepts_leader(self, leader_id: str, term: int, now: float) -> bool:
         """Return whether to accept messages from a leader.
@@ -941,7 +932,7 @@ class Raft:
         has_entries = progress.next <= self.log.last_index or progress.state is ProgressState.SNAPSHOT
         if not has_entries and now < progress.heartbeat_at and not has_pending_reads:
             if supports_notices:
-                commit_index = progress.maybe_notify_commit(self.commit_index, now, self._timing.commit_notice)
+                commit_index = progress.maybe_notify_commit(self.commit_index, now, self.timing.commit_notice)
                 return None if commit_index is None else CommitNotice(self.id, self.current_term, commit_index)
             if progress.commit_sent >= self.commit_index:
                 return None
@@ -967,28 +958,22 @@ class Raft:
         if (progress := self.progress.get(peer_id)) is not None:
             if progress.awaited_index <= progress.commit_sent < index:
                 # The entry may be committed already, so cancel the delay of a planned notice.
-                progress.notice_at -= self._timing.commit_notice
+                progress.notice_at -= self.timing.commit_notice
             progress.awaited_index = max(progress.awaited_index, index)
 
     def heartbeat_deadline(self, now: float) -> float:
         """Return the deadline for the next heartbeat after ``now``, rounded up to a time slot."""
-        grid = self._timing.heartbeat / _HEARTBEAT_GRID
-        return math.ceil((now + self._timing.heartbeat) / grid) * grid
+        grid = self.timing.heartbeat_slot
+        return math.ceil((now + self.timing.heartbeat) / grid) * grid
 
     def _next_heartbeat(self, now: float) -> float:
         """Return the time of the next heartbeat to a follower that has just responded."""
-        due, earliest = self.heartbeat_deadline(now), now + self._timing.heartbeat / 2
+        due, earliest = self.heartbeat_deadline(now), now + self.timing.heartbeat / 2
         # Coalesce with another follower's earlier heartbeat, so that all heartbeats converge on one wake-up.
         for progress in self.progress.values():
             if earliest < progress.heartbeat_at < due:
                 due = progress.heartbeat_at
         return due
-
-    def has_only_heartbeat_in_flight(self, progress: Progress | None) -> bool:
-        """Return whether a follower is up-to-date, and the only request in flight to it is an idle heartbeat."""
-        last = self.log.last_index
-        newest = (last, last, self.commit_index, self._newest_read)
-        return progress is not None and progress.match == last and [*progress.pending] == [newest]
 
     def append_sent(self, peer_id: str, message: SendAppend, last_index: int) -> None:
         """Record that the host has sent ``message`` with the entries up to ``last_index``.
@@ -1016,42 +1001,32 @@ class Raft:
         elif term == self.current_term and peer_id in self.progress:
             self.progress[peer_id].last_contact = now
 
-    def step_append_reply(
-        self, peer_id: str, reply: AppendReply, now: float, *, count: int = 1, supports_notices: bool = False
-    ) -> bool:
-        """Handle the response to the ``count`` oldest appends in flight to a peer in the current term (§5.3).
-
-        Returns whether the host may have work to do before `next_deadline`, which is False after an idle heartbeat.
-        """
+    def step_append_reply(self, peer_id: str, reply: AppendReply, now: float, *, count: int = 1) -> None:
+        """Handle the response to the ``count`` oldest appends in flight to a peer in the current term (§5.3)."""
         if reply.term > self.current_term:
             self._adopt_term(reply.term, peer_id, now)
-            return True
+            return
         progress = self.progress.get(peer_id)
         if not self.is_leader or progress is None or len(progress.pending) < count:
-            return True
+            return
         if reply.term < self.current_term:
             # The request carried the current term and terms never decrease, so this responds to some other request.
             progress.abandon_pending()
-            return True
-        if now - progress.last_contact > self._timing.election_min:
+            return
+        if now - progress.last_contact > self.timing.election_min:
             silence = now - self._quorum_contact_at(now)
-            if silence > self._timing.election_min:
+            if silence > self.timing.election_min:
                 self._extend_timeouts(silence, now)
         progress.last_contact = now
         progress.heartbeat_at = self._next_heartbeat(now)
         if not reply.success:
             if not progress.maybe_decrease(reply.conflict_index, count):
                 self._mark_data_lost(peer_id, progress)
-            return True
-        has_committed = progress.maybe_update(count) and progress.match > self.commit_index and self._maybe_commit()
+            return
+        if progress.maybe_update(count) and progress.match > self.commit_index:
+            self._maybe_commit()
         if progress.leaves_at < math.inf and progress.commit_sent >= self.configurations.current_index:
             del self.progress[peer_id]
-            return True
-        if has_committed or progress.next <= self.log.last_index or progress.read_sent < self._newest_read:
-            return True
-        if progress.pending or progress.commit_sent >= self.commit_index:
-            return False
-        return not supports_notices or progress.plan_notice(self.commit_index, now, self._timing.commit_notice)
 
     def step_snapshot_reply(self, peer_id: str, term: int, index: int | None, now: float) -> None:
         """Handle the response to a snapshot chunk sent in the current term.
@@ -1151,6 +1126,10 @@ class Raft:
         self.commit_index = index
         self.configurations.compact(index)
         return True
+
+    def adopt_unwritten(self, entries: Entries) -> None:
+        """Queue the write of entries that the commit loop has already added to `log`."""
+        self._effects.append(AppendToLog(entries))
 
     def take_log_effects(self) -> list[LogEffect]:
         """Return and clear the pending changes to the log, in order."""

@@ -146,6 +146,8 @@ class ReplicaChannel(Channel):
             wake_caller()
         with self._shown_lock:
             is_awaited = self._shown is not None or self.session.is_waiting or self.watchers
+        if (wake_caller or self.session.is_waiting or self.watchers) and node.member and node.member.peer:
+            node.member.peer.hurry()
         has_moved = node.route is not self._route or node.members is not self._members
         if not self._is_posted and (is_awaited or has_moved or node.phase is not _RUNNING):
             self._is_posted = True

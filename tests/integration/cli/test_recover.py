@@ -50,8 +50,8 @@ def test_recover_then_add_member(survivor: Path) -> None:
         grown = run_command("member", "add", "-c", survivor, "--timeout", str(WAIT_TIMEOUT_S), "--json", f"{url}/d")
         assert [peer_id for peer_id, _ in json.loads(grown.stdout)["peers"]] == ["a", "d"], grown
         leader.update(b"together").result(WAIT_TIMEOUT_S)
-        last = leader.engine.last_applied
-        wait_for(lambda: follower.engine.last_applied >= last, "the new peer to catch up")
+        last = leader.last_applied
+        wait_for(lambda: follower.last_applied >= last, "the new peer to catch up")
     for peer_id in "ad":
         data = survivor.parent / "data" / peer_id
         with contextlib.closing(FileLog.open(data / "log", data / "snap")) as log:

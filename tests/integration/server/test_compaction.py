@@ -430,7 +430,7 @@ def test_keeps_unusable_external_snapshot(settings: Settings, caplog: pytest.Log
         wait_for(lambda: "(index 1000) must wait until" in caplog.text, "a debug message")
         path.write_bytes(b"rubbish")
         wait_for(lambda: "the header is truncated at offset 0" in caplog.text, "a warning")
-        last = peer.engine.last_applied
+        last = peer.last_applied
         place_snapshot(settings, last, peer.engine.raft.current_term)
         wait_for(lambda: f"(index {last}) must wait: the request ids up to" in caplog.text, "a debug message")
         assert path.exists()

@@ -85,49 +85,40 @@ def test_doctor_names_the_peer_without_objects(tmp_path: Path) -> None:
 
 
 class ThreadRecorder(Appender):
-    """Records whether each payload was applied in the peer's thread. The applier thread waits for `gate`."""
+    """Records whether each payload was applied in the peer's thread. A snapshot waits for `gate`."""
 
-    inline_size_max = 100
+    is_inline = False
 
     def __init__(self) -> None:
         super().__init__()
         self.was_inline: dict[bytes, bool] = {}
         self.gate, self.is_waiting = threading.Event(), threading.Event()
 
-    def _wait(self) -> None:
-        self.is_waiting.set()
-        assert self.gate.wait(WAIT_TIMEOUT_S)
-
     def apply_entries(self, entries: EntryBatch, term: int) -> None:
-        if not self.peer.in_peer_thread():
-            self._wait()
         self.was_inline |= {entry.data: self.peer.in_peer_thread() for entry in entries if entry.is_state}
         super().apply_entries(entries, term)
 
     def snapshot(self) -> bytes:
-        self._wait()
+        self.is_waiting.set()
+        assert self.gate.wait(WAIT_TIMEOUT_S)
         return super().snapshot()
 
 
-@pytest.mark.parametrize("work", ["large batch", "snapshot"])
-def test_applies_small_batches_inline_only_while_the_applier_is_idle(tmp_path: Path, work: str) -> None:
+def test_applier_applies_entries_only_after_the_snapshot(tmp_path: Path) -> None:
     (settings,) = cluster_settings(tmp_path, 1)
     machine = ThreadRecorder()
     with running(settings, machine) as peer:
         call(settings, b"before")
-        large = {bytes(200): False} if work == "large batch" else {}
-        if large:
-            peer.call_soon(lambda: machine.append(*large))
-        else:
-            peer.compact()
+        compacted = peer.compact()
         assert machine.is_waiting.wait(WAIT_TIMEOUT_S)
         last = peer.commit_index + 1
         peer.call_soon(lambda: machine.append(b"during"))
         wait_for(lambda: peer.engine.submitted_index == last, "the submission")
+        assert machine.data == [b"before"]
         machine.gate.set()
-        wait_for(lambda: peer.engine.last_applied == last, "the applier")
+        assert compacted.result(WAIT_TIMEOUT_S) == last - 1
         call(settings, b"after")
-    assert [*machine.was_inline.items()] == [(b"before", True), *large.items(), (b"during", False), (b"after", True)]
+    assert [*machine.was_inline.items()] == [(b"before", False), (b"during", False), (b"after", False)]
 
 
 # --- the data directory ---------------------------------------------------------------------------------------------

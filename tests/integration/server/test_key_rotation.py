@@ -47,8 +47,8 @@ class Cluster:
 
     def wait_until_applied(self) -> None:
         """Wait until all peers have applied everything that is committed now."""
-        index = max(peer.engine.raft.commit_index for peer in self.peers.values())
-        wait_for(lambda: all(peer.engine.last_applied >= index for peer in self.peers.values()), f"index {index}")
+        index = max(peer.commit_index for peer in self.peers.values())
+        wait_for(lambda: all(peer.last_applied >= index for peer in self.peers.values()), f"index {index}")
 
     def leader(self) -> ZmqRaft:
         wait_for(lambda: any(peer.state == "leader" for peer in self.peers.values()), "a leader")

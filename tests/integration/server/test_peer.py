@@ -167,8 +167,12 @@ def test_acknowledges_update_after_apply(settings: Settings) -> None:
 
 
 def test_entry_without_client_takes_one_iteration(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
-    """No client awaits a reply when the entry is applied, so no second iteration is needed."""
-    with in_memory_peer(settings, Recorder()) as peer:
+    """The entry is applied in the peer's thread, so nothing wakes the peer a second time."""
+
+    class Inline(Recorder):
+        inline = True
+
+    with in_memory_peer(settings, Inline()) as peer:
         engine = peer.engine
         wait_for(lambda: engine.last_applied == 1, "the first entry")
         iterations: list[float] = []

@@ -9,7 +9,7 @@ import pytest
 
 from support.exclusive import Appender
 from support.virtual_cluster import SECRET, Peer, VirtualCluster, append, entry, settled
-from zmqraft.constants import ABSENT, CONFIG_BAD, OBJECT_CALL, OBJECT_QUERY, UPDATES
+from zmqraft.constants import ABSENT, CONFIG_BAD, OBJECT_QUERY, UPDATES
 from zmqraft.errors import ConfigurationError, LocalProtocolError
 from zmqraft.protocol import Protocols, new_request_id
 from zmqraft.protocol.packing import pack_updates
@@ -66,24 +66,13 @@ def test_appends_at_the_returned_indexes(size: int) -> None:
         assert (len(peer.log.request_index), peer.log.prune_index) == (0, last + 3)
 
 
-@pytest.mark.parametrize("is_handed_over", [False, True])
-def test_skips_iteration_for_request_handed_to_another_thread(is_handed_over: bool) -> None:
-    cluster, (leader, *_) = exclusive()
-    in_peer(leader, lambda: None)
-    ticks: list[float] = []
-    machine(leader).on_tick = lambda: ticks.append(cluster.now)
-    leader.running._on_request = lambda *_: is_handed_over
-    cluster.request(leader.id, b"\1", [OBJECT_CALL, SECRET, b"a"])
-    cluster.run(0.0)
-    assert len(ticks) == (0 if is_handed_over else 1)
-
-
 @pytest.mark.parametrize("hook", ["after_apply", "on_tick"])
 def test_iterates_promptly_after_work_queued_late_in_an_iteration(hook: str) -> None:
     # Without followers, no response or heartbeat triggers the next iteration.
     cluster, (leader,) = exclusive(1)
     reads: list[int | None] = []
     steps = [lambda: machine(leader).append(b"b"), lambda: leader.running.begin_read(reads.append)]
+    machine(leader).ticks_after_apply = True
     setattr(machine(leader), hook, lambda: steps and steps.pop(0)())
     in_peer(leader, lambda: machine(leader).append(b"a"))
     cluster.run(0.0)
@@ -198,17 +187,6 @@ def test_read_waits_for_a_quorum() -> None:
     in_peer(leader, lambda: leader.running.begin_read(reads.append))
     cluster.run(2.0)
     assert reads[2:] == [None]
-
-
-def test_requests_stay_on_the_fast_path() -> None:
-    cluster, (leader, *_) = exclusive()
-    full_iterations = cluster.iterations - cluster.fast_iterations
-    for number in range(50):
-        cluster.request(leader.id, b"call", [OBJECT_CALL, SECRET, b"%d" % number])
-        cluster.request(leader.id, b"query", [OBJECT_QUERY, SECRET, b""])
-        cluster.run(0.003)
-    assert cluster.client_replies == {b"call": [[b"applied"]] * 50, b"query": [[b"", b"", b"PEER"]] * 50}
-    assert cluster.iterations - cluster.fast_iterations - full_iterations < 10
 
 
 @pytest.mark.parametrize("frames", [[], [b"a"] * 3])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -124,7 +123,7 @@ class TestPipelining:
         assert len(progress.pending) == 2
         running = cluster.peers[leader].running
         dropped = running.dropped["late reply"]
-        running._outbound.peers[other].mark_lost(cluster.now)
+        running.outbound.peers[other].mark_lost(cluster.now)
         cluster.request(leader, b"\1", [b"^", SECRET])
         cluster.run(0.015)
         # The leader now sends one entry at a time, starting after the acknowledged ones.
@@ -199,7 +198,7 @@ def test_exchanges_capabilities_under_load(tmp_path: Path) -> None:
 
             def busy_until_known() -> bool:
                 list(client.request_updates((b"%d" % number for number in range(100)), in_flight=10))
-                return all(peer.is_zmqraft for peer in leader.engine._outbound.peers.values())
+                return all(peer.is_zmqraft for peer in leader.engine.outbound.peers.values())
 
             wait_for(busy_until_known, "the Capabilities responses")
 
@@ -215,25 +214,8 @@ def test_exchanges_capabilities_during_catch_up() -> None:
     # By then, the Capabilities backoff has reached one minute.
     cluster.run(200.0)
     cluster.start(behind.id)
-    cluster.run_until(lambda: leader.running._outbound.is_zmqraft(behind.id), seconds=1.0)
+    cluster.run_until(lambda: leader.running.outbound.is_zmqraft(behind.id), seconds=1.0)
     assert behind.log.last_index < last - 50
-
-
-def test_heartbeat_replies_need_no_iteration() -> None:
-    """They are almost all that an idle leader receives."""
-    cluster, (leader, *_) = settled()
-    receive_reply, results = leader.running.receive_reply, []
-
-    def record(peer_id: str, frames: Sequence[bytes], now: float) -> bool:
-        results.append(receive_reply(peer_id, frames, now))
-        return results[-1]
-
-    leader.running.receive_reply = record  # type: ignore[method-assign]
-    cluster.run(1.0)
-    assert len(results) > 20
-    assert not any(results)
-    cluster.commit(b"y")
-    assert any(results)
 
 
 def test_commit_index_for_zmq_raft_is_capped_at_prev_index() -> None:

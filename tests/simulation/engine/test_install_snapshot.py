@@ -102,7 +102,7 @@ def test_peer_added_again_before_transfer_starts() -> None:
     cluster.zmq_raft_ids = {"1", "2", "3"}
     leader, other, behind = fallen_behind(cluster)
     cluster.start(behind.id)
-    cluster.run_until(lambda: leader.running._outbound.peers[behind.id].snapshot_at < math.inf)
+    cluster.run_until(lambda: leader.running.outbound.peers[behind.id].snapshot_at < math.inf)
     cluster.cut = {(leader.id, behind.id), (behind.id, leader.id)}
     cluster.change([leader.id, other.id])
     assert behind.id in leader.running.raft.departing_peers
@@ -120,7 +120,7 @@ def test_transfer_completes_after_lost_replies(seconds: float) -> None:
     cluster = with_small_chunks(**timeouts)
     leader, _, behind = fallen_behind(cluster)
     cluster.start(behind.id)
-    outbound = leader.running._outbound
+    outbound = leader.running.outbound
 
     def is_partly_sent() -> bool:
         receiver = outbound.peers[behind.id]

@@ -12,7 +12,7 @@ from zmqraft.protocol import Protocols, new_request_id
 def ready(size: int = 3, seed: int = 1) -> tuple[VirtualCluster, list[Peer]]:
     """Like `started`, but also wait for the Capabilities exchange, which a transfer requires."""
     cluster, peers = started(size, seed=seed)
-    cluster.run_until(lambda: peers[0].running._outbound.all_zmqraft)
+    cluster.run_until(lambda: all(peer.is_zmqraft for peer in peers[0].running.outbound.peers.values()))
     return cluster, peers
 
 
@@ -46,7 +46,7 @@ def test_target_catches_up_first() -> None:
     for number in range(20):
         cluster.commit(b"%d" % number)
     cluster.heal()
-    cluster.run_until(lambda: leader.running._outbound.is_zmqraft(target.id), 10.0)
+    cluster.run_until(lambda: leader.running.outbound.is_zmqraft(target.id), 10.0)
     for number in range(20):
         cluster.update(leader.id, b"more %d" % number)
     cluster.transfer(target.id)

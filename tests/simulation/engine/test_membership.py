@@ -150,7 +150,7 @@ def test_peer_dropped_and_added_in_same_iteration(monkeypatch: pytest.MonkeyPatc
     removed, rest = others(cluster, leader)
     cluster.crash(removed.id)
     cluster.change([leader.id, rest.id])
-    cluster.run_until(lambda: leader.running._outbound.peers[removed.id].outstanding)
+    cluster.run_until(lambda: leader.running.outbound.peers[removed.id].outstanding)
     leader.running.raft._leaving_until = cluster.now
     monkeypatch.setattr("zmqraft.server.engine.promotion._GRACE_PERIOD", 0.0)
     cluster.request_change(leader.id, "123", new_request_id(cluster.wall))

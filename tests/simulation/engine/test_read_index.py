@@ -108,7 +108,7 @@ def test_replicates_update_while_abandoning_read_heartbeats() -> None:
         reads.send()
         reads.cluster.run(0.001)
     running = reads.leader.running
-    others = list(running._outbound.peers.values())
+    others = list(running.outbound.peers.values())
     assert [len(other.outstanding) for other in others] == [2, 2]
     reads.cluster.now = max(other.deadline for other in others)
     request_id = reads.cluster.update(reads.leader.id, b"second")

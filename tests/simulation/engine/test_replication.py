@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from itertools import count
+from collections import Counter
 
 import pytest
 
@@ -59,7 +59,7 @@ def test_zmqraft_follower_gets_large_appends() -> None:
 
 
 def test_append_size_adapts_to_bandwidth() -> None:
-    peer, now = RemotePeer("2", 8192, count(1)), 0.0
+    peer, now = RemotePeer("2", 8192, Counter()), 0.0
     peer.append_size_max = 1 << 30
 
     def size_at(speed: float) -> int:
@@ -118,23 +118,23 @@ def test_capabilities_backoff_resets_for_added_member() -> None:
     cluster.change(cluster.ids)
     cluster.run(0.5)
     assert cluster.leader() is leader
-    assert leader.running._outbound.is_zmqraft(replaced.id)
+    assert leader.running.outbound.is_zmqraft(replaced.id)
 
 
 def test_silence_resets_capabilities() -> None:
     """zmq-raft may have been started under the same id."""
     cluster, (leader, other) = started(2, election_timeout_min=5.0, election_timeout_max=6.0)
     cluster.run(1.0)
-    assert leader.running._outbound.peers[other.id].append_size_max == PACKED_APPEND_SIZE_MAX
+    assert leader.running.outbound.peers[other.id].append_size_max == PACKED_APPEND_SIZE_MAX
     cluster.partition()
     cluster.run(2.0)
-    assert leader.running._outbound.is_zmqraft(other.id)
+    assert leader.running.outbound.is_zmqraft(other.id)
     cluster.run(1.0)
     assert leader.role == "leader"
-    assert not leader.running._outbound.is_zmqraft(other.id)
+    assert not leader.running.outbound.is_zmqraft(other.id)
     cluster.heal()
     cluster.run(1.0)
-    assert leader.running._outbound.peers[other.id].append_size_max == PACKED_APPEND_SIZE_MAX
+    assert leader.running.outbound.peers[other.id].append_size_max == PACKED_APPEND_SIZE_MAX
 
 
 def test_probes_with_single_entries() -> None:
@@ -318,7 +318,7 @@ class TestLinks:
         assert messages[-1] == messages[-2]
 
     def test_message_ids_increment_and_wrap(self) -> None:
-        link = RemotePeer("2", 8192, count(1))
+        link = RemotePeer("2", 8192, Counter())
         entries = EntryBatch.empty(1)
         assert link.request([b"?"], entries, 0.05, 0.0) == ([b"\1", b"?"], entries)
         assert link.deadline == 0.05
@@ -329,12 +329,12 @@ class TestLinks:
         assert link.acknowledged_by(b"\1") == 0
         assert link.deadline == math.inf
         assert link.request([b"?"], None, 0.05, 0.0)[0][0] == b"\2"
-        link._message_ids = count(2**24 - 1)
+        link.message_counts["2"] = 2**24 - 2
         for expected in (b"\xff\xff\xff", b"\0", b"\1"):
             assert link.request([b"?"], None, 0.05, 0.0)[0][0] == expected
 
     def test_acknowledgements_are_cumulative(self) -> None:
-        link = RemotePeer("2", 8192, count(1))
+        link = RemotePeer("2", 8192, Counter())
         for number in range(3):
             link.request([b"+"], None, 0.1, number / 100)
         assert [link.acknowledged_by(encode_uint(each)) for each in (0, 1, 2, 3, 4)] == [0, 1, 2, 3, 0]

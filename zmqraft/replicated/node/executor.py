@@ -109,6 +109,8 @@ class Request:
     size: int
     #: The monotonic time after which a batch is skipped instead of run.
     expires_at: float = math.inf
+    #: For a request from the `CommandQueue`, which sends the reply: its number there.
+    number: int | None = None
 
 
 class Proposal(NamedTuple):
@@ -162,6 +164,8 @@ class Executor:
         self, services: Services, term: int, store: Store, clock: LeaderClock, propose: Callable[[Proposal], None]
     ) -> None:
         self.inbox: deque[Request] = deque()
+        #: Adds further requests to the inbox, and returns whether there were any. Called in the worker's thread.
+        self.refill: Callable[[], bool] = bool
         #: The ids of the members.
         self.members: Sequence[str] = (services.peer_id,)
         #: The total `Proposal.cost` of the committed proposals.
@@ -242,7 +246,9 @@ class Executor:
         if self._migrations or self._reviewed_members != self.members or now >= self._replan_at:
             self._read_clock(now)
             yield from self._migrate()
-        while self.inbox:
+        # Both sources get their turn, however fast the other one is.
+        self.refill()
+        while self.inbox or self.refill():
             request = self.inbox.popleft()
             # The request may be newer than the last reading, and a lease must not start before it was requested.
             self._read_clock(started_at := services.now())

@@ -1,12 +1,15 @@
-"""Serves the requests for replicated objects during one term. Runs in the peer's thread.
+"""Serves the requests for replicated objects during one term. Runs in the peer's thread, except where noted.
 
-Commands go to the executor, and its proposals to the log. Reads are confirmed with ReadIndex, and then run on a second
-worker against the committed state, so that a reader can never delay a write.
+Commands bypass that thread's Python code: the executor takes them from a `CommandQueue` or from a local caller, and
+puts its proposals into that queue, together with their replies. Reads are confirmed with ReadIndex, and then run on a
+second worker against the committed state, so that a reader can never delay a write.
 """
 
 from __future__ import annotations
 
+import contextlib
 import math
+import threading
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -14,7 +17,11 @@ from itertools import groupby
 from operator import itemgetter
 from typing import Any, Final
 
+import msgpack
+
+from zmqraft.constants import OBJECT_CALL
 from zmqraft.errors import DiskFullError, SchemaError
+from zmqraft.protocol.keys import ANONYMOUS
 from zmqraft.protocol.packing import pack
 from zmqraft.replicated.node import manifests
 from zmqraft.replicated.node.clock import LeaderClock
@@ -36,13 +43,15 @@ from zmqraft.replicated.node.messages import (
     Response,
     Status,
     Watch,
+    decode_request,
     refusal,
 )
-from zmqraft.replicated.node.replica import State
+from zmqraft.replicated.node.replica import Replica, State
 from zmqraft.replicated.node.watches import Watches, read_table
 from zmqraft.replicated.node.worker import Steps, Worker
 from zmqraft.replicated.store.records import Store
 from zmqraft.replicated.store.view import QueryView
+from zmqraft.server.engine.queues import CommandQueue
 from zmqraft.server.runtime.host import Host
 
 #: Seconds for which a request for entries waits for new ones. Clients retransmit after 0.5 s.
@@ -63,6 +72,8 @@ _TRANSFERS_MAX: Final = 4
 _TRANSFER_TTL: Final = 30.0
 #: The idle seconds after the last part, which may have to be sent again. Meanwhile, the state keeps replaced records.
 _FINISHED_TRANSFER_TTL: Final = 2.0
+#: Seconds after which the reads see a newer state even if none is waiting, so that the old one is freed.
+_REFRESH_INTERVAL: Final = 0.25
 
 StartWorker = Callable[[str, Steps[None]], Worker]
 
@@ -96,12 +107,11 @@ class _Pending:
 
 
 class Leader:
-    """Create it once the replica has applied an entry of the current term, so that ``state`` is the end of the log."""
+    """Create it once the replica has applied an entry of the current term, so that its state is the end of the log."""
 
-    def __init__(self, services: Services, peer: Host, start_worker: StartWorker, state: State) -> None:
+    def __init__(self, services: Services, peer: Host, start_worker: StartWorker, replica: Replica) -> None:
+        self._replica, state = replica, replica.state
         self.term = state.position.term
-        #: The stores after the entries that are not applied yet, by term and index.
-        self.speculative: dict[tuple[int, int], Store] = {}
         self._services = services
         self._peer = peer
         self._engine = peer.engine
@@ -111,11 +121,18 @@ class Leader:
         self._members = tuple(peer.engine.raft.configuration.urls)
         self._writes, self._reads = _Pending(), _Pending()
         self._is_closed = False
-        # The store after the last appended entry, and the proposals that are not applied yet, with their indexes.
-        self._appended_store = state.store
-        self._appended: deque[tuple[int, Executor, Proposal]] = deque()
-        # The writes that are not part of an appended proposal.
-        self._unproposed: dict[Request, None] = {}
+        self._refresh_at = -math.inf
+        self._commands = peer.engine.commands = CommandQueue(
+            self.term, peer.wakeup, _PENDING_COUNT_MAX, _PENDING_SIZE_MAX
+        )
+        # Guards the writes outside of the queue, the executor, and the next three. Application threads never take it.
+        self._lock = threading.Lock()
+        # The proposals whose indexes are not known yet, and then by index until they are applied. Also their stores.
+        self._proposed: deque[tuple[Executor, Proposal]] = deque()
+        self._appended: dict[int, tuple[Executor, Proposal]] = {}
+        self._speculative: dict[tuple[int, int], Store] = {}
+        # The requests of this process that the executor has not taken yet.
+        self._local: deque[Request] = deque()
         self._executor: tuple[Executor, Worker] | None = None
         self._restart_at = math.inf
         # Confirmed reads that wait for their index to be applied.
@@ -136,14 +153,33 @@ class Leader:
 
     def close(self) -> list[Request]:
         """Stop, and return the requests without a response."""
-        self._is_closed = True
+        self._is_closed, self._engine.commands = True, None
+        self._commands.refuse()
         self._stop_executor()
         self._watches.close()
         if self._reader is not None:
             self._reader.stop()
-        requests = [*self._writes.requests.values(), *self._reads.requests.values()]
-        self._writes, self._reads = _Pending(), _Pending()
+        with self._lock:
+            requests = [*self._writes.requests.values(), *self._reads.requests.values()]
+            self._writes, self._reads = _Pending(), _Pending()
+            requests += self._take_local()
+        return [*self._withdraw(keeps_accepted=False), *requests]
+
+    def _take_local(self) -> list[Request]:
+        requests = []
+        # After `close`, a caller may take its request back at any time.
+        with contextlib.suppress(IndexError):
+            while self._local:
+                requests.append(self._local.popleft())
         return requests
+
+    def _withdraw(self, *, keeps_accepted: bool) -> list[Request]:
+        """Remove requests from the queue, so that they can be rejected. Their operations do not matter for that."""
+        routes = self._commands.withdraw(keeps_accepted=keeps_accepted)
+        return [Request(OpenSession(), ANONYMOUS, route, partial(self._send, route), 0) for route in routes]
+
+    def _send(self, route: tuple[bytes, bytes], frame: bytes) -> None:
+        self._peer.send(route, [frame])
 
     # --- events -------------------------------------------------------------------------------------------------------
 
@@ -153,12 +189,18 @@ class Leader:
         if isinstance(operation, (Commands, Queries)):
             request.expires_at = self._services.now() + operation.wait_max
         is_write = isinstance(operation, (Commands, OpenSession, Announce))
-        if (reason := (self._writes if is_write else self._reads).add(request)) is not None:
+        self.refresh()
+        if isinstance(operation, Announce) and self._is_announced(request, operation):
+            return
+        with self._lock:
+            reason = (self._writes if is_write else self._reads).add(request)
+        if reason is not None:
             self._engine.dropped[reason] += 1
-        elif isinstance(operation, Announce):
-            self._announce(request, operation)
         elif is_write:
-            self._execute(request)
+            self._peer.hurry()
+            if self._executor is not None:
+                self._executor[0].inbox.append(request)
+                self._executor[1].wake()
         elif isinstance(operation, Queries):
             self._read(request, partial(self._query, request, operation))
         elif isinstance(operation, ReadState):
@@ -176,6 +218,26 @@ class Leader:
             self._read(request, partial(self._poll, request))
         else:
             self._poll(request)
+        # An entry that was applied meanwhile may not have seen that this request waits.
+        self.refresh()
+
+    def submit(self, request: Request, commands: Commands) -> bool:
+        """Pass commands from this process directly to the executor. Return False if this leader is closed.
+
+        This runs in any thread, and takes no lock, because a signal may interrupt it anywhere.
+        """
+        request.expires_at = self._services.now() + commands.wait_max
+        self._peer.hurry()
+        self._local.append(request)
+        if (running := self._executor) is not None:
+            running[1].wakeup.set()
+        if not self._is_closed:
+            return True
+        try:
+            self._local.remove(request)
+        except ValueError:
+            return True  # `close` has returned it.
+        return False
 
     def on_members(self) -> None:
         """Handle a possible change of the configuration."""
@@ -184,21 +246,51 @@ class Leader:
             self._executor[0].members = self._members
             self._executor[1].wake()
 
-    def on_applied(self, state: State) -> None:
-        """Send the responses that have waited for ``state``."""
-        if state.position.term != self.term or state is self._state:
-            return  # Entries of another term may have replaced those of this leader.
+    def speculative(self) -> dict[tuple[int, int], Store]:
+        """Return the stores after the entries that are not applied yet, by term and index. Runs in any thread."""
+        with self._lock:
+            for index in self._commands.take_indexes():
+                self._appended[index] = item = self._proposed.popleft()
+                self._speculative[self.term, index] = item[1].store
+        return self._speculative
+
+    def on_applied(self, state: State) -> bool:
+        """Respond to the writes in ``state`` that the queue does not have. Runs in any thread.
+
+        Returns:
+            Whether `refresh` is due.
+        """
+        if state.position.term != self.term:
+            return True  # Entries of another term may have replaced those of this leader.
+        self._clock.committed_uptime_us = max(self._clock.committed_uptime_us, state.store.uptime_us)
+        responses, running = [], self._executor
+        with self._lock:
+            while self._appended and (index := next(iter(self._appended))) <= state.position.log_index:
+                executor, proposal = self._appended.pop(index)
+                del self._speculative[self.term, index]
+                executor.committed_cost += proposal.cost
+                for request, status, value in proposal.responses:
+                    if request.number is None and request in self._writes:
+                        self._writes.remove(request)
+                        position = Position(proposal.store.origin, self.term, index)
+                        responses.append((request, Response(status, value, position)))
+        if running is not None and running[0].is_paused:
+            running[1].wake()
+        for request, response in responses:
+            request.reply(response.encode())
+        if self._reads.requests:
+            self._peer.hurry()
+            return True
+        return self._services.now() >= self._refresh_at
+
+    def refresh(self) -> None:
+        """Let the reads see the replica's state, and serve those that have waited for it."""
+        state = self._replica.state
+        if state.position.term != self.term or state is self._state or self._is_closed:
+            return
         self._state, applied = state, state.position.log_index
-        self._clock.committed_uptime_us = state.store.uptime_us
+        self._refresh_at = self._services.now() + _REFRESH_INTERVAL
         self._watches.on_applied(state)
-        while self._appended and self._appended[0][0] <= applied:
-            index, executor, proposal = self._appended.popleft()
-            del self.speculative[self.term, index]
-            for request, status, value in proposal.responses:
-                self._respond(request, Response(status, value, Position(proposal.store.origin, self.term, index)))
-            executor.committed_cost += proposal.cost
-            if executor.is_paused and self._executor is not None:
-                self._executor[1].wake()
         while self._confirmed and self._confirmed[0][0] <= applied and state.store.origin:
             self._confirmed.popleft()[1]()
         polls, self._polls = self._polls, deque()
@@ -216,11 +308,10 @@ class Leader:
         return min(self._restart_at, self._polls[0][0] if self._polls else math.inf)
 
     def _respond(self, request: Request, response: Response | bytes, is_last: bool = True) -> None:
-        pending = self._writes if request in self._writes else self._reads
-        if request not in pending:
+        if request not in self._reads:
             return
         if is_last:
-            pending.remove(request)
+            self._reads.remove(request)
         if request.route is None or self._engine.unread.has_capacity(request.route[0]):
             request.reply(response if isinstance(response, bytes) else response.encode())
         else:
@@ -236,61 +327,107 @@ class Leader:
     # --- writes -------------------------------------------------------------------------------------------------------
 
     def _start_executor(self) -> None:
-        def propose(proposal: Proposal) -> None:
-            self._peer.call_soon(partial(self._append, executor, proposal), iterate=False)
-
-        executor = Executor(self._services, self.term, self._appended_store, self._clock, propose)
-        executor.members = self._members
-        executor.inbox.extend(self._unproposed)
-        self._executor, self._restart_at = (executor, self._start_worker("commands", executor.steps())), math.inf
+        """Start an executor after the last entry in the log, with the requests that no such entry answers."""
+        self.speculative()
+        with self._lock:
+            proposals = [proposal for _, proposal in self._appended.values()]
+            store = proposals[-1].store if proposals else self._replica.state.store
+            requests = self._unproposed()
+        generation = self._commands.generation
+        executor = Executor(
+            self._services, self.term, store, self._clock, lambda each: self._propose(generation, executor, each)
+        )
+        executor.members, executor.refill = self._members, partial(self._refill, generation, executor.inbox)
+        executor.inbox.extend(requests)
+        worker = self._start_worker("commands", executor.steps())
+        self._executor, self._commands.executor, self._restart_at = (executor, worker), worker.wakeup, math.inf
+        worker.wake()
 
     def _stop_executor(self) -> None:
         if self._executor is not None:
             self._executor[1].stop()
-            self._executor = None
+            self._executor = self._commands.executor = None
 
-    def _announce(self, request: Request, announce: Announce) -> None:
+    def _unproposed(self) -> list[Request]:
+        answered = {each[0] for _, proposal in self._appended.values() for each in proposal.responses}
+        return [request for request in self._writes.requests.values() if request not in answered]
+
+    def _refill(self, generation: int, inbox: deque[Request]) -> bool:
+        """Move the new requests into the inbox, and return whether there were any. Runs in the executor's thread."""
+        if self._local:
+            with self._lock:
+                if generation == self._commands.generation:
+                    for request in self._take_local():
+                        self._writes.add(request)
+                        inbox.append(request)
+        for number, key, header, body, received_at in self._commands.take(generation):
+            try:
+                operation = decode_request(OBJECT_CALL, (header, body))
+            # Any client with the secret could otherwise stop each leader in turn.
+            except Exception:
+                self._drop(number, "malformed message")
+                continue
+            if (caller := self._peer.identify(key.decode())) is None:
+                self._drop(number, "not allowed")
+            else:
+                expires_at = received_at + operation.wait_max if isinstance(operation, Commands) else math.inf
+                inbox.append(Request(operation, caller, None, _ignore, 0, expires_at, number))
+        return bool(inbox)
+
+    def _drop(self, number: int, reason: str) -> None:
+        self._commands.discard(number)
+        self._peer.call_soon(partial(self._engine.dropped.update, [reason]))
+
+    def _propose(self, generation: int, executor: Executor, proposal: Proposal) -> None:
+        """Queue a proposal for the log. Runs in the executor's thread."""
+        replies, member_ids = [], []
+        for request, status, value in proposal.responses:
+            if request.number is not None:
+                # A `Response`, without the last byte, which stands for the index.
+                replies.append(
+                    (request.number, msgpack.packb((status, value, proposal.store.origin, self.term, 0))[:-1])
+                )
+            if isinstance(request.operation, Commands) and request.operation.member_id is not None:
+                member_ids.append(request.operation.member_id.encode())
+        with self._lock:
+            if not self._commands.propose(generation, proposal.payloads, member_ids, replies):
+                return
+            self._proposed.append((executor, proposal))
+        if proposal.successor is not None:
+            self._peer.call_soon(partial(self._hand_over, generation, proposal.successor))
+
+    def _hand_over(self, generation: int, successor: str) -> None:
+        # The log would refuse the proposal once the transfer has begun.
+        self._peer.accept_proposals()
+        if generation == self._commands.generation:
+            self._transfer_leadership(successor)
+
+    def _is_announced(self, request: Request, announce: Announce) -> bool:
+        """Record a member's clock, and respond if its code is already stored."""
         if announce.member_id != self._services.peer_id and announce.member_id in self._members:
             self._clock.report(announce.member_id, announce.wall_us, self._services.now())
         if manifests.stored(self._state.store.spaces, announce.member_id) != announce.manifest:
-            self._execute(request)
-            return
-        self._respond(request, Response(Status.OK, None, self._state.position))
+            return False
+        request.reply(Response(Status.OK, None, self._state.position).encode())
         if self._executor is not None:
             self._executor[1].wake()
+        return True
 
-    def _execute(self, request: Request) -> None:
-        self._unproposed[request] = None
-        if self._executor is not None:
-            self._executor[0].inbox.append(request)
-            self._executor[1].wake()
-
-    def _append(self, executor: Executor, proposal: Proposal) -> None:
-        if self._executor is None or self._executor[0] is not executor:
-            return
-        self._engine.needs_iteration = True
-        index = self._engine.append_local(self.term, proposal.payloads)
-        if index is None:
-            self._discard_speculation()
-            return
-        self._appended_store = self.speculative[self.term, index] = proposal.store
-        self._appended.append((index, executor, proposal))
-        for request, _, _ in proposal.responses:
-            del self._unproposed[request]
-            if isinstance(request.operation, Commands) and request.operation.member_id is not None:
-                self._engine.raft.request_commit_notice(request.operation.member_id, index)
-        if proposal.successor is not None:
-            self._transfer_leadership(proposal.successor)
-
-    def _discard_speculation(self) -> None:
-        """Run the calls again after a refusal, because the later write sets depend on the refused one."""
+    def on_refusal(self) -> None:
+        """Run the calls again after the log has refused a proposal, because the later write sets depend on that."""
         self._stop_executor()
         self._restart_at = self._services.now() + _RESTART_DELAY
-        if (reason := self._engine.append_refusal) is not None:
+        self.speculative()
+        reason, requests = self._engine.append_refusal, []
+        with self._lock:
+            self._proposed.clear()
+            if reason is not None:
+                for request in (requests := self._unproposed()):
+                    self._writes.remove(request)
+        if reason is not None:
             response = Response(Status.REFUSED, refusal(DiskFullError(f"the leader refused the call: {reason}")))
-            requests, self._unproposed = self._unproposed, {}
-            for request in requests:
-                self._respond(request, response)
+            for request in (*self._withdraw(keeps_accepted=True), *requests):
+                request.reply(response.encode())
 
     # --- reads --------------------------------------------------------------------------------------------------------
 
@@ -306,6 +443,8 @@ class Leader:
                 serve()
             else:
                 self._confirmed.append((index, serve))
+                self._peer.hurry()
+                self.refresh()
 
         self._engine.begin_read(on_confirmed)
 
@@ -397,6 +536,10 @@ class Leader:
             self._polls.append((deadline or self._services.now() + POLL_TIMEOUT, request))
             return
         self._respond(request, Response(Status.OK, value, position))
+
+
+def _ignore(frame: bytes) -> None:
+    """Stand in for the reply function of a request whose reply the queue sends."""
 
 
 def _read_parts(state: State, cursor: tuple[str, bytes] | None, on_last: Callable[[], None]) -> Steps[Response]:

@@ -8,6 +8,7 @@ import math
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from random import Random
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -51,6 +52,10 @@ _HELD_SIZE_MAX: Final = 64 * 1024 * 1024
 _CALL_SIZE: Final = 2048
 #: Seconds between attempts of a leader with a failed replica to transfer leadership.
 _TRANSFER_INTERVAL: Final = 1.0
+#: The bytes of missed entries that one iteration applies after a repair.
+_MISSED_SIZE_MAX: Final = 64 * 1024
+#: Seconds between checks of whether a restored cluster may serve requests.
+_RESTORE_INTERVAL: Final = 0.05
 #: The number of retrying, of waiting and of failed timers that the status describes.
 _TIMER_ERRORS_SHOWN: Final = 5
 
@@ -82,7 +87,7 @@ class Threads(Protocol):
 class Member(HostedMachine):
     """``on_change`` is called in any thread after the replica or ``route`` has changed."""
 
-    inline_size_max: int = 64 * 1024
+    apply_delay = 0.004
     # A request takes a hundred times as long as a raw update.
     message_count_max = 256
 
@@ -136,12 +141,9 @@ class Member(HostedMachine):
 
     def submit(self, operation: Operation, reply: Callable[[bytes], None]) -> None:
         """Handle a request from this process. Thread-safe."""
-
-        def dispatch() -> None:
-            if not self._dispatch(Request(operation, self._own_caller, None, reply, 0)):
-                self._peer.engine.needs_iteration = True
-
-        self._peer.call_soon(dispatch, iterate=False)
+        request, leader = Request(operation, self._own_caller, None, reply, 0), self._leader
+        if leader is None or not isinstance(operation, Commands) or not leader.submit(request, operation):
+            self._peer.call_soon(partial(self._dispatch, request))
 
     def fail(self, error: BaseException) -> None:
         """Stop the peer. Thread-safe."""
@@ -160,7 +162,7 @@ class Member(HostedMachine):
         if index < log.snapshot.index:
             self.replica.fail("the copy from the leader is older than the local log")
         else:
-            self.replica.apply(log.read(index + 1, last, self.inline_size_max))
+            self.replica.apply(log.read(index + 1, last, _MISSED_SIZE_MAX))
             self._peer.call_soon(self._apply_missed)
 
     # --- the log ------------------------------------------------------------------------------------------------------
@@ -181,7 +183,7 @@ class Member(HostedMachine):
         # Set first, so that a concurrent repair cannot end before these entries.
         self._delivered_index = entries.last_index
         leader = self._leader
-        self.replica.apply(entries, {} if leader is None else leader.speculative)
+        self.replica.apply(entries, {} if leader is None else leader.speculative())
 
     def snapshot(self) -> Iterable[bytes]:
         position, store = self.replica.state
@@ -257,12 +259,16 @@ class Member(HostedMachine):
 
     def on_request(
         self, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes], caller: Caller
-    ) -> bool:
+    ) -> None:
         operation = decode_request(message_type, frames)
         size = sum(map(len, frames))
         if isinstance(operation, (Commands, Queries)):
             size += len(operation.calls) * _CALL_SIZE
-        return self._dispatch(Request(operation, caller, route, lambda frame: self._peer.send(route, [frame]), size))
+        self._dispatch(Request(operation, caller, route, lambda frame: self._peer.send(route, [frame]), size))
+
+    def on_refusal(self) -> None:
+        if self._leader is not None:
+            self._leader.on_refusal()
 
     def on_changes(self, changes: Changes) -> None:
         self._update_route()
@@ -291,12 +297,16 @@ class Member(HostedMachine):
             )
 
     def _on_replica_change(self) -> None:
-        if self.peer is not None and self.peer.in_peer_thread():
-            self._update()
-        elif self.peer is not None:
+        if self.peer is not None and self._needs_update():
             self.peer.call_soon(self._update)
         # Last, because it may wake the application's thread, which should find the results of its calls waiting.
         self._on_change()
+
+    def _needs_update(self) -> bool:
+        """Pass a new state to the leader, and return whether the peer's thread must see it, too."""
+        if (leader := self._leader) is not None:
+            return leader.on_applied(self.replica.state) or self.has_failed
+        return self._peer.engine.raft.is_leader
 
     def _update(self) -> None:
         """Start or stop the leader, and pass on the state."""
@@ -312,9 +322,9 @@ class Member(HostedMachine):
             logger.warning("%s: %s", self._id, reason)
         self.restore_wait = reason
         if self._leader is not None:
-            self._leader.on_applied(state)
+            self._leader.refresh()
         elif may_lead and reason is None:
-            self._leader = Leader(self._services, self._peer, self._start_worker, state)
+            self._leader = Leader(self._services, self._peer, self._start_worker, self.replica)
         if self._held and self._is_settled:
             self._release(math.inf)
 
@@ -329,16 +339,13 @@ class Member(HostedMachine):
         is_leading = self._leader is not None or self.restore_wait is not None
         return is_leading or self._peer.engine.raft.known_leader_id not in (None, self._id)
 
-    def _dispatch(self, request: Request) -> bool:
-        """Handle a request. Return whether it was only handed to the executor."""
+    def _dispatch(self, request: Request) -> None:
         if self._leader is not None:
             self._leader.receive(request)
-            return isinstance(request.operation, Commands)
-        if self._is_settled:
+        elif self._is_settled:
             self._reject(request, Status.NOT_LEADER)
         else:
             self._hold(request, Status.NOT_LEADER)
-        return False
 
     def _hold(self, request: Request, status: Status) -> None:
         """Keep a request until the next leader is known, which saves the caller a search and its delays."""
@@ -373,6 +380,7 @@ class Member(HostedMachine):
         engine, deadline = self._peer.engine, math.inf
         if self.restore_wait is not None:
             self._update()
+            deadline = now + _RESTORE_INTERVAL
         if not engine.raft.is_admitted and (split := explain_split(engine, now)) not in (None, self._logged_split):
             self._logged_split = split
             logger.warning("%s: %s", self._id, split)

@@ -7,7 +7,6 @@ generator on a new one. The simulator drives the same generators in virtual time
 
 from __future__ import annotations
 
-import contextlib
 import ctypes
 import math
 import sys
@@ -18,6 +17,8 @@ from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from itertools import dropwhile
 from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
+
+from zmqraft.server.engine.queues import Wakeup
 
 _T = TypeVar("_T")
 
@@ -49,6 +50,9 @@ Steps: TypeAlias = Generator[Job | float, Any, _T]
 class Worker(Protocol):
     """Drives one generator of `Steps`."""
 
+    #: Setting it has the same effect as `wake`.
+    wakeup: Wakeup
+
     @property
     def abandoned_count(self) -> int:
         """The number of abandoned threads that are still running."""
@@ -75,7 +79,7 @@ class ThreadWorker:
         self._steps = steps
         self._on_error = on_error
         self._is_stopped = False
-        self._awake = threading.Lock()
+        self.wakeup = Wakeup()
         # Holds the deadline of the running job. Whoever removes it owns the generator: the job's thread, or `check`.
         self._claim: list[float] = []
         self._abandoned: list[threading.Thread] = []
@@ -97,7 +101,7 @@ class ThreadWorker:
                         return
                 else:
                     outcome = None
-                    self._awake.acquire(timeout=min(max(step - time.monotonic(), 0), threading.TIMEOUT_MAX))
+                    self.wakeup.wait(step - time.monotonic())
         except _Interrupt:
             pass
         except BaseException as error:
@@ -108,9 +112,7 @@ class ThreadWorker:
         return len(self._abandoned)
 
     def wake(self) -> None:
-        if self._awake.locked():
-            with contextlib.suppress(RuntimeError):  # another thread has just released it
-                self._awake.release()
+        self.wakeup.set()
 
     def check(self, now: float) -> float | None:
         claim, thread = self._claim, self._thread

@@ -220,8 +220,12 @@ class TransactionBase:
 
     def invoke(self, target: Any, arguments: bytes) -> Any:
         """Call a command with encoded arguments, and return its result. Pass this to `run`."""
-        # Only the compiled version gains from loading the tables of the target in advance.
-        return self._as_result(target.function(self.draft(target.path), **self.scope.decode_arguments(arguments)))
+        draft = self.draft(target.path)
+        # The compiled version gains from loading the tables in advance, and that determines the order of the writes.
+        for name, full_path in target.tables:
+            if (space := self.spaces.get(full_path)) is not None and space[1] is not None:
+                self.load(draft, target.path, name)
+        return self._as_result(target.function(draft, **self.scope.decode_arguments(arguments)))
 
     def successor(self) -> Self:
         """Close the transaction, and return one that continues from it in the same context."""

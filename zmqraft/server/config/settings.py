@@ -345,9 +345,6 @@ class Limits:
     apply_size_max: int = 1024 * 1024
     #: The longest pause between writes of a snapshot, in seconds. The pauses leave disk bandwidth for the log.
     snapshot_pause_max: float = 0.1
-    #: Maximum seconds from a new update to the next full iteration. That iteration sends "accepted" responses for slow
-    #: updates, so this must not exceed ``ACCEPT_AFTER`` in ``engine/clients/requests.py``.
-    fast_path_s: float = 0.2
 
 
 @dataclass(frozen=True, kw_only=True)

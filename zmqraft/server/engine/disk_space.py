@@ -39,8 +39,7 @@ class DiskMonitor:
         self._grace_period = settings.election_timeout_max
         #: A description of this peer's lack of space, or None if it has enough.
         self.shortage: str | None = None
-        #: The time of the next disk check.
-        self.check_at = -math.inf
+        self._check_at = -math.inf
         # The notice expiry time of each other peer that is low on space.
         self._low_until: dict[str, float] = {}
         self._leader: tuple[str | None, int] = (None, 0)
@@ -49,14 +48,18 @@ class DiskMonitor:
         self._grace_period_end = -math.inf
 
     def tick(self, now: float) -> None:
-        """Check the disk if a check is due. Raise StorageError if it fails."""
+        """Follow the changes of the leader."""
         leader = (self._raft.leader_id, self._raft.current_term)
         if leader != self._leader:
             self._leader = leader
             self._notice_at = now
             self._grace_period_end = now + self._grace_period
-        if now >= self.check_at:
-            self.check_at = now + _CHECK_INTERVAL
+
+    def check(self, now: float) -> None:
+        """Check the disk, unless that was done just now. Raise StorageError if it fails."""
+        self._low_peers(now)
+        if now >= self._check_at:
+            self._check_at = now + _CHECK_INTERVAL
             self._set_shortage(self._log.shortage())
 
     def _set_shortage(self, shortage: str | None) -> None:

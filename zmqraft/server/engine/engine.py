@@ -8,6 +8,9 @@ methods. If any of these calls raises, the peer has failed and must send nothing
 A message that carries a term, a vote or a match index leaves the engine only after the sync in
 `Engine.finish_iteration`. Entries that are still syncing in the background do not count toward the leader's own match
 index, and are neither applied nor acknowledged.
+
+While `Engine.is_steady`, the compiled commit loop (_speedups/commit_loop.pyx) may run iterations instead. This module
+is its specification: a change to what an iteration does in a steady cluster needs the same change there.
 """
 
 from __future__ import annotations
@@ -29,23 +32,23 @@ from zmqraft.errors import InvariantError, LocalProtocolError, RemoteProtocolErr
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, encode_json
 from zmqraft.protocol.keys import ANONYMOUS, Caller
 from zmqraft.server.config.settings import Limits, Settings
-from zmqraft.server.engine.clients._commit_loop import split_entries
-from zmqraft.server.engine.clients.commit_loop import Intake, ReplyQueue
+from zmqraft.server.engine.clients._router import split_entries
 from zmqraft.server.engine.clients.config_updates import ConfigChange
 from zmqraft.server.engine.clients.requests import ClientRequests, ReadCallback
+from zmqraft.server.engine.clients.router import ReplyQueue, RequestReader
 from zmqraft.server.engine.clients.wall_clock import WallClock
 from zmqraft.server.engine.disk_space import DiskMonitor
-from zmqraft.server.engine.fast_path import FastPath, deadline_of, has_to_send, take_append, take_reply
 from zmqraft.server.engine.leadership_transfer import LeadershipTransfer
 from zmqraft.server.engine.log_writer import LogWriter
 from zmqraft.server.engine.peers.admission import Admission, load_record
 from zmqraft.server.engine.peers.catch_up import CatchUp, CatchUpProgress
 from zmqraft.server.engine.peers.identities import NONCE_SIZE, Identities, Rejection, is_peer_connection, routing_id
-from zmqraft.server.engine.peers.inbound import MESSAGE_ID_SIZE_MAX, InboundRpcs
+from zmqraft.server.engine.peers.inbound import InboundRpcs
 from zmqraft.server.engine.peers.outbound import LinkAction, OutboundRpcs
 from zmqraft.server.engine.peers.polling import Poller
 from zmqraft.server.engine.peers.snapshot_transfer import IncomingSnapshot
 from zmqraft.server.engine.promotion import Promotion
+from zmqraft.server.engine.queues import CommandQueue
 from zmqraft.server.engine.startup import open_raft
 from zmqraft.server.engine.status import Counters, log_status, raft_status, shared_settings
 
@@ -56,25 +59,12 @@ _FRAMES_MIN = 4
 #: Maximum size of an untrusted peer id in a log message, in bytes.
 _SENDER_SIZE_MAX = 40
 _NO_LEADER = (None, 0)
-#: Message types that do not suspend the fast path.
-_FAST_PATH_TYPES = {
-    *constants.OBJECT_TYPES,
-    constants.REQUEST_UPDATE,
-    constants.APPEND_ENTRIES,
-    constants.PACKED_APPEND,
-    constants.COMMIT_NOTICE,
-    constants.READ_INDEX,
-    constants.REQUEST_CONFIG,
-    constants.REQUEST_ENTRIES,
-    constants.REQUEST_LOG_INFO,
-    constants.UPDATES,
-}
 #: Maximum number of frames after the secret in a message of `constants.OBJECT_TYPES`.
 _OBJECT_FRAMES_MAX = 2
 #: Handler for messages to the state machine. Arguments: (identity, message id), type, frames after the secret.
 MessageHandler = Callable[[tuple[bytes, bytes], bytes, Sequence[bytes]], object]
 #: Handler for requests to an exclusive state machine. See `HostedMachine.on_request`.
-RequestHandler = Callable[[tuple[bytes, bytes], bytes, Sequence[bytes], Caller], bool | None]
+RequestHandler = Callable[[tuple[bytes, bytes], bytes, Sequence[bytes], Caller], object]
 
 
 class Changes(NamedTuple):
@@ -142,6 +132,8 @@ class Engine:
         self.is_exclusive = on_request is not None
         #: Whether the state machine has queued entries or reads since the current iteration began.
         self.needs_iteration = False
+        #: The queue to the executor of an exclusive state machine, which sets it while it serves as the leader.
+        self.commands: CommandQueue | None = None
         self._random = random
         # Even with a seeded ``random``, two processes must not share an incarnation or a routing id.
         self._nonces = Random(run_id + random.randbytes(8))
@@ -159,13 +151,13 @@ class Engine:
             settings.id, persistence.cluster_id, run_id, is_exclusive=self.is_exclusive
         )
         self._poller = poller = Poller(settings.id, settings.secret)
-        self._clock = WallClock()
-        self._clients = clients = ClientRequests(
+        self.clock = WallClock()
+        self.clients = clients = ClientRequests(
             raft,
             log,
             settings,
             identities,
-            self._clock,
+            self.clock,
             last_applied,
             self.dropped,
             limits,
@@ -176,16 +168,15 @@ class Engine:
         #: Flow control for replies. The host sends replies through it, and also reports its own replies to it.
         self.unread = clients.unread
         incoming = IncomingSnapshot(log)
-        self._inbound = InboundRpcs(raft, identities, incoming, self._install, limits, settings.message_size_max)
-        self._outbound = OutboundRpcs(raft, log, settings, identities, self._drop, limits)
+        self.inbound = InboundRpcs(raft, identities, incoming, self._install, limits, settings.message_size_max)
+        self.outbound = OutboundRpcs(raft, log, settings, identities, self._drop, limits)
         self._catch_up = CatchUp(raft, incoming, settings, identities, self._install)
         self.admission = Admission(raft, settings, identities, poller, self._catch_up, record, now)
         self._promotion = Promotion(raft, settings, identities, poller)
         self._disk = DiskMonitor(raft, log, settings)
         sync_timeout = settings.election_timeout_max
         self.writer = LogWriter(raft, log, persistence, limits, sync_timeout, clients.reject_updates)
-        self.fast_path = FastPath(raft, settings, limits, clients, self._outbound, poller)
-        self.transfer = LeadershipTransfer(raft, settings, clients, self._outbound, self.fast_path)
+        self.transfer = LeadershipTransfer(raft, settings, clients, self.outbound)
 
         #: The last index returned by `take_committed`.
         self.submitted_index = last_applied
@@ -197,7 +188,6 @@ class Engine:
         self._is_synced = False
         # The role, term and election phase to which in-flight requests belong; see `_after_step`.
         self._stage = (raft.role, raft.current_term, raft.in_pre_vote)
-        self._leader_id = raft.leader_id
         # The state last reported by `take_changes`.
         self._reported: tuple[object, ...] = (None, _NO_LEADER, None, {})
 
@@ -216,12 +206,12 @@ class Engine:
     @property
     def last_applied(self) -> int:
         """The last index that the state machine has applied."""
-        return self._clients.last_applied
+        return self.clients.last_applied
 
     @property
     def waiting_count(self) -> int:
         """The number of updates whose clients wait for the commit."""
-        return self._clients.waiting_count
+        return self.clients.waiting_count
 
     @property
     def cluster_id(self) -> str | None:
@@ -235,12 +225,12 @@ class Engine:
 
     def learners(self, now: float) -> dict[str, str]:
         """Return the URLs of the peers awaiting promotion, by id. Their keys have the writer role."""
-        return self._promotion.candidates(self._clients.config_updates.pending, now)
+        return self._promotion.candidates(self.clients.config_updates.pending, now)
 
     def members(self, now: float) -> list[tuple[str, str]]:
         """Return the (id, URL) of every possible member. A member whose URL is changing appears twice."""
         configuration = self.raft.configuration
-        return [*(configuration.old or ()), *configuration.peers, *self._outbound.reported_members(now)]
+        return [*(configuration.old or ()), *configuration.peers, *self.outbound.reported_members(now)]
 
     def zmq_raft_members(self) -> list[str]:
         """Return the members that might be running zmq-raft, and keep probing them for their capabilities.
@@ -250,9 +240,8 @@ class Engine:
         if self.is_exclusive:
             return []  # It admits no zmq-raft peer, and has no request ids that one could miss.
         members = {id: self._identities.is_zmqraft(id) for id in self.raft.configuration.urls if id != self.raft.id}
-        if self._outbound.queries_all == all(members.values()):
-            self._outbound.queries_all = not self._outbound.queries_all
-            self.fast_path.suspend()
+        if self.outbound.queries_all == all(members.values()):
+            self.outbound.queries_all = not self.outbound.queries_all
         return [
             id
             for id, is_zmqraft in members.items()
@@ -279,9 +268,9 @@ class Engine:
 
     def status(self, now: float) -> dict[str, Any]:
         """Return the peer's status (docs/monitoring.md, "Status")."""
-        clients = self._clients
+        clients = self.clients
         return {
-            **raft_status(self.raft, self._outbound.peers, now),
+            **raft_status(self.raft, self.outbound.peers, now),
             "lastApplied": clients.last_applied,
             **log_status(self.log),
             "updatesPending": clients.waiting_count,
@@ -308,29 +297,79 @@ class Engine:
         if self.transfer.notice_sent:
             return self.transfer.next_deadline(now)
         writer = self.writer
-        deadline = min(
-            deadline_of(self.raft, self._outbound.peers, now),
-            self._clients.next_deadline(),
+        return min(
+            self.raft.next_deadline(now),
+            *[min(peer.deadline, peer.snapshot_at) for peer in self.outbound.peers.values()],
+            self.clients.next_deadline(),
             self._poller.deadline,
-            writer.sync_deadline if writer.running_sync is not None and writer.lags_quorum else math.inf,
+            writer.sync_deadline if writer.lags_quorum else math.inf,
+            self._catch_up.deadline if self._log_sources() else math.inf,
+            self.transfer.next_deadline(now),
         )
-        if now < self.fast_path.until:
-            return deadline
-        catch_up_deadline = self._catch_up.deadline if self._log_sources() else math.inf
-        return min(deadline, catch_up_deadline, self.transfer.next_deadline(now))
+
+    @property
+    def is_steady(self) -> bool:
+        """Whether iterations do nothing but replicate, until `expires_at` or an unusual message. Call between them."""
+        raft, clients, identities = self.raft, self.clients, self._identities
+        if raft.is_leader:
+            is_settled = raft.has_committed_in_term and not (raft.departing_peers or self._poller.reports)
+        else:
+            is_settled = raft.role is Role.FOLLOWER and raft.log.last_term == raft.current_term
+        return (
+            is_settled
+            and raft.is_configuration_known
+            and raft.leader_id in raft.configuration.urls
+            and raft.configuration is self.writer.stored_configuration
+            and identities.cluster_id == identities.bound_cluster_id == self._link_cluster_id
+            and self._stage == (raft.role, raft.current_term, False)
+            and self.clock.offset is not None
+            and clients.config_updates.deadline == math.inf
+            and clients.rejection_reason is None
+            and not (raft.is_reconfiguring or raft.has_slow_disk or self._disk.is_low or self.transfer.in_progress)
+            and not (self.needs_iteration or self.outbound.resets or len(clients.replies) or self._restore)
+        )
+
+    @property
+    def timer_deadline(self) -> float:
+        """The part of a steady engine's `next_deadline` that does not depend on replication."""
+        return min(self.clients.timer_deadline, self._poller.deadline)
+
+    @property
+    def expires_at(self) -> float:
+        """When a steady engine has other work, which is not urgent enough for an iteration of its own."""
+        return min(self.outbound.next_query_at(), self.raft.extension_expires_at, self.writer.sync_deadline)
+
+    @property
+    def open_commands(self) -> CommandQueue | None:
+        """`commands`, unless it belongs to a leadership that has ended."""
+        commands, raft = self.commands, self.raft
+        return commands if commands is not None and raft.is_leader and commands.term == raft.current_term else None
 
     # --- inputs -----------------------------------------------------------------------------------------------------
 
-    def open_intake(self, now: float, wall_seconds: float) -> Intake:
-        """Return the intake for messages from the ROUTER socket. Pass declined messages to `receive_request`."""
+    def open_reader(self, now: float, wall_seconds: float) -> RequestReader:
+        """Return the reader for messages from the ROUTER socket. Pass declined messages to `receive_request`."""
         self._is_synced = False
-        self._clock.update(now, wall_seconds)
-        self._clients.open_intake()
-        return self._clients.intake
+        self.clock.update(now, wall_seconds)
+        self.clients.open_reader()
+        return self.clients.reader
 
-    def receive(self, frames: Sequence[bytes], now: float, wall_seconds: float) -> bool:
-        """Handle a message from the ROUTER socket, identity frame first. Return whether an iteration is needed."""
-        return self.open_intake(now, wall_seconds).offer(frames) or self.receive_request(*split_entries([*frames]), now)
+    def receive(self, frames: Sequence[bytes], now: float, wall_seconds: float) -> None:
+        """Handle a message from the ROUTER socket, identity frame first."""
+        if not self.open_reader(now, wall_seconds).offer(frames):
+            self.receive_request(*split_entries([*frames]), now)
+
+    def accept_proposals(self) -> bool:
+        """Append the executor's proposals. Return False if one was refused, which ends the executor's generation."""
+        while (commands := self.commands) is not None and (proposal := commands.next_proposal()) is not None:
+            payloads, member_ids = proposal
+            if (index := self.append_local(commands.term, payloads)) is None:
+                commands.refuse()
+                return False
+            for member_id in member_ids:
+                self.raft.request_commit_notice(member_id.decode(), index)
+            commands.accept(index)
+        return True
 
     def append_local(self, term: int, payloads: Sequence[bytes]) -> int | None:
         """Append entries of an exclusive state machine to this leader's log, either all of them or none.
@@ -353,14 +392,14 @@ class Engine:
             raise LocalProtocolError(f"expected payloads of 1 to {size_max} bytes, not {[*map(len, payloads)]}")
         if not self.raft.is_leader or term != self.raft.current_term or self.transfer.in_progress:
             return None
-        index = self._clients.append_local(payloads)
+        index = self.clients.append_local(payloads)
         self.needs_iteration |= index is not None
         return index
 
     @property
     def append_refusal(self) -> str | None:
         """The explanation for clients while this leader refuses entries for lack of disk space, or None."""
-        return self._clients.rejection_reason
+        return self.clients.rejection_reason
 
     def begin_read(self, callback: ReadCallback) -> None:
         """Begin a linearizable read for the state machine (ReadIndex; thesis §6.4).
@@ -371,51 +410,31 @@ class Engine:
                 it receives None before this method returns.
         """
         self.needs_iteration |= self.raft.is_leader
-        self._clients.begin_read(callback)
+        self.clients.begin_read(callback)
 
     def receive_request(
         self, frames: Sequence[bytes], entries: EntryBatch | None, now: float, caller: Caller | None = ANONYMOUS
-    ) -> bool:
-        """Handle a message that the intake declined, as returned by `Intake.drain`. Drop it if it is malformed.
+    ) -> None:
+        """Handle a message that the reader declined, as returned by `RequestReader.drain`. Drop it if it is malformed.
 
         ``caller`` is the identity of the connection, or None if its key has just been revoked.
-
-        Returns whether an iteration is needed. After an idle heartbeat, the host only has to send the reply. After a
-        request that the state machine has handed to another thread, there is nothing to do.
         """
         self._is_synced = False
-        raft, commit_index = self.raft, self.raft.commit_index
-        reply = take_append(raft, self._inbound, frames, entries, now) if now < self.fast_path.until else None
-        if reply is not None:
-            self._clients.replies.append(reply)
-        else:
-            try:
-                if self._dispatch(frames, entries, now, caller):
-                    return not self.fast_path.is_idle(now)
-            except RemoteProtocolError as error:
-                self._drop("malformed message", error)
-                self.malformed[frames[0]] += 1
-                # The message may have raised the term before it was rejected.
-                self._after_step()
-        return (
-            raft.commit_index > commit_index
-            or raft.synced_index < raft.log.last_index
-            or not self.fast_path.is_idle(now)
-            or len(frames) < _FRAMES_MIN
-            or frames[2] != constants.APPEND_ENTRIES
-            or raft.is_leader
-        )
+        try:
+            self._dispatch(frames, entries, now, caller)
+        except RemoteProtocolError as error:
+            self._drop("malformed message", error)
+            self.malformed[frames[0]] += 1
+            # The message may have raised the term before it was rejected.
+            self._after_step()
 
-    def _dispatch(self, frames: Sequence[bytes], entries: EntryBatch | None, now: float, caller: Caller | None) -> bool:
-        """Handle a message. Return whether the state machine has handed it to another thread."""
+    def _dispatch(self, frames: Sequence[bytes], entries: EntryBatch | None, now: float, caller: Caller | None) -> None:
         if len(frames) == 1:
             self._drop("oversized message", None)
-            return False
+            return
         if len(frames) < _FRAMES_MIN:
             raise RemoteProtocolError(f"the message has {len(frames)} frames, but needs at least {_FRAMES_MIN}")
         identity, message_id, message_type, secret = frames[:_FRAMES_MIN]
-        if message_type not in _FAST_PATH_TYPES:
-            self.fast_path.suspend()
         if not hmac.compare_digest(secret, self.settings.secret):
             self._drop("wrong secret", None)
             self._warn_wrong_secret(frames, now)
@@ -425,45 +444,53 @@ class Engine:
             self._drop(rejection.value, None)
             if is_peer_connection(identity):
                 response = Protocols.REJECTION.encode_response(constants.REJECTED, rejection.value, self.raft.id)
-                self._clients.replies.append([identity, message_id, *response])
+                self.clients.replies.append([identity, message_id, *response])
         elif self._on_request is not None and message_type in constants.OBJECT_TYPES:
             if not _FRAMES_MIN < len(frames) <= _FRAMES_MIN + _OBJECT_FRAMES_MAX:
                 raise RemoteProtocolError(f"a message of type {message_type!r} cannot have {len(frames)} frames")
-            if caller is not None:
-                return bool(self._pass_on(self._on_request, frames, caller))
-            self._drop("not allowed", None)
+            if caller is None:
+                self._drop("not allowed", None)
+            elif message_type == constants.OBJECT_CALL and len(frames) > _FRAMES_MIN + 1 and self.open_commands:
+                self._pass_on(self._queue_call, frames, caller, now)
+            else:
+                self._pass_on(self._on_request, frames, caller)
         elif message_type in constants.OBJECT_TYPES:
             self.deny(frames[:3], f"the cluster of {self.raft.id} has no replicated objects; check the addresses")
         elif message_type == constants.BOOTSTRAP:
             reason = self.admission.override(now)
             response = Protocols.BOOTSTRAP.encode_response(reason is None, reason)
-            self._clients.replies.append([identity, message_id, *response])
+            self.clients.replies.append([identity, message_id, *response])
         elif message_type == constants.DISK_NOTICE:
             self._disk.receive_notice(frames[2:], now)
         elif InboundRpcs.is_peer_type(message_type):
-            reply = self._inbound.handle(identity, message_id, frames[2:], entries, now, self._clock.latest)
+            reply = self.inbound.handle(identity, message_id, frames[2:], entries, now, self.clock.latest)
             if reply is not None:
-                self._clients.replies.append([identity, *reply])
+                self.clients.replies.append([identity, *reply])
             self._after_step()
-        elif not self._clients.handle(identity, message_id, frames[2:], now):
+        elif not self.clients.handle(identity, message_id, frames[2:], now):
             if self._on_message is None:
                 raise RemoteProtocolError(f"unknown message type {message_type[:100]!r}")
             self._pass_on(self._on_message, frames)
-        return False
 
-    def _pass_on(self, handler: Callable[..., object], frames: Sequence[bytes], *arguments: object) -> object:
+    def _queue_call(
+        self, route: tuple[bytes, bytes], _type: bytes, frames: Sequence[bytes], caller: Caller, now: float
+    ) -> None:
+        assert self.commands is not None
+        if (reason := self.commands.add(*route, caller.key.encode(), frames[0], frames[1], now)) is not None:
+            self._drop(reason, None)
+
+    def _pass_on(self, handler: Callable[..., object], frames: Sequence[bytes], *arguments: object) -> None:
         """Pass a message to a handler of the host, unless its sender has too many unread replies."""
         identity, message_id, message_type = frames[:3]
         # The status is exempt from flow control: it is small, and operators need it most during an incident.
         if message_type == constants.PEER_STATUS or self.unread.has_capacity(identity):
             try:
-                return handler((identity, message_id), message_type, frames[_FRAMES_MIN:], *arguments)
+                handler((identity, message_id), message_type, frames[_FRAMES_MIN:], *arguments)
             except RemoteProtocolError as error:
                 # Not counted against the client, because the state machine may be at fault.
                 self._drop("malformed message", error)
         else:
             self._drop("too many unread replies", None)
-        return None
 
     def _rejection(self, identity: bytes, message_type: bytes) -> Rejection | None:
         """Return why a request must be rejected, or None."""
@@ -486,7 +513,7 @@ class Engine:
         self._drop("not allowed", None)
         identity, message_id, _ = frames
         if len(message_id) <= constants.REQUEST_ID_SIZE:
-            self._clients.replies.append([identity, message_id, constants.DENIED, reason.encode()])
+            self.clients.replies.append([identity, message_id, constants.DENIED, reason.encode()])
 
     def _warn_wrong_secret(self, frames: Sequence[bytes], now: float) -> None:
         """Log the sender of a wrong secret, at most once an hour per peer and once an hour for all clients."""
@@ -507,42 +534,21 @@ class Engine:
         self.dropped[reason] += 1
         logger.debug("%s: dropped a message: %s", self.settings.id, error or reason)
 
-    def receive_reply(self, peer_id: str, frames: Sequence[bytes], now: float) -> bool:
-        """Handle a message from the DEALER socket of a peer. Drop it unless it matches a request in flight.
-
-        Returns whether an iteration is needed. That is often not the case: an idle leader mostly receives heartbeat
-        responses.
-        """
+    def receive_reply(self, peer_id: str, frames: Sequence[bytes], now: float) -> None:
+        """Handle a message from the DEALER socket of a peer. Drop it unless it matches a request in flight."""
         self._is_synced = False
-        fast_path = self.fast_path
-        if now < fast_path.until:
-            has_progress = take_reply(self.raft, self._outbound.peers, peer_id, frames, now)
-            if has_progress is not None:
-                return has_progress or fast_path.is_batching or self._clients.has_reads
-        stage = self._stage
-        if frames and len(frames[0]) > MESSAGE_ID_SIZE_MAX:
-            fast_path.suspend()
-        has_work = True
         try:
             if constants.REJECTED in frames[1:2]:
-                fast_path.suspend()
-                self._outbound.receive_rejection(peer_id, frames, now)
+                self.outbound.receive_rejection(peer_id, frames, now)
             elif frames and self._poller.is_response(frames[0]):
                 self._receive_poll_response(peer_id, frames, now)
             elif frames and self._catch_up.is_response(frames):
-                self._catch_up.receive(peer_id, frames, now, self._clock.latest)
+                self._catch_up.receive(peer_id, frames, now, self.clock.latest)
             else:
-                has_work = self._outbound.receive_reply(peer_id, frames, now)
+                self.outbound.receive_reply(peer_id, frames, now)
         except RemoteProtocolError as error:
             self._drop("malformed reply", error)
         self._after_step()
-        return (
-            has_work
-            or fast_path.is_batching
-            or self.transfer.attempt is not None
-            or self._clients.has_reads
-            or self._stage != stage
-        )
 
     def _receive_poll_response(self, peer_id: str, frames: Sequence[bytes], now: float) -> None:
         self._poller.receive(peer_id, frames, now)
@@ -556,28 +562,19 @@ class Engine:
             self._identities.record_rejection(peer_id, Rejection.WRONG_STATE_MACHINE, peer_id, now)
 
     def link_lost(self, peer_id: str, now: float) -> None:
-        """Handle the loss of a peer's connection and of the messages queued on it. An iteration must follow."""
-        self.fast_path.suspend()
-        self._outbound.link_lost(peer_id, now)
+        """Handle the loss of a peer's connection and of the messages queued on it."""
+        self.outbound.link_lost(peer_id, now)
         self._catch_up.link_lost(peer_id, now)
 
     def peer_down(self, peer_id: str, now: float) -> None:
-        """Handle a refused attempt to restore a lost link; see `Raft.on_peer_down`. An iteration must follow."""
-        self.fast_path.suspend()
+        """Handle a refused attempt to restore a lost link; see `Raft.on_peer_down`."""
         self.raft.on_peer_down(peer_id, now)
 
     def _after_step(self) -> None:
         """Handle a change of role or term before the next input, because it invalidates the requests in flight."""
         raft = self.raft
-        role, term, leader_id = raft.role, raft.current_term, raft.leader_id
+        role, term = raft.role, raft.current_term
         stage = (role, term, raft.in_pre_vote)
-        if (
-            (stage, leader_id) != (self._stage, self._leader_id)
-            or raft.configuration is not self.writer.stored_configuration
-            or self._identities.cluster_id != self._link_cluster_id
-        ):
-            self._leader_id = leader_id
-            self.fast_path.suspend()
         if stage == self._stage:
             return
         old_role = self._stage[0]
@@ -588,11 +585,11 @@ class Engine:
             logger.info("%s: starting an election in term %d: %s", raft.id, term, raft.leader_change_reason)
         if role is Role.LEARNER and old_role is not Role.LEARNER:
             logger.warning("%s: this peer was removed from the cluster: stop it, or add it again", raft.id)
-        self._outbound.on_role_change(was_leader=old_role is Role.LEADER)
+        self.outbound.on_role_change(was_leader=old_role is Role.LEADER)
         if old_role is Role.LEADER:
             self.transfer.on_leadership_lost()
             self.counters.on_leadership_lost()
-            self._clients.on_leadership_lost()
+            self.clients.on_leadership_lost()
 
     # --- first half of an iteration: timers and proposals -------------------------------------------------------------
 
@@ -602,70 +599,54 @@ class Engine:
         A leader replicates its new entries in parallel with writing them (thesis §10.2.1).
         """
         self._is_synced = self.needs_iteration = False
-        raft, fast_path, outbound = self.raft, self.fast_path, self._outbound
-        if now >= fast_path.tick_at or now >= fast_path.until:
-            self._tick(now, wall_seconds)
-        if not fast_path.begin_iteration(now):
-            return self._begin_full_iteration(now)
-        if not raft.is_leader:
-            self.writer.write()
-            return outbound.begin_iteration()
-        self._propose(now)
-        actions = outbound.begin_iteration()
-        proposals = self.writer.proposals
-        if proposals is not None and outbound.send_new(actions, proposals, now):
-            return actions
-        if has_to_send(raft, outbound.peers, now, True):
-            outbound.send(actions, now, entries_only=True, unwritten=proposals)
-        return actions
-
-    def _begin_full_iteration(self, now: float) -> list[LinkAction]:
-        if self.raft.is_leader and (self._disk.is_low or self._clients.rejection_reason is not None):
+        self._tick(now, wall_seconds)
+        if self.raft.is_leader and (self._disk.is_low or self.clients.rejection_reason is not None):
             self._handle_low_disk(now)
         self.writer.store_vote(self.admission.record)
         self.writer.write()
         if self.raft.is_leader:
             self._propose(now)
-        actions = self._outbound.begin_iteration()
+        actions = self.outbound.begin_iteration()
         if self.transfer.attempt is not None or self.raft.is_removed:
             self.transfer.advance(actions, self.link_urls, now)
             self._after_step()
         elif self.raft.is_leader:
-            self._outbound.send(actions, now, entries_only=True, unwritten=self.writer.proposals)
+            self.outbound.send(actions, now, entries_only=True, unwritten=self.writer.proposals)
         return actions
 
     def _tick(self, now: float, wall_seconds: float) -> None:
-        """Check the wall clock, the Raft timers, the background sync and the free disk space."""
-        self._clock.update(now, wall_seconds)
-        if self._clock.persistent_jump:
+        """Check the wall clock, the Raft timers and the background sync."""
+        self.clock.update(now, wall_seconds)
+        if self.clock.persistent_jump:
             self._handle_clock_jump(now)
         self.raft.tick(now)
         self.writer.check_sync(now)
         self._after_step()
         self._disk.tick(now)
-        if self._disk.is_low:
-            self.fast_path.suspend()
-        self.fast_path.tick_at = min(self.raft.tick_at, self._disk.check_at, self.writer.sync_deadline)
+
+    def check_disk(self, now: float) -> None:
+        """Check the free disk space. Call this regularly."""
+        self._disk.check(now)
 
     def _handle_low_disk(self, now: float) -> None:
         """Transfer leadership to a peer with free disk space, or reject updates if there is none."""
         has_successor = self.transfer.transfer_on_low_disk(self._disk.successors(now), now)
         reason = None if has_successor else self._disk.rejection_reason(now)
-        if (reason is None) != (self._clients.rejection_reason is None):
+        if (reason is None) != (self.clients.rejection_reason is None):
             logger.warning("%s: %s", self.settings.id, reason or "accepting updates again")
-        self._clients.rejection_reason = reason
+        self.clients.rejection_reason = reason
 
     def _handle_clock_jump(self, now: float) -> None:
         """Accept a persistent jump of the wall clock. A leader also transfers leadership, as its clock is suspect."""
         logger.warning(
             "%s: the system clock has jumped by %+.0f s; using the new time. Check the time synchronization",
             self.settings.id,
-            self._clock.persistent_jump,
+            self.clock.persistent_jump,
         )
         if self.raft.is_leader and len(self.raft.configuration.peers) > 1:
             logger.warning("%s: transferring leadership, because the clock of this peer may be wrong", self.raft.id)
             self.transfer.begin(None, now, f"the clock of {self.raft.id} has jumped", force=False)
-        self._clock.accept_jump()
+        self.clock.accept_jump()
 
     def _propose(self, now: float) -> None:
         """Propose the pending updates, followed by the next configuration, if any.
@@ -673,29 +654,25 @@ class Engine:
         While every link is busy, updates accumulate instead, so that they share one sync. They must precede any other
         new entry, because their indexes are already assigned.
         """
-        fast_path, is_transferring = self.fast_path, self.transfer.attempt is not None
-        change = None if fast_path.is_active else self._next_change(now)
-        fast_path.is_batching = change is None and not is_transferring and not self._outbound.can_send(now)
-        if fast_path.is_batching:
+        change, is_transferring = self._next_change(now), self.transfer.attempt is not None
+        if change is None and not is_transferring and not self.outbound.can_send(now):
             return
-        self.writer.proposals = proposals = self._clients.take_proposals(now)
+        self.writer.proposals = proposals = self.clients.take_proposals(now)
         if proposals is not None:
-            # If the commit is slow, a full iteration must notify the clients that their updates were accepted.
-            fast_path.until = min(fast_path.until, now + self.limits.fast_path_s)
             self.counters.record_proposal(proposals.last_index, len(proposals), now)
             self.raft.propose(proposals, (), now)
         if change is not None:
             self._append_change(change, now)
         if is_transferring:
-            self._clients.hold()
+            self.clients.hold()
 
     def _next_change(self, now: float) -> ConfigChange | None:
         """Return the next configuration to propose: a final configuration, an operator's change, or a promotion."""
-        updates = self._clients.config_updates
+        updates = self.clients.config_updates
         if self.raft.needs_final_configuration:
             configuration = self.raft.configuration.final
         elif updates.pending is not None:
-            return None if self._clients.is_holding else updates.take(self._promotion.can_start_change, now)
+            return None if self.clients.is_holding else updates.take(self._promotion.can_start_change, now)
         elif self.transfer.attempt is None and (promotion := self._promotion.next_change(now)) is not None:
             configuration = promotion
         else:
@@ -712,7 +689,7 @@ class Engine:
         entry = LogEntry(index, self.raft.current_term, EntryType.CONFIG, change.request_id, encode_json(value))
         logger.info("%s: proposing a configuration at index %d: %s", self.settings.id, index, value)
         self.raft.propose(EntryBatch.from_entries([entry]), [(index, change.configuration)], now)
-        self._outbound.set_peers([*self._outbound.peers])
+        self.outbound.set_peers([*self.outbound.peers])
         self.writer.write()
 
     # --- second half of an iteration: sync and send -------------------------------------------------------------------
@@ -722,28 +699,14 @@ class Engine:
 
         A leader may leave the sync to the host instead; see `LogWriter.take_sync`.
         """
-        raft, writer, fast_path = self.raft, self.writer, self.fast_path
+        raft, writer = self.raft, self.writer
         writer.write_proposals()
         if writer.syncs_in_background:
             writer.begin_sync(now)
-            fast_path.tick_at = min(fast_path.tick_at, writer.sync_deadline)
-        elif not fast_path.is_active or raft.synced_index < raft.log.last_index:
+        else:
             writer.sync()
         self._is_synced = True
         actions: list[LinkAction] = []
-        if fast_path.is_active and now < fast_path.until:
-            self._clients.serve_reads()
-            if raft.role is not Role.FOLLOWER and has_to_send(raft, self._outbound.peers, now, False):
-                self._outbound.send(actions, now, entries_only=False)
-            # After a retry, the peer may have to be probed, which takes a full iteration.
-            if not self._outbound.has_retried:
-                return actions
-        fast_path.is_active = False
-        self._finish_full_iteration(actions, now)
-        return actions
-
-    def _finish_full_iteration(self, actions: list[LinkAction], now: float) -> None:
-        raft, identities = self.raft, self._identities
         if not raft.is_admitted:
             self._maybe_admit(now)
         self._update_cluster_id(actions, now)
@@ -751,20 +714,19 @@ class Engine:
             self.writer.store_configuration()
         self._update_links(now)
         self.transfer.release_held_requests(now)
-        self._clients.tick(now)
+        self.clients.tick(now)
         if (notice := self._disk.next_notice(now)) is not None:
-            self._outbound.notify(actions, *notice)
+            self.outbound.notify(actions, *notice)
         if not self.transfer.notice_sent:
-            self._outbound.send(actions, now, entries_only=False)
-            self._outbound.send_queries(actions, now)
+            self.outbound.send(actions, now, entries_only=False)
+            self.outbound.send_queries(actions, now)
             actions += self._poller.poll(self._polled, now)
             if self._catch_up.is_needed(now):
                 for peer_id, frames in self._catch_up.next_messages(self._log_sources(), now):
                     actions.append(LinkAction(peer_id, (frames, None), keep=True))
-        if self.transfer.in_progress or self._disk.is_low or identities.cluster_id != identities.bound_cluster_id:
-            self.fast_path.suspend()
-        else:
-            self.fast_path.renew(now)
+        # This anchors the range of acceptable request ids, even if the commit loop takes the next updates.
+        self.clients.open_reader()
+        return actions
 
     def _maybe_admit(self, now: float) -> None:
         """Admit this peer if that is safe. The record is updated last, so admission restarts after a crash."""
@@ -801,7 +763,7 @@ class Engine:
             return
         self._link_sources, self._polled = sources, polled
         urls = {id: url for id, url in learned.items() if id != raft.id} | raft.peer_urls
-        self._outbound.set_peers(urls)
+        self.outbound.set_peers(urls)
         self.link_urls = urls | polled
 
     def _log_sources(self) -> list[str]:
@@ -813,15 +775,17 @@ class Engine:
 
     # --- outputs ----------------------------------------------------------------------------------------------------
 
-    @property
-    def has_replies(self) -> bool:
-        """Whether replies are queued."""
-        return len(self._clients.replies) > 0
-
-    @property
-    def has_client_work(self) -> bool:
-        """Whether `on_apply` has queued work for an iteration. On a follower, it usually has not."""
-        return self.has_replies or self._clients.config_updates.deadline < math.inf
+    def take_committed_replies(self) -> ReplyQueue:
+        """Return the replies to the executor's calls that are committed. They need not wait for this peer's sync."""
+        replies = ReplyQueue()
+        if (commands := self.open_commands) is not None:
+            for frames in commands.release(self.raft.commit_index):
+                if self.unread.has_capacity(frames[0]):
+                    self.unread.add_pending(frames[0], len(frames[-1]))
+                    replies.append(frames)
+                else:
+                    self._drop("too many unread replies", None)
+        return replies
 
     def take_replies(self) -> ReplyQueue:
         """Return the queued replies, to be sent immediately.
@@ -832,33 +796,13 @@ class Engine:
         if not self._is_synced:
             raise InvariantError("replies were requested before the data that they acknowledge was synced")
         self.unread.clear_pending()
-        replies = self._clients.replies
+        replies = self.clients.replies
         if len(replies):
-            self._clients.replies = ReplyQueue()
+            self.clients.replies = ReplyQueue()
         return replies
-
-    def take_heartbeat_replies(self) -> ReplyQueue:
-        """Return the replies to idle heartbeats, outside of an iteration; see `receive_request`."""
-        self._is_synced = self.raft.synced_index == self.raft.log.last_index
-        return self.take_replies()
-
-    def take_heartbeats(self, now: float) -> list[LinkAction] | None:
-        """Return an idle leader's due heartbeats, or None if an iteration is needed."""
-        if self.writer.running_sync is not None or not self.fast_path.only_heartbeats_due(now):
-            return None
-        if now >= self.raft.tick_at:
-            self.raft.tick(now)
-            self._after_step()
-            if not self.fast_path.is_idle(now):
-                return None
-        actions: list[LinkAction] = []
-        self._outbound.send(actions, now, entries_only=False)
-        return actions
 
     def take_changes(self) -> Changes | None:
         """Return what has changed since the last call, or None. The first call reports everything."""
-        if self.fast_path.is_active:
-            return None
         raft = self.raft
         leader = _NO_LEADER if raft.known_leader_id is None else (raft.known_leader_id, raft.current_term)
         state = ((raft.role, raft.current_term), leader, raft.configuration, self.link_urls)
@@ -893,7 +837,7 @@ class Engine:
 
     def on_apply(self, index: int) -> None:
         """Record that the state machine has applied every entry up to ``index``."""
-        self._clients.on_apply(index)
+        self.clients.on_apply(index)
 
     def compact(self, snapshot: SnapshotBase) -> None:
         """Discard the entries covered by a snapshot that `LogBase.begin_compaction` has put in place."""
@@ -906,7 +850,7 @@ class Engine:
 
     def set_compaction_blocker(self, reason: str | None) -> None:
         """Set the description for clients of what blocks compaction. None clears it."""
-        self._clients.compaction_waits_for = reason
+        self.clients.compaction_waits_for = reason
 
     def _install(self, snapshot: SnapshotBase) -> None:
         """Durably replace the log with a snapshot from the leader (§7), after the vote and all pending log effects."""
@@ -920,6 +864,6 @@ class Engine:
         self.raft.on_snapshot_installed(snapshot.index, snapshot.term, configuration)
         logger.info("%s: installed the leader's snapshot up to entry %d", self.settings.id, snapshot.index)
         self._snapshot_members = _members_with_extensions(context)
-        self._clients.on_snapshot_installed()
+        self.clients.on_snapshot_installed()
         self.submitted_index = snapshot.index
         self._restore = snapshot

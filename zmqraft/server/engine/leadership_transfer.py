@@ -29,7 +29,6 @@ from zmqraft.errors import ClosedError, NotLeaderError, RequestTimeoutError
 from zmqraft.protocol import Protocols
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.clients.requests import ClientRequests
-from zmqraft.server.engine.fast_path import FastPath
 from zmqraft.server.engine.peers.outbound import LinkAction, OutboundRpcs
 
 logger = logging.getLogger(__name__)
@@ -53,15 +52,12 @@ class _Attempt:
 class LeadershipTransfer:
     """The leader's side of leadership transfers, one at a time. Times are in seconds."""
 
-    def __init__(
-        self, raft: Raft, settings: Settings, clients: ClientRequests, outbound: OutboundRpcs, fast_path: FastPath
-    ) -> None:
+    def __init__(self, raft: Raft, settings: Settings, clients: ClientRequests, outbound: OutboundRpcs) -> None:
         self._raft = raft
         self._secret = settings.secret
         self._timeout = settings.election_timeout_max
         self._clients = clients
         self._outbound = outbound
-        self._fast_path = fast_path
         #: The transfer in steps 1 to 3, if any.
         self.attempt: _Attempt | None = None
         #: Whether the notice has been sent, so that the leader must send nothing more.
@@ -96,7 +92,6 @@ class LeadershipTransfer:
         candidates = [peer_id for peer_id, _ in raft.configuration.peers if peer_id != raft.id]
         if target_id is not None and target_id not in candidates:
             raise ValueError(f"invalid transfer target {target_id!r}; expected one of {candidates}")
-        self._fast_path.suspend()
         self.attempt = _Attempt(raft.current_term, candidates if target_id is None else [target_id], reason, force)
         self._deadline = now + self._timeout
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from zmqraft.api import LogBase, PersistenceBase
 from zmqraft.core.configuration import ClusterConfiguration
-from zmqraft.core.messages import CheckpointToLog, TruncateLog
+from zmqraft.core.messages import AppendToLog, CheckpointToLog, TruncateLog
 from zmqraft.core.raft import Raft
 from zmqraft.protocol import EntryBatch, LogEntry
 from zmqraft.server.config.settings import Limits
@@ -67,8 +67,8 @@ class LogWriter:
         #: The background sync in flight.
         self.running_sync: BackgroundSync | None = None
         self._unstarted_sync: BackgroundSync | None = None
-        # Bytes of proposals that no sync covers yet.
-        self._unsynced_size = 0
+        #: Bytes of proposals that no sync covers yet.
+        self.unsynced_size = 0
 
     # --- state file -------------------------------------------------------------------------------------------------
 
@@ -100,8 +100,10 @@ class LogWriter:
     # --- log --------------------------------------------------------------------------------------------------------
 
     def write(self) -> None:
-        """Apply the core's pending log effects, without syncing."""
-        for effect in self._raft.take_log_effects():
+        """Apply the core's pending log effects, without syncing. Consecutive appends share one write."""
+        effects = self._raft.take_log_effects()
+        batches: list[EntryBatch] = []
+        for position, effect in enumerate(effects, 1):
             if isinstance(effect, TruncateLog):
                 logger.warning(
                     "%s: truncating the log after index %d: uncommitted entries conflict with the new leader's log",
@@ -113,21 +115,29 @@ class LogWriter:
             elif isinstance(effect, CheckpointToLog):
                 self._log.append(EntryBatch.from_entries([LogEntry.checkpoint(effect.index, effect.term)]))
             elif isinstance(effect.entries, EntryBatch):
-                self._log.append(effect.entries)
+                batches.append(effect.entries)
+                if position == len(effects) or not isinstance(effects[position], AppendToLog):
+                    self._log.append(EntryBatch.join(batches))
+                    batches = []
             else:
                 raise TypeError(f"entries must be an EntryBatch, not {type(effect.entries).__name__}")
+
+    def adopt_unwritten(self, entries: EntryBatch) -> None:
+        """Take over the entries that the commit loop has appended in this iteration, but has not written."""
+        self._raft.adopt_unwritten(entries)
+        self.proposals = entries if self._raft.is_leader else None
 
     def write_proposals(self) -> None:
         """Like `write`, and count `proposals` toward the next sync."""
         self.write()
         if self.proposals is not None:
-            self._unsynced_size += self.proposals.size
+            self.unsynced_size += self.proposals.size
             self.proposals = None
 
     def sync(self) -> None:
         """Sync the whole log in the calling thread. This supersedes a background sync."""
         self.running_sync = None
-        self._unsynced_size = 0
+        self.unsynced_size = 0
         self._log.sync()
         self._raft.log_synced()
 
@@ -137,7 +147,7 @@ class LogWriter:
     def syncs_in_background(self) -> bool:
         """Whether the next sync belongs in the background. A new configuration is always synced in the loop."""
         raft = self._raft
-        is_slow = self._unsynced_size >= self._limits.background_size_min or raft.has_slow_disk
+        is_slow = self.unsynced_size >= self._limits.background_size_min or raft.has_slow_disk
         is_eligible = raft.is_leader and raft.configuration is self.stored_configuration
         return is_eligible and (is_slow or self.running_sync is not None)
 
@@ -145,7 +155,7 @@ class LogWriter:
         """Prepare a background sync, unless one is in flight. Later entries wait for the next sync."""
         if self.running_sync is not None:
             return
-        self._unsynced_size = 0
+        self.unsynced_size = 0
         run = self._log.begin_sync()
         if run is None:
             self._raft.log_synced()

@@ -21,31 +21,36 @@ from zmqraft.protocol import EntryBatch
 from zmqraft.protocol.keys import Caller
 from zmqraft.protocol.request_id import request_id_to_base64
 from zmqraft.server.config.settings import Limits, Settings
-from zmqraft.server.engine.clients.commit_loop import ReplyQueue
+from zmqraft.server.engine.clients.backpressure import COUNTED_SIZE_MIN
+from zmqraft.server.engine.clients.requests import ACCEPT_AFTER, UNCOMMITTED_SIZE_MAX
+from zmqraft.server.engine.clients.router import ReplyQueue
 from zmqraft.server.engine.engine import Changes, Engine
 from zmqraft.server.engine.leadership_transfer import TransferRequests
 from zmqraft.server.engine.log_writer import BackgroundSync
+from zmqraft.server.engine.peers import remote_peer
 from zmqraft.server.engine.peers.outbound import LinkAction
 from zmqraft.server.engine.peers.polling import AdmissionRecord
+from zmqraft.server.engine.queues import ApplyQueue, Wakeup
 from zmqraft.server.engine.status import SECONDS, Histogram
 from zmqraft.server.runtime.compaction import CapturedState, Compactor
 from zmqraft.server.runtime.local_updates import InternalClient, LocalUpdates
+from zmqraft.storage import FileLog
 
 logger = logging.getLogger(__name__)
 
-#: Maximum number of jobs in the applier thread. The peer then stops submitting entries, but keeps replicating.
-_APPLIER_JOBS_MAX = 16
+#: Maximum bytes of entries in the applier thread. The peer then stops submitting entries, but keeps replicating.
+_APPLY_QUEUE_SIZE_MAX = 16 * 1024 * 1024
 #: Minimum delay of an iteration, in seconds, that counts as a stall of the application, the disk or the machine.
 _STALL_THRESHOLD = 0.05
-#: Seconds between maintenance runs on a busy peer, and on an idle one. The long interval saves wake-ups.
-_BUSY_INTERVAL, _IDLE_INTERVAL = 0.05, 1.0
+#: Seconds between maintenance runs while the log grows, and otherwise. These do not wake the peer, but the last does.
+_BUSY_INTERVAL, _IDLE_INTERVAL, _INTERVAL_MAX = 0.1, 0.5, 1.0
 #: Seconds that a closing leader waits for the leadership transfer.
 _TRANSFER_TIMEOUT = 1.0
 
 #: The address of a reply: the client's routing id, and the message id.
 Route = tuple[bytes, bytes]
-#: The threads that a host has besides the peer's own.
-ThreadName = Literal["applier", "preallocation", "sync", "compaction"]
+#: The threads that a host has besides the peer's own and the applier.
+ThreadName = Literal["preallocation", "sync", "compaction"]
 _Result = TypeVar("_Result")
 
 
@@ -55,6 +60,9 @@ class Platform(Protocol):
     random: Random
     #: A random id of this process, by which other peers detect two processes with the same data.
     run_id: bytes
+    #: Set by the queues. The first ends `receive`, and the second must lead to `Host.run_applier` in its own thread.
+    peer_wakeup: Wakeup
+    applier_wakeup: Wakeup
 
     def now(self) -> float:
         """Return the monotonic time."""
@@ -74,11 +82,17 @@ class Platform(Protocol):
     ) -> None:
         """Run ``work`` and then one of the callbacks in a background thread, after that thread's earlier work."""
 
-    def wake(self, iterate: bool = True) -> None:
+    def wake(self) -> None:
         """Make `receive` call `Host.on_wake` and return. Thread-safe."""
 
-    def receive(self, deadline: float) -> bool:
-        """Wait for messages until ``deadline``, and pass them to the engine. Return whether an iteration is needed."""
+    def hurry(self) -> None:
+        """Suspend `HostedMachine.apply_delay` for a moment, because someone waits for the next entries. Thread-safe."""
+
+    def identify(self, key: str) -> Caller | None:
+        """Return the caller with this public key, or None if it is revoked. Thread-safe."""
+
+    def receive(self, deadline: float) -> None:
+        """Wait for messages until ``deadline``, and pass them to the engine."""
 
     def send(self, actions: list[LinkAction]) -> None:
         """Send messages to other peers, and reset links."""
@@ -96,7 +110,10 @@ class Platform(Protocol):
         """Update the links and the keys. Called before any message is sent to a new peer."""
 
     def on_applied(self, index: int, batch: EntryBatch | None) -> None:
-        """Publish the progress of the state machine. Without a batch, it has restored a snapshot."""
+        """Publish the progress of the state machine. Without a batch, it has restored a snapshot.
+
+        This runs in the thread that applies entries.
+        """
 
     def on_message(self, route: Route, message_type: bytes) -> bool:
         """Respond to a message if it is about the platform. Return whether it was."""
@@ -116,9 +133,12 @@ class HostedMachine(ABC):
     #: so it appends them with `Engine.append_local`, and the peer refuses all other updates. See docs/protocol.md,
     #: "Exclusive state machines".
     is_exclusive = True
-    #: Batches up to this many bytes are applied in the peer's thread if the applier thread is idle. Snapshots count as
-    #: infinitely large.
-    inline_size_max: float = 0
+    #: Whether it runs in the peer's thread instead of the applier thread.
+    is_inline = False
+    #: Seconds that the applier thread rests after a batch, so that the next one is larger; see `Platform.hurry`.
+    apply_delay = 0.0
+    #: Whether `tick` must follow each batch.
+    ticks_after_apply = False
     #: The number of messages that a leader reads per iteration, so that a flood cannot delay heartbeats.
     message_count_max = 4096
 
@@ -161,20 +181,20 @@ class HostedMachine(ABC):
     def on_message(self, route: Route, message_type: bytes, frames: Sequence[bytes]) -> None:
         """Handle a client message of an application-defined type."""
 
-    def on_request(self, route: Route, message_type: bytes, frames: Sequence[bytes], caller: Caller) -> bool | None:
+    def on_request(self, route: Route, message_type: bytes, frames: Sequence[bytes], caller: Caller) -> None:
         """Handle a message of `constants.OBJECT_TYPES`, if `is_exclusive`. There are one or two ``frames``.
 
-        Returns:
-            True if the request was only handed to another thread. The peer then skips its iteration and `tick`, which
-            would compete with that thread for the GIL.
+        While the state machine has set `Engine.commands`, calls go there instead.
         """
-        return None
+
+    def on_refusal(self) -> None:
+        """Handle the end of a generation of `Engine.commands`, because the log has refused a proposal."""
 
     def on_changes(self, changes: Changes) -> None:
         """Handle a change of the role, the term, the known leader, the configuration or the links."""
 
     def tick(self, now: float) -> float | None:
-        """Run due work at the end of every iteration, and return the next deadline, if any."""
+        """Return the next deadline after running due work. Also follows each message, change or callback."""
         return None
 
     def status(self) -> Mapping[str, Any]:
@@ -192,7 +212,8 @@ class _Adapter(HostedMachine):
 
     def __init__(self, machine: StateMachineBase) -> None:
         self._machine = machine
-        self.inline_size_max = math.inf if machine.inline else 0
+        self.is_inline = machine.inline
+        self.ticks_after_apply = type(machine).tick is not StateMachineBase.tick
 
     @property
     def last_applied(self) -> int:
@@ -231,11 +252,13 @@ class _Adapter(HostedMachine):
 class Host:
     """Runs one peer. It is also the `PeerHandle` of its state machine.
 
-    Call `start`, and then run iterations. An iteration is a call of `begin` and, if that returns True, of `finish`. It
-    is split so that the simulator can advance time in between, to model a slow disk.
+    Call `start`, and then run iterations. An iteration is a call of `begin` and one of `finish`. It
+    is split so that the simulator can advance time in between, to model a slow disk. With `use_commit_loop`,
+    one call of `begin` may run many iterations.
 
-    Other threads may use only `call_soon`, `send`, `fail`, `local_updates`, and the ``request`` methods of `compactor`
-    and `transfers`, which need a `Platform.wake`. The caller closes the log, the persistence and the state machine.
+    Other threads may use only `call_soon`, `send`, `fail`, `commit_index`, `local_updates`, and the ``request`` methods
+    of `compactor` and `transfers`, which need a `Platform.wake`. The caller closes the log, the persistence and the
+    state machine.
 
     Raises:
         ConfigurationError: The stored data does not match the settings or the state machine.
@@ -253,6 +276,7 @@ class Host:
     ) -> None:
         self.settings, self.id, self.secret = settings, settings.id, settings.secret
         self.now, self.wall_seconds, self.in_peer_thread = platform.now, platform.wall_seconds, platform.in_peer_thread
+        self.hurry, self.identify, self.wakeup = platform.hurry, platform.identify, platform.peer_wakeup
         self._platform = platform
         self.machine = machine = state_machine if isinstance(state_machine, HostedMachine) else _Adapter(state_machine)
         machine.check_log(log)
@@ -282,12 +306,18 @@ class Host:
         self._calls: deque[Callable[[], object]] = deque()
         # Unsent replies from the state machine.
         self._messages: list[list[bytes]] = []
-        # The jobs of the applier thread whose outcome has not reached the peer's thread yet.
-        self._applier_jobs = 0
-        self._has_applier_failed = self._is_preallocating = False
+        self.apply_queue = ApplyQueue(engine.last_applied, platform.applier_wakeup, platform.peer_wakeup)
+        self._has_applier_failed = self.is_preallocating = False
         self._apply_seconds = Histogram(SECONDS)
-        # When the current iteration began, and the deadlines of `_tick` and `_maintain`.
-        self._started_at = self._tick_at = self._maintain_at = -math.inf
+        #: The compiled `CommitLoop`, if any.
+        self.loop: Any = None
+        #: When the current iteration began.
+        self.started_at = -math.inf
+        #: Maintenance is due from `idle_at` on, or from `busy_at` on if entries were appended or applied.
+        self.idle_at = self.busy_at = -math.inf
+        self.maintained_progress = 0
+        # The deadlines of the state machine, of maintenance, and of the platform.
+        self._tick_at = self._maintain_at = self._platform_at = -math.inf
         self._stop_deadline: float | None = None
 
     def _find_deferred(self, log: LogBase) -> SnapshotBase | None:
@@ -307,6 +337,47 @@ class Host:
     def start(self) -> None:
         """Start the state machine."""
         self.machine.start(self)
+
+    def use_commit_loop(self, io: object, *, is_stepped: bool = False) -> None:
+        """Leave the iterations of a steady cluster to the compiled loop, with this `LoopIo`, if the log is a file."""
+        from zmqraft._speedups.commit_loop import CommitLoop
+
+        settings, limits, timing = self.settings, self.engine.limits, self.engine.raft.timing
+        ttl, margin = settings.request_id_ttl, settings.request_id_ttl_accept_margin
+        config = {
+            "election_min": timing.election_min,
+            "election_max": timing.election_max,
+            "heartbeat": timing.heartbeat,
+            "heartbeat_slot": timing.heartbeat_slot,
+            "commit_notice": timing.commit_notice,
+            "heartbeat_timeout": settings.append_entries_rpc_timeout_min,
+            "stall": _STALL_THRESHOLD,
+            "accept_after": ACCEPT_AFTER,
+            "transfer_time": remote_peer.TRANSFER_TIME,
+            "bandwidth_ttl": remote_peer.BANDWIDTH_TTL,
+            "measure_interval": remote_peer.MEASURE_INTERVAL,
+            "id_age_max": math.inf if ttl is None else ttl - margin,
+            "id_lead_max": math.inf if ttl is None else margin,
+            "background_size_min": limits.background_size_min,
+            "entry_size_max": settings.max_log_entry_data_size,
+            "message_size_max": settings.message_size_max,
+            "append_size_min": settings.peer_msg_data_size,
+            "batch_size_min": remote_peer.BATCH_SIZE_MIN,
+            "fragment_size_min": limits.fragment_size_min,
+            "uncommitted_count_max": limits.uncommitted_count_max,
+            "uncommitted_size_max": UNCOMMITTED_SIZE_MAX,
+            "overload_count_min": limits.overload_count_min,
+            "apply_size_max": limits.apply_size_max,
+            "apply_queue_size_max": _APPLY_QUEUE_SIZE_MAX,
+            "reply_size_max": COUNTED_SIZE_MIN,
+        }
+        if isinstance(self.engine.log, FileLog):
+            self.loop = CommitLoop(self, config, io, is_stepped)
+
+    @property
+    def commit_index(self) -> int:
+        """The commit index. The engine's copy is older while the commit loop runs."""
+        return max(self.engine.raft.commit_index, 0 if self.loop is None else int(self.loop.commit_index))
 
     def may_stop(self) -> bool:
         """Return whether the loop may end. A leader first transfers leadership, to avoid an election timeout."""
@@ -331,54 +402,61 @@ class Host:
 
     # --- the loop -----------------------------------------------------------------------------------------------------
 
-    def begin(self) -> bool:
-        """Receive messages, and begin an iteration if necessary. Return whether an iteration has begun."""
+    def begin(self) -> None:
+        """Receive messages, and begin an iteration."""
         engine, platform = self.engine, self._platform
-        has_work = platform.receive(self.deadline) or engine.needs_iteration
-        self._started_at = now = platform.now()
-        is_due = now >= self.deadline
-        if is_due and not has_work and now < min(self._tick_at, self.deadline + _STALL_THRESHOLD):
-            heartbeats = engine.take_heartbeats(now)
-            if heartbeats is not None:
-                platform.send(heartbeats)
-                is_due = False
-        if not has_work and not is_due:
-            if engine.has_replies:
-                self._reply(engine.take_heartbeat_replies())
-            self.deadline = min(engine.next_deadline(now), self._tick_at)
-            return False
+        if self.loop is not None and self.loop.begin():
+            return
+        platform.receive(self.deadline)
+        engine.on_apply(self.apply_queue.applied_index)
+        self.started_at = now = platform.now()
+        self._send_committed_replies()
+        self.accept_proposals()
         if now > self.deadline + _STALL_THRESHOLD:
             engine.raft.record_stall(now)
         if actions := engine.begin_iteration(now, platform.wall_seconds()):
             platform.send(actions)
-        return True
+
+    def accept_proposals(self) -> None:
+        """Append what the state machine's executor has proposed. Every iteration does this."""
+        if not self.engine.accept_proposals():
+            self._tick_at = -math.inf
+            self.machine.on_refusal()
 
     def finish(self) -> None:
         """Write and sync, then reply, apply committed entries, and send messages to other peers."""
         engine, platform, raft = self.engine, self._platform, self.engine.raft
+        if self.loop is not None and self.loop.finish():
+            return
         synced_index, sync_start = raft.synced_index, platform.now()
-        if sync_start > self._started_at + _STALL_THRESHOLD and not raft.is_leader:
+        if sync_start > self.started_at + _STALL_THRESHOLD and not raft.is_leader:
             # The delay probably came from persisting the vote. Allow for it before a candidate requests votes.
-            raft.record_write(sync_start - self._started_at, sync_start)
+            raft.record_write(sync_start - self.started_at, sync_start)
         actions = engine.finish_iteration(sync_start)
         sync_end = platform.now()
         if (sync := engine.writer.take_sync()) is not None:
             platform.submit("sync", sync.run, lambda _: self.call_soon(partial(self._on_synced, sync)), self.fail)
         # Replies go first, because leaders and clients are waiting for them. The rest is mostly commit notices.
+        self._send_committed_replies()
         self._reply(engine.take_replies())
         if self._apply_committed():
             self._reply(engine.take_replies())
         if raft.synced_index > synced_index:
             engine.counters.sync_seconds.add(sync_end - sync_start)
-            raft.record_write(sync_end - self._started_at, sync_end)
+            raft.record_write(sync_end - self.started_at, sync_end)
         engine.counters.record_commit(raft.commit_index, sync_end)
         if (changes := engine.take_changes()) is not None:
             self._on_changes(changes, sync_end)
         if actions:
             platform.send(actions)
         now = platform.now()
-        self._tick_at = self._tick(now)
-        self.deadline = min(engine.next_deadline(now), self._tick_at)
+        self._tick(now)
+        self.deadline = min(engine.next_deadline(now), self.timer_deadline)
+
+    @property
+    def timer_deadline(self) -> float:
+        """The deadline for the next iteration that the host itself needs."""
+        return min(self._tick_at, self._maintain_at, self._platform_at)
 
     def _on_synced(self, sync: BackgroundSync) -> None:
         now = self.now()
@@ -390,6 +468,7 @@ class Host:
         engine, platform, raft = self.engine, self._platform, self.engine.raft
         leader_id, term, reason = raft.known_leader_id, raft.current_term, raft.leader_change_reason
         self._maintain_at = -math.inf
+        self.hurry()
         # A learner's leader hint has no term.
         if changes.leader and leader_id == raft.leader_id:
             engine.counters.record_leader_change(leader_id, term, reason, now, platform.wall_seconds())
@@ -407,52 +486,50 @@ class Host:
         if changes.role:
             platform.emit("state", raft.role.value, term)
 
-    def _tick(self, now: float) -> float:
-        """Run the work that ends an iteration, and return the deadline for the next call."""
-        log = self.engine.log
-        if log.needs_preallocation and not self._is_preallocating:
-            self._is_preallocating = True
+    def _tick(self, now: float) -> None:
+        """Run the work that ends an iteration."""
+        engine, log = self.engine, self.engine.log
+        if log.needs_preallocation and not self.is_preallocating:
+            self.is_preallocating = True
             # An error can be ignored here, because the next append raises it too.
             self._platform.submit("preallocation", log.preallocate, self._on_preallocated, self._on_preallocated)
-        deadline = self._maintain_at if now < self._maintain_at else self._maintain(now)
-        if (due := self.machine.tick(now)) is not None and due < deadline:
-            deadline = due
+        self.transfers.tick(now)
+        self._platform_at = self._platform.maintain(now)
+        progress = log.last_index + engine.last_applied
+        if now >= min(self._maintain_at, self.idle_at) or (
+            now >= self.busy_at and progress != self.maintained_progress
+        ):
+            self.maintained_progress, self.prune_index = progress, log.prune_index
+            self.busy_at, self.idle_at, self._tick_at = now + _BUSY_INTERVAL, now + _IDLE_INTERVAL, now
+            engine.check_disk(now)
+            self._maintain_at = min(self.compactor.tick(now), now + _INTERVAL_MAX)
+        if now >= self._tick_at:
+            due = self.machine.tick(now)
+            self._tick_at = math.inf if due is None else due
         if self._messages:
             self._send_messages()
-        return deadline
 
     def _on_preallocated(self, _: object) -> None:
-        self._is_preallocating = False
-
-    def _maintain(self, now: float) -> float:
-        """Run the periodic work, and return the deadline for the next run."""
-        self.prune_index = self.engine.log.prune_index
-        self.transfers.tick(now)
-        deadline = min(self._platform.maintain(now), self.compactor.tick(now), now + _IDLE_INTERVAL)
-        self._maintain_at = min(now + _BUSY_INTERVAL, deadline)
-        return deadline
+        self.call_soon(partial(setattr, self, "is_preallocating", False))
 
     # --- calls from other threads -------------------------------------------------------------------------------------
 
-    def call_soon(self, callback: Callable[[], object], *, iterate: bool = True) -> None:
-        """Schedule ``callback`` in the peer's thread. It is dropped if the peer stops first.
-
-        Without ``iterate``, an iteration follows only if the callback sends a reply or sets `Engine.needs_iteration`.
-        """
+    def call_soon(self, callback: Callable[[], object]) -> None:
+        """Schedule ``callback`` in the peer's thread. It is dropped if the peer stops first."""
         self._calls.append(callback)
-        self._platform.wake(iterate)
+        self._platform.wake()
 
     def fail(self, error: BaseException) -> None:
         """Stop the peer by raising an exception in its thread."""
         self.call_soon(partial(_raise, error))
 
-    def on_wake(self, iterate: bool) -> bool:
-        """Run the scheduled callbacks. Return whether an iteration is needed."""
-        if iterate:
-            self._maintain_at = -math.inf
-        for _ in range(len(self._calls)):
+    def on_wake(self) -> None:
+        """Run the scheduled callbacks."""
+        self._maintain_at, count = -math.inf, len(self._calls)
+        # A callback from the applier thread expects the entries before it to count as applied.
+        self.engine.on_apply(self.apply_queue.applied_index)
+        for _ in range(count):
             self._calls.popleft()()
-        return iterate or self.engine.has_client_work or len(self._messages) > 0
 
     # --- messages -----------------------------------------------------------------------------------------------------
 
@@ -472,6 +549,10 @@ class Host:
         if self._messages:
             self._send_messages()
 
+    def _send_committed_replies(self) -> None:
+        if self.engine.commands is not None and len(replies := self.engine.take_committed_replies()):
+            self._platform.reply(replies)
+
     def _send_messages(self) -> None:
         replies = ReplyQueue()
         replies.extend(self._messages)
@@ -480,97 +561,104 @@ class Host:
 
     def _on_message(
         self, route: Route, message_type: bytes, frames: Sequence[bytes], caller: Caller | None = None
-    ) -> bool | None:
+    ) -> None:
         """Pass on a message that the engine does not handle. Only object requests have a ``caller``.
 
         Unexpected exceptions do not stop the peer, because any client with the secret could trigger them.
-
-        Returns:
-            The result of `HostedMachine.on_request`, or None.
 
         Raises:
             RemoteProtocolError: The message must be dropped.
             ZmqRaftError: The state machine raised it, to stop the peer.
         """
+        self._tick_at = -math.inf
         try:
             if caller is not None:
-                return self.machine.on_request(route, message_type, frames, caller)
-            if not self._platform.on_message(route, message_type):
+                self.machine.on_request(route, message_type, frames, caller)
+            elif not self._platform.on_message(route, message_type):
                 self.machine.on_message(route, message_type, frames)
         except ZmqRaftError:
             raise
         except Exception as error:
             logger.warning("%s: the state machine failed on a message %r", self.id, message_type, exc_info=error)
             raise RemoteProtocolError(f"the state machine failed on a message: {error!r}") from error
-        return None
 
     # --- the applier --------------------------------------------------------------------------------------------------
 
     def _apply_committed(self) -> bool:
         """Pass an installed snapshot and committed entries to the state machine. Return whether there were any."""
-        engine, raft, has_applied = self.engine, self.engine.raft, False
+        engine, has_applied = self.engine, False
         if (snapshot := engine.take_restore()) is not None:
-            self._run_applier(math.inf, partial(self._restore, snapshot), self._on_applied, snapshot.index, None)
+            self._submit(partial(self._restore, snapshot))
             self.compactor.on_snapshot_installed()
             self._platform.emit("snapshot", snapshot.index)
             has_applied = True
-        while engine.submitted_index < raft.commit_index and self._applier_jobs < _APPLIER_JOBS_MAX:
+        while self.apply_queue.size < _APPLY_QUEUE_SIZE_MAX:
             if (batch := engine.take_committed(engine.limits.apply_size_max)) is None:
                 break
-            apply = partial(self._apply, batch, raft.current_term)
-            self._run_applier(batch.size, apply, self._on_applied, batch.last_index, batch)
+            self._submit(batch)
             has_applied = True
         return has_applied
 
-    def _run_applier(self, size: float, job: Callable[[], None], on_done: Callable[..., None], *values: Any) -> None:
-        """Run a job on the state machine, and then ``on_done(*values)`` in the peer's thread.
-
-        Jobs run in order, and none runs after a failure.
-        """
-        if not self._applier_jobs and size <= self.machine.inline_size_max:
-            job()
-            on_done(*values)
+    def _submit(self, job: EntryBatch | Callable[[], object]) -> None:
+        """Apply entries or call a function in the state machine's thread. Jobs run in order."""
+        if not self.machine.is_inline:
+            self.apply_queue.put(job)
             return
+        if isinstance(job, EntryBatch):
+            self.apply_inline(job)
+        else:
+            job()
+        self.engine.on_apply(self.local_updates.last_applied)
 
-        def run() -> None:
-            if not self._has_applier_failed:
+    def apply_inline(self, batch: EntryBatch) -> bool:
+        """Apply entries in the peer's thread. Return False if the host has more work because of them."""
+        self._apply(batch)
+        if self.machine.ticks_after_apply:
+            self._tick_at = -math.inf
+        return not (self.machine.ticks_after_apply or self._messages)
+
+    def run_applier(self) -> bool:
+        """Run the next job in the applier thread. Return False if there is none. None runs after a failure."""
+        if self._has_applier_failed or (job := self.apply_queue.take(self.engine.limits.apply_size_max)) is None:
+            return False
+        try:
+            if isinstance(job, EntryBatch):
+                self._apply(job)
+            else:
                 job()
-                # A follower that has caught up usually needs no iteration; see `Engine.has_client_work`.
-                self.call_soon(finish, iterate=self.local_updates.last_applied < self.engine.raft.commit_index)
+        except Exception as error:
+            self.on_applier_error(error)
+            return False
+        self.apply_queue.finish(self.local_updates.last_applied)
+        if self.machine.ticks_after_apply:
+            self._platform.wake()
+        return True
 
-        def finish() -> None:
-            self._applier_jobs -= 1
-            on_done(*values)
-
-        self._applier_jobs += 1
-        self._platform.submit("applier", run, lambda _: None, self._on_applier_error)
-
-    def _on_applier_error(self, error: BaseException) -> None:
+    def on_applier_error(self, error: BaseException) -> None:
+        """Stop the peer after an exception in the applier thread."""
         self._has_applier_failed = True
         if not isinstance(error, (PeerFailedError, StorageError)):
             cause, error = error, PeerFailedError(f"the state machine failed: {error!r}")
             error.__cause__ = cause
         self.fail(error)
 
-    def _apply(self, batch: EntryBatch, term: int) -> None:
+    def _apply(self, batch: EntryBatch) -> None:
         started_at = self.now()
         try:
-            results = self.machine.apply_entries(batch, term)
+            results = self.machine.apply_entries(batch, self.engine.raft.current_term)
         except StorageError:
             raise
         except Exception as error:
             raise PeerFailedError(_explain_failure(error, batch)) from error
         self._apply_seconds.add(self.now() - started_at)
         self.local_updates.on_apply(batch, results)
+        self._platform.on_applied(batch.last_index, batch)
 
     def _restore(self, snapshot: SnapshotBase) -> None:
         if self.machine.last_applied < snapshot.index:
             self.machine.restore(snapshot)
         self.local_updates.on_restore(snapshot.index)
-
-    def _on_applied(self, index: int, batch: EntryBatch | None) -> None:
-        self.engine.on_apply(index)
-        self._platform.on_applied(index, batch)
+        self._platform.on_applied(snapshot.index, None)
 
     # --- `CompactionHost` ---------------------------------------------------------------------------------------------
 
@@ -585,7 +673,7 @@ class Host:
                 state = error
             self.call_soon(partial(on_captured, self.local_updates.last_applied, state))
 
-        self._run_applier(math.inf, capture, lambda: None)
+        self._submit(capture)
 
     def in_background(
         self, work: Callable[[], _Result], on_done: Callable[[_Result], None], on_error: Callable[[BaseException], None]

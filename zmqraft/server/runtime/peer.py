@@ -17,7 +17,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError
 from queue import SimpleQueue
 from random import Random
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple, TypeVar
 
 from zmqraft._accel import EXTENSIONS, EXTENSIONS_DISABLED, PURE_REASON, env_flag
 from zmqraft.api import LogBase, PersistenceBase, ReadyEmitter, StateMachineBase
@@ -26,10 +26,12 @@ from zmqraft.client.io.io_thread import check_native_threads
 from zmqraft.constants import PEER_STATUS, REQUEST_BROADCAST_URL, VERSION
 from zmqraft.errors import ClosedError, PeerFailedError, RemoteProtocolError, ZmqRaftError
 from zmqraft.protocol import EntryBatch, Protocols
+from zmqraft.protocol.keys import Caller
 from zmqraft.server.config.settings import Limits, Settings
-from zmqraft.server.engine.clients.commit_loop import ReplyQueue
+from zmqraft.server.engine.clients.router import ReplyQueue
 from zmqraft.server.engine.engine import Changes, Engine
 from zmqraft.server.engine.peers.catch_up import CatchUpProgress
+from zmqraft.server.engine.queues import Wakeup
 from zmqraft.server.runtime.host import Host, HostedMachine, Route, ThreadName
 from zmqraft.server.runtime.local_updates import InternalClient
 from zmqraft.server.transport.auth import exposed_files
@@ -45,12 +47,14 @@ logger = logging.getLogger(__name__)
 _CLOSE_LINGER_MS = 200
 #: The background threads in the order of their start, and the seconds that a closing peer waits for each. Only those
 #: that run the application's code are ever abandoned.
-_CLOSE_TIMEOUTS: dict[ThreadName, float | None] = {
+_CLOSE_TIMEOUTS: dict[ThreadName | Literal["applier"], float | None] = {
     "applier": 30.0,
     "preallocation": None,
     "sync": None,
     "compaction": 30.0,
 }
+#: Seconds for which `Platform.hurry` has effect.
+_HURRY_SECONDS = 0.1
 
 _Result = TypeVar("_Result")
 
@@ -136,7 +140,7 @@ class PeerProperties(ABC):
     @property
     def commit_index(self) -> int:
         """The index of the last entry known to be committed."""
-        return self._threaded().engine.raft.commit_index
+        return self._threaded()._host.commit_index
 
     @property
     def last_applied(self) -> int:
@@ -499,11 +503,14 @@ class _RealPlatform:
         self.random, self.run_id = random, os.urandom(8)
         self.emit, self._set_ready = peer.emit, peer.set_ready
         self._thread: threading.Thread | None = None
-        self._threads: dict[ThreadName, tuple[threading.Thread, SimpleQueue[Callable[[], None] | None]]] = {}
+        self._threads: dict[str, tuple[threading.Thread, SimpleQueue[Callable[[], None] | None]]] = {}
+        self.peer_wakeup, self.applier_wakeup, self._rest = Wakeup(), Wakeup(), Wakeup()
+        self._hurry_until = -math.inf
+        self._is_stopping = False
         limits = Limits(apply_size_max=0) if env_flag("ZMQRAFT_APPLY_SINGLY") else None
         self.host = host = Host(settings, parts.log, parts.persistence, parts.state_machine, self, limits)
         self._engine = engine = host.engine
-        self._sockets = sockets = PeerSockets(engine, host.on_wake, host.machine.message_count_max)
+        self._sockets = sockets = PeerSockets(engine, self.peer_wakeup, host.on_wake, host.machine.message_count_max)
         # Bound directly, because delegating methods would add a call to the hot path.
         self.receive, self.send, self.wake = sockets.receive, sockets.send, sockets.wake
         self._send_tracked = functools.partial(send_tracked, engine.unread)
@@ -525,16 +532,20 @@ class _RealPlatform:
             for name in _CLOSE_TIMEOUTS:
                 self._start_thread(name)
                 stack.callback(self._stop_thread, name)
+            self._threads["applier"][1].put(self._run_applier)
+            stack.callback(self._stop_applier)
             # This aborts a snapshot, for which the compaction thread would otherwise be awaited.
             stack.callback(host.compactor.close)
             host.start()
             if self._publisher is not None:
                 stack.callback(self._publisher.close)
                 self._publisher.start(host)
+            if EXTENSIONS:
+                host.use_commit_loop(self._sockets.loop_io())
             self._set_ready()
             while not (is_closing() and host.may_stop()):
-                if host.begin():
-                    host.finish()
+                host.begin()
+                host.finish()
             # Only a clean shutdown flushes the last replies. After a failure, nothing more may be sent.
             self._sockets.linger_ms = _CLOSE_LINGER_MS
 
@@ -545,7 +556,7 @@ class _RealPlatform:
 
     # --- threads ------------------------------------------------------------------------------------------------------
 
-    def _start_thread(self, name: ThreadName) -> None:
+    def _start_thread(self, name: ThreadName | Literal["applier"]) -> None:
         jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
 
         def run() -> None:
@@ -557,13 +568,34 @@ class _RealPlatform:
         thread.start()
         self._threads[name] = (thread, jobs)
 
-    def _stop_thread(self, name: ThreadName) -> None:
+    def _stop_thread(self, name: ThreadName | Literal["applier"]) -> None:
         """Let a thread finish its jobs."""
         thread, jobs = self._threads[name]
         jobs.put(None)
         thread.join(timeout := _CLOSE_TIMEOUTS[name])
         if thread.is_alive():
             logger.error("%s: closing although the %s thread is still busy after %g s", self.host.id, name, timeout)
+
+    def _run_applier(self) -> None:
+        host, is_stopping = self.host, False
+        while not is_stopping:
+            self.applier_wakeup.wait(math.inf)
+            is_stopping = self._is_stopping
+            try:
+                while host.run_applier():
+                    pass
+            except BaseException as error:
+                host.on_applier_error(error)
+            if host.machine.apply_delay and not is_stopping and time.monotonic() >= self._hurry_until:
+                self._rest.wait(host.machine.apply_delay)
+
+    def _stop_applier(self) -> None:
+        self._is_stopping = True
+        self.applier_wakeup.set()
+
+    def hurry(self) -> None:
+        self._hurry_until = time.monotonic() + _HURRY_SECONDS
+        self._rest.set()
 
     def submit(
         self,
@@ -595,6 +627,9 @@ class _RealPlatform:
     def reply(self, replies: ReplyQueue) -> None:
         replies.flush(self._sockets.router, self._send_tracked)
 
+    def identify(self, key: str) -> Caller | None:
+        return self._sockets.identify(key)
+
     def connect(self, peers: list[tuple[str, str]]) -> InternalClient:
         settings = self._settings
         client = InternalClient(peers, settings.local_urls, secret=settings.secret, keys=settings.keys)
@@ -612,11 +647,17 @@ class _RealPlatform:
     def on_applied(self, index: int, batch: EntryBatch | None) -> None:
         if batch is not None:
             self._sockets.io_threads.update_policy(len(batch))
-        if self._publisher is not None:
-            if batch is not None and index >= self._first_published_index:
-                entries = batch.slice(self._first_published_index, index)
-                self._publisher.apply_entries(entries, self._engine.raft.current_term)
-            self._publisher.skip(index)
+        if self._publisher is None:
+            return
+        if self.host.machine.is_inline:
+            self._publish(self._publisher, index, batch)
+        else:
+            self.host.call_soon(functools.partial(self._publish, self._publisher, index, batch))
+
+    def _publish(self, publisher: BroadcastStateMachine, index: int, batch: EntryBatch | None) -> None:
+        if batch is not None and index >= self._first_published_index:
+            publisher.apply_entries(batch.slice(self._first_published_index, index), self._engine.raft.current_term)
+        publisher.skip(index)
 
     def on_message(self, route: Route, message_type: bytes) -> bool:
         if message_type == PEER_STATUS:

@@ -14,6 +14,7 @@ import stat
 import threading
 import time
 from collections import deque
+from collections.abc import Callable
 from typing import Any
 
 import zmq
@@ -90,6 +91,8 @@ class Access:
         self.roles: dict[str, tuple[KeyRole, str]] = {}
         #: The ids of the members and learners, by public key.
         self.peer_ids: dict[str, str] = {}
+        #: Called in any thread after `roles` was replaced.
+        self.on_change: Callable[[], None] = lambda: None
         self._lock = threading.Lock()
         self._authorized: dict[str, tuple[KeyRole, str]] | None = None
         # The file version that was last loaded.
@@ -109,6 +112,7 @@ class Access:
             learners = dict.fromkeys(self.keys.learners, (KeyRole.WRITER, ""))
             if (roles := {**learners, **(self._authorized or {}), **members, **self._plain}) != self.roles:
                 self.roles = roles
+                self.on_change()
 
     def refresh(self) -> None:
         """Reload the authorized keys file if it has changed. Call this every second, from a single thread.

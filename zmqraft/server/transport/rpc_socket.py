@@ -198,9 +198,18 @@ class ZmqRpcSocket(Connection):
         """Return the received messages, each as a list of frames, without blocking."""
         messages = [] if self.socket is None else receive_messages(self.socket, _RECEIVE_MAX)
         if messages:
-            self._unanswered_since = math.inf
-            self._reported.clear()
+            self.record_response()
         return messages
+
+    def record_response(self) -> None:
+        """Record that the other peer has responded."""
+        self._unanswered_since = math.inf
+        self._reported.clear()
+
+    @property
+    def can_send(self) -> bool:
+        """Whether a message may go directly to the socket, because it is connected and nothing is queued."""
+        return self._connected_socket is not None and not self._pending
 
     def reset(self, now: float) -> None:
         """Drop unsent messages and reconnect with a new socket. Call `maintain` next.

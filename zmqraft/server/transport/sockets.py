@@ -8,7 +8,6 @@ import itertools
 import logging
 import math
 import os
-import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -18,11 +17,13 @@ import zmq
 
 from zmqraft.core.raft import Role
 from zmqraft.protocol.connections import source_of
-from zmqraft.protocol.keys import ANONYMOUS
+from zmqraft.protocol.keys import ANONYMOUS, Caller, KeyRole
 from zmqraft.protocol.outgoing import DEAD_CONNECTION_TIMEOUTS, set_options
 from zmqraft.protocol.url import is_loopback
 from zmqraft.server.engine.engine import Engine
 from zmqraft.server.engine.peers.outbound import LinkAction
+from zmqraft.server.engine.peers.remote_peer import Message
+from zmqraft.server.engine.queues import Wakeup
 from zmqraft.server.transport import connection_limits as limits
 from zmqraft.server.transport.auth import Access, ZapAuthenticator
 from zmqraft.server.transport.binding import bind
@@ -37,8 +38,6 @@ _MALFORMED_MAX = 16
 #: Maximum number of replies queued for a slow client. Further replies are dropped, and the client retries.
 _ROUTER_SNDHWM = 16384
 _POLL_MS_MAX = 60_000
-#: Bytes written to the wake-up pipe, depending on whether a full iteration is required.
-_ITERATE, _CALLBACKS_ONLY = b"\1", b"\0"
 #: Seconds between checks of the limits on connections and unread replies.
 _LIMITS_INTERVAL = 0.2
 #: Seconds between checks of the connection limit during a connection flood.
@@ -94,44 +93,45 @@ class IoThreads:
 class PeerSockets:
     """Owns the ROUTER socket and one link per remote peer, and passes incoming messages to the engine.
 
-    Only `wake` is thread-safe.
+    Only `wake` and `identify` are thread-safe.
 
     Args:
         engine: Receives the messages.
-        on_wake: Called by `receive` after a `wake`, with its ``iterate``. Returns whether a full iteration is required.
+        queues: Ends `receive`, or the wait of the commit loop.
+        on_wake: Called by `receive` after a `wake`.
         leader_count_max: The number of messages that a leader reads from the ROUTER per iteration.
     """
 
     router: zmq.Socket[bytes]
     io_threads: IoThreads
 
-    def __init__(self, engine: Engine, on_wake: Callable[[bool], bool], leader_count_max: int) -> None:
+    def __init__(self, engine: Engine, queues: Wakeup, on_wake: Callable[[], None], leader_count_max: int) -> None:
         self._settings = settings = engine.settings
         self._engine = engine
         self._on_wake = on_wake
         self._leader_count_max = leader_count_max
+        self._queues, self._wakeup = queues, Wakeup()
+        #: Makes `receive` call ``on_wake`` and return.
+        self.wake = self._wakeup.set
+        self._loop_io: Any = None
         # The roles by public key, or None if connections are not authenticated.
         self._access = None
         if settings.keys is not None:
             self._access = Access(settings.keys, allow_plaintext=settings.plain_url is not None)
         self.update_keys()
+        # Only now, because nothing would close these descriptors after an error above.
+        self._queues_fd, self._wakeup_fd = queues.fileno(), self._wakeup.fileno()
+        if self._access is not None:
+            # The commit loop has a copy of the roles, so it must leave.
+            self._access.on_change = self.wake
         self._message_size_max = settings.message_size_max
         #: Milliseconds that closing the ROUTER waits for unsent replies.
         self.linger_ms = 0
         self._authenticator: ZapAuthenticator | None = None
-        self._wake_reader, self._wake_writer = os.pipe()
-        os.set_blocking(self._wake_reader, False)
-        os.set_blocking(self._wake_writer, False)
-        self._wake_lock = threading.Lock()
-        self._is_closed = False
-        self._links: dict[str, ZmqRpcSocket] = {}
-        # The earliest deadline of any link.
-        self._next_link_deadline = math.inf
-        # Whether a link was replaced since the last `_maintain_links`.
-        self._has_lost_link = False
+        self.links: dict[str, ZmqRpcSocket] = {}
+        #: The earliest deadline of any link.
+        self.link_deadline = math.inf
         self._poller = zmq.Poller()
-        # Omits the links. Used until `FastPath.idle_until`.
-        self._idle_poller = zmq.Poller()
         # Set when memory use has grown, possibly because a client is sending an oversized message.
         self._must_check_sizes = False
         self._is_flooded = False
@@ -149,7 +149,7 @@ class PeerSockets:
         self.router = router = self._context.socket(zmq.ROUTER)
         stack.callback(lambda: router.close(self.linger_ms))
         stack.callback(self._close_links)
-        # This limits the frame size. `Intake` limits the total message size.
+        # This limits the frame size. `RequestReader` limits the total message size.
         router.setsockopt(zmq.MAXMSGSIZE, self._message_size_max)
         router.sndhwm = _ROUTER_SNDHWM
         set_options(router, DEAD_CONNECTION_TIMEOUTS)
@@ -180,166 +180,177 @@ class PeerSockets:
                 settings.id,
                 plain_url,
             )
-        for poller in (self._poller, self._idle_poller):
-            poller.register(router, zmq.POLLIN)
-            poller.register(self._wake_reader, zmq.POLLIN)
+        for readable in (router, self._queues_fd, self._wakeup_fd):
+            self._poller.register(readable, zmq.POLLIN)
 
     def _close_links(self) -> None:
-        for link in self._links.values():
+        for link in self.links.values():
             link.close()
 
-    def wake(self, iterate: bool = True) -> None:
-        """Interrupt `receive`, which passes ``iterate`` to ``on_wake``."""
-        # Hold the lock so that `close` cannot close the descriptor during the write. BlockingIOError means that the
-        # pipe is full, so a wake-up is already pending.
-        with self._wake_lock, contextlib.suppress(BlockingIOError):
-            if not self._is_closed:
-                os.write(self._wake_writer, _ITERATE if iterate else _CALLBACKS_ONLY)
-
     def close(self) -> None:
-        """Close the wake-up pipe. Later calls to `wake` do nothing."""
-        with self._wake_lock:
-            self._is_closed = True
-            os.close(self._wake_writer)
-            os.close(self._wake_reader)
+        """Close the descriptors of the wake-ups. Later calls to `wake` do nothing."""
+        self._wakeup.close()
+        self._queues.close()
+
+    # --- the commit loop --------------------------------------------------------------------------------------------
+
+    def loop_io(self) -> object:
+        """Return the compiled `SocketIo`, through which the commit loop uses these sockets."""
+        from zmqraft._speedups.loop_io import SocketIo
+
+        self._loop_io = SocketIo(self, self._queues, self._wakeup)
+        return self._loop_io
+
+    @property
+    def is_steady(self) -> bool:
+        """Whether messages need no other checks than those of the commit loop."""
+        return not self._must_check_sizes and max(self._engine.malformed.values(), default=0) < _MALFORMED_MAX
+
+    @property
+    def request_count_max(self) -> int:
+        """The number of messages that one iteration reads from the ROUTER."""
+        return self._leader_count_max if self._engine.raft.is_leader else _DRAIN_MAX
+
+    @property
+    def roles(self) -> dict[str, tuple[KeyRole, str]] | None:
+        """`Access.roles`, or None if connections have no keys."""
+        return None if self._access is None else self._access.roles
+
+    def identify(self, key: str) -> Caller | None:
+        """See `Platform.identify`."""
+        return ANONYMOUS if self._access is None else self._access.identify(key)
 
     # --- receiving --------------------------------------------------------------------------------------------------
 
-    def receive(self, deadline: float) -> bool:
-        """Poll until ``deadline`` and pass messages to the engine. Return whether a full iteration is required."""
-        engine, has_work, started_at = self._engine, False, time.monotonic()
-        poller, idle_until = self._poller, engine.fast_path.idle_until(started_at)
-        if is_idle := idle_until > started_at:
-            poller, deadline = self._idle_poller, min(deadline, idle_until)
-        if self._next_link_deadline < deadline:
-            deadline = self._next_link_deadline
+    def receive(self, deadline: float) -> None:
+        """Poll until ``deadline`` and pass messages to the engine."""
+        engine, io, started_at = self._engine, self._loop_io, time.monotonic()
+        deadline = min(deadline, self.link_deadline)
+        if io is not None and io.has_left:
+            # The commit loop has already waited, and may have read a message that it could not handle.
+            deadline, reply = -math.inf, io.unhandled_reply
+            io.has_left, io.unhandled_reply = False, None
+            if reply is not None:
+                engine.receive_reply(reply[0], reply[1], started_at)
         wait_ms = min(math.ceil(max(deadline - started_at, 0.0) * 1000), _POLL_MS_MAX) if deadline > 0 else 0
-        readable = dict(poller.poll(wait_ms))
-        if self._wake_reader in readable:
-            with contextlib.suppress(BlockingIOError):
-                has_work = _ITERATE in os.read(self._wake_reader, 65536)
-            has_work = self._on_wake(has_work)
-        for peer_id, link in self._links.items():
-            if is_idle or link.socket in readable:
+        readable = dict(self._poller.poll(wait_ms))
+        if self._queues_fd in readable:
+            self._queues.clear()
+        if self._wakeup_fd in readable:
+            self._wakeup.clear()
+            self._on_wake()
+        for peer_id, link in self.links.items():
+            if link.socket in readable:
                 if link.has_pending and link.flush():
                     self._update_poll_events(link)
-                    has_work = True
                 for frames in link.receive():
-                    # Unpolled links: use the poll's start time, since the response may have arrived that early.
-                    now = started_at if is_idle else time.monotonic()
-                    has_work = engine.receive_reply(peer_id, frames, now) or has_work
+                    engine.receive_reply(peer_id, frames, time.monotonic())
             if link.monitor_fd in readable:
-                self._next_link_deadline = -math.inf
-        if self._next_link_deadline < math.inf and (now := time.monotonic()) >= self._next_link_deadline:
-            has_work = self._maintain_links(now, started_at) or has_work
-        return ((self.router in readable or self._must_check_sizes) and self._drain_router()) or has_work
+                self.link_deadline = -math.inf
+        if self.link_deadline < math.inf and (now := time.monotonic()) >= self.link_deadline:
+            self._maintain_links(now, started_at)
+        if self.router in readable or self._must_check_sizes or engine.clients.reader.held_count:
+            self._drain_router()
 
-    def _drain_router(self) -> bool:
-        """Pass the ROUTER's messages to the engine. Return whether a full iteration is required."""
+    def _drain_router(self) -> None:
+        """Pass the ROUTER's messages to the engine."""
         engine, access, malformed = self._engine, self._access, self._engine.malformed
-        allows, has_work = None if access is None else access.allows, False
-        count_max = self._leader_count_max if engine.raft.is_leader else _DRAIN_MAX
+        allows = None if access is None else access.allows
         while True:
-            now, wall_seconds = time.monotonic(), time.time()
-            intake, waiting_count = engine.open_intake(now, wall_seconds), engine.waiting_count
-            requests = intake.drain(self.router, count_max, self._message_size_max, allows)
-            # The intake consumes most updates without returning them.
-            has_work = has_work or engine.waiting_count != waiting_count
-            for identity, descriptor in intake.new_connections:
+            reader = engine.open_reader(now := time.monotonic(), time.time())
+            requests = reader.drain(self.router, self.request_count_max, self._message_size_max, allows)
+            for identity, descriptor in reader.new_connections:
                 limits.mark_authenticated(descriptor, identity)
             if self._must_check_sizes and not cast(int, self.router.getsockopt(zmq.EVENTS)) & zmq.POLLIN:
                 self._must_check_sizes = False
                 limits.disconnect_oversized(engine.dropped)
-                intake.forget_connections()
-            callers = _ALL_ANONYMOUS if access is None else map(access.identify, intake.sender_keys)
+                reader.forget_connections()
+            callers = _ALL_ANONYMOUS if access is None else map(access.identify, reader.sender_keys)
             for (frames, entries), caller in zip(requests, callers, strict=False):
                 if malformed and malformed[frames[0]] >= _MALFORMED_MAX:
                     engine.dropped["flood"] += 1
                     continue
-                has_work = engine.receive_request(frames, entries, now, caller) or has_work
+                engine.receive_request(frames, entries, now, caller)
                 if malformed and malformed[frames[0]] >= _MALFORMED_MAX:
                     # Forcing a reconnect throttles the sender.
                     limits.disconnect_client(frames[0])
             if access is not None:
-                for key, count, frames in intake.denied:
-                    has_work = True
+                for key, count, frames in reader.denied:
                     engine.deny(frames, access.explain(key, frames[2], count))
-            if intake.flood_count:
-                engine.dropped["flood"] += intake.flood_count
-                if not limits.is_authenticated(intake.flood_source):
-                    limits.disconnect(intake.flood_source)
-            if not intake.is_skipping:
-                return has_work
+            if reader.flood_count:
+                engine.dropped["flood"] += reader.flood_count
+                if not limits.is_authenticated(reader.flood_source):
+                    limits.disconnect(reader.flood_source)
+            if not reader.is_skipping:
+                return
             # No legitimate message has this many frames.
             limits.disconnect(source_of(self.router.recv(copy=False)))
             # A follower keeps reading: the leader's heartbeats are queued behind this message, so an iteration now
             # could start an election. A leader must return to send its own heartbeats.
             if engine.raft.is_leader:
-                return True
+                return
 
     # --- links ------------------------------------------------------------------------------------------------------
 
     def send(self, actions: list[LinkAction]) -> None:
         """Send messages to other peers, and reset links."""
         for action in actions:
-            link = self._links.get(action.peer_id)
+            link = self.links.get(action.peer_id)
             if link is None:
                 continue
             if action.message is None:
                 link.reset(time.monotonic())
-                self._next_link_deadline = -math.inf
-            elif not link.send(*action.message, keep=action.keep) and link.has_pending:
-                self._update_poll_events(link)
+                self.link_deadline = -math.inf
+            else:
+                self.send_to(link, action.message, action.keep)
+
+    def send_to(self, link: ZmqRpcSocket, message: Message, keep: bool) -> None:
+        """Send a message on a link. With ``keep``, queue it until the link is writable."""
+        if not link.send(*message, keep=keep) and link.has_pending:
+            self._update_poll_events(link)
 
     def update_links(self) -> None:
         """Open and close links, so that there is one for each of `Engine.link_urls`."""
         engine = self._engine
         urls, is_learner = self._settings.link_urls(engine.link_urls), engine.raft.role is Role.LEARNER
-        for peer_id, link in list(self._links.items()):
+        for peer_id, link in list(self.links.items()):
             if (urls.get(peer_id), is_learner) != (link.url, link.is_learner):
                 link.close()
-                del self._links[peer_id]
+                del self.links[peer_id]
                 if peer_id in urls:
                     engine.link_lost(peer_id, time.monotonic())
-                    self._has_lost_link = True
         for peer_id, url in urls.items():
-            if peer_id not in self._links:
+            if peer_id not in self.links:
                 routing_id, keys = functools.partial(engine.routing_id, peer_id), self._settings.keys
-                self._links[peer_id] = ZmqRpcSocket(
+                self.links[peer_id] = ZmqRpcSocket(
                     self._context, url, routing_id=routing_id, keys=keys, is_learner=is_learner, watcher=self
                 )
-                self._next_link_deadline = -math.inf
+                self.link_deadline = -math.inf
 
-    def _maintain_links(self, now: float, polled_at: float) -> bool:
-        """Advance connection attempts and handle socket events. Return whether a link was lost."""
-        has_lost, self._has_lost_link = self._has_lost_link, False
-        for peer_id, link in self._links.items():
+    def _maintain_links(self, now: float, polled_at: float) -> None:
+        """Advance connection attempts and handle socket events."""
+        for peer_id, link in self.links.items():
             if (responses := link.maintain(now)) is not None:
                 for frames in responses:
                     self._engine.receive_reply(peer_id, frames, polled_at)
                 self._engine.link_lost(peer_id, now)
-                has_lost = True
             elif link.has_pending:
                 link.flush()
                 self._update_poll_events(link)
             if link.take_refusal():
                 self._engine.peer_down(peer_id, now)
-                has_lost = True
-        self._next_link_deadline = min((link.deadline for link in self._links.values()), default=math.inf)
-        return has_lost
+        self.link_deadline = min((link.deadline for link in self.links.values()), default=math.inf)
 
     def watch(self, socket: zmq.Socket[bytes], monitor_fd: int) -> None:
         """Start polling the socket of a link."""
         self._poller.register(socket, zmq.POLLIN)
         # Polling the monitor's descriptor costs no extra system call, unlike polling the monitor socket.
         self._poller.register(monitor_fd, zmq.POLLIN)
-        self._idle_poller.register(monitor_fd, zmq.POLLIN)
 
     def unwatch(self, socket: zmq.Socket[bytes], monitor_fd: int) -> None:
         """Stop polling the socket of a link."""
         self._poller.unregister(socket)
         self._poller.unregister(monitor_fd)
-        self._idle_poller.unregister(monitor_fd)
 
     def _update_poll_events(self, link: ZmqRpcSocket) -> None:
         self._poller.register(link.socket, zmq.POLLIN | zmq.POLLOUT if link.has_pending else zmq.POLLIN)
@@ -349,7 +360,7 @@ class PeerSockets:
     def _on_memory_growth(self) -> None:
         """Schedule a check for oversized messages. Called in the memory watchdog's thread."""
         self._must_check_sizes = True
-        self.wake(iterate=False)
+        self.wake()
 
     def update_keys(self) -> None:
         """Accept the keys of all members, and this peer's own key unless the cluster has replaced it."""
@@ -400,5 +411,5 @@ class PeerSockets:
         return {
             "authorizedKeys": None if self._access is None else self._access.digest(),
             "connections": self._connections,
-            "links": {peer_id: link.status(now) for peer_id, link in self._links.items()},
+            "links": {peer_id: link.status(now) for peer_id, link in self.links.items()},
         }

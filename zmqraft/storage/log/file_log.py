@@ -45,11 +45,11 @@ from zmqraft.errors import ConfigurationError, StorageError
 from zmqraft.protocol import EntryBatch
 from zmqraft.storage.fs.data_directory import DiskSpace
 from zmqraft.storage.fs.failure import wrap_os_errors
-from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM, FileSystem
+from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM, FileSystem, OsFileSystem
 from zmqraft.storage.fs.rotation import rotated_paths, try_remove
 from zmqraft.storage.log.checksum_segment import MARK_DURABLE, MARK_NONE, MARK_SYNCING
 from zmqraft.storage.log.directory import LogDirectory
-from zmqraft.storage.log.index_file import IndexFile
+from zmqraft.storage.log.index_file import TABLE_OFFSET, IndexFile
 from zmqraft.storage.log.indexed_log import IndexedLog, ReceiverBase
 from zmqraft.storage.log.opening import LogContents, capacity_at, discard_log, log_capacity, open_log
 from zmqraft.storage.log.snapshots import LogSnapshots, as_snapshot_file
@@ -77,6 +77,29 @@ class _Limits(NamedTuple):
     open_files_max: int
     tail_cache_size_max: int
     allocation_size: int
+
+
+class LogTail(NamedTuple):
+    """The end of a log, as the commit loop needs it to append to the newest file. Sizes and offsets are in bytes."""
+
+    batches: list[EntryBatch]
+    file: IndexFile
+    #: The file's descriptor if it belongs to the operating system, or else -1.
+    descriptor: int
+    data_offset: int
+    checksums_offset: int
+    table_offset: int
+    entry_count: int
+    capacity: int
+    data_size: int
+    #: The data that the file can hold without further allocation.
+    data_size_max: int
+    #: The inputs of `FileLog.needs_preallocation`. From ``spare_count`` entries on, the next file is needed.
+    allocated: int
+    allocation_size: int
+    spare_count: int
+    is_dirty: bool
+    is_syncing: bool
 
 
 class FileLog(IndexedLog):
@@ -232,13 +255,60 @@ class FileLog(IndexedLog):
         # `append` and `sync` inline `writing`, to keep its call overhead off the write path.
         try:
             self._write(batch)
-            self._indexes.add(batch, runs)
-            self._tail.append(batch)
+            self._add(batch, runs)
         except BaseException as error:
             self.write_failed(f"append entries {batch.first_index} to {batch.last_index}", error)
             raise
+
+    def _add(self, batch: EntryBatch, runs: list[tuple[int, int]]) -> None:
+        """Make written entries readable."""
+        self._indexes.add(batch, runs)
+        self._tail.append(batch)
         # Updated last, so that readers never see a partial append.
         self._last_index = batch.last_index
+
+    def open_tail(self, first: int, size_max: int) -> LogTail | None:
+        """Let the commit loop append, until the next call of a method other than `adopt` and `adopt_sync`.
+
+        Returns:
+            None if the entries from ``first`` on are not cached or exceed ``size_max`` bytes, or if the log needs more
+            than plain appends. A subclass that overrides `append` or `sync` always does.
+        """
+        file, limits, spare = self._files[-1], self._limits, self._spare
+        batches = [] if first > self._last_index else self._tail.suffix(first, size_max)
+        is_plain = type(self).append is FileLog.append and type(self).sync is FileLog.sync
+        if batches is None or not is_plain or self.failure is not None or not file.has_checksums or file.allocated < 0:
+            return None
+        allocated = min(file.allocated if limits.allocation_size else 1 << 40, 1 << 40)
+        has_spare = spare is not None and spare.first_index == file.next_file_index
+        return LogTail(
+            batches,
+            file,
+            file.handle if type(self._directory.fs) is OsFileSystem else -1,
+            file.data_offset,
+            file.checksums_offset,
+            TABLE_OFFSET,
+            file.count,
+            file.capacity,
+            file.data_size,
+            min(limits.data_size_max - 1, allocated),
+            allocated,
+            limits.allocation_size,
+            file.capacity + 1 if has_spare else file.capacity // 2 + 1,
+            self._dirty,
+            self._syncing.locked(),
+        )
+
+    def adopt(self, batch: EntryBatch, write_count: int) -> None:
+        """Add entries that the commit loop has written to the file from `open_tail`, in ``write_count`` batches."""
+        runs = self._check_append(batch)
+        self._files[-1].adopt(batch)
+        self._batch_count += write_count
+        self._add(batch, runs)
+
+    def adopt_sync(self, is_synced: bool) -> None:
+        """Record whether a sync covers all that the commit loop has written."""
+        self._dirty = not is_synced
 
     def _check_entry_sizes(self, batch: EntryBatch) -> None:
         start, size_max = 0, self._limits.data_size_max

@@ -136,12 +136,12 @@ class IndexFile:
         self.capacity: int = capacity
         self.data_offset = segments[_ITMZ].offset
         self.meta = read_meta(fs, handle, segments)
-        # File offset of the checksums, or 0 if the file has none.
-        self._checksums_offset = 0
+        #: File offset of the checksums, or 0 if the file has none.
+        self.checksums_offset = 0
         self.record: Record | None = None
         checksums = segments.get(CRCS)
         if checksums is not None and checksums.length == RECORD_SIZE + _FIELD_SIZE * capacity:
-            self._checksums_offset = checksums.offset + RECORD_SIZE
+            self.checksums_offset = checksums.offset + RECORD_SIZE
             self.record = decode_record(fs.pread(handle, RECORD_SIZE, checksums.offset))
         self.allocated = _UNBOUNDED
         self.count = 0
@@ -264,7 +264,7 @@ class IndexFile:
     @property
     def has_checksums(self) -> bool:
         """Whether the file stores checksums of its entries."""
-        return self._checksums_offset > 0
+        return self.checksums_offset > 0
 
     @property
     def may_be_torn(self) -> bool:
@@ -308,7 +308,7 @@ class IndexFile:
     def metadata_ranges(self, index: int) -> tuple[range, range]:
         """Return the byte ranges in the file that hold the end offset and the checksum of entry ``index``."""
         position = _FIELD_SIZE * (index - self.first_index)
-        offset, checksum = TABLE_OFFSET + position, self._checksums_offset + position
+        offset, checksum = TABLE_OFFSET + position, self.checksums_offset + position
         return range(offset, offset + _FIELD_SIZE), range(checksum, checksum + _FIELD_SIZE)
 
     def file_size(self) -> int:
@@ -448,12 +448,12 @@ class IndexFile:
 
     def checksums(self, low: int, high: int) -> array[int]:
         """Read the stored checksums at the positions ``low`` to ``high`` (exclusive)."""
-        data = self._fs.pread(self.handle, _FIELD_SIZE * (high - low), self._checksums_offset + _FIELD_SIZE * low)
+        data = self._fs.pread(self.handle, _FIELD_SIZE * (high - low), self.checksums_offset + _FIELD_SIZE * low)
         return table_of(data)
 
     def checksum_error(self, position: int) -> CorruptionError:
         """Build the error for a checksum mismatch in the entry at ``position``."""
-        problem = f" does not match its checksum, stored at {self._checksums_offset + _FIELD_SIZE * position}"
+        problem = f" does not match its checksum, stored at {self.checksums_offset + _FIELD_SIZE * position}"
         return self.entry_error(self.first_index + position, problem)
 
     def entry_error(self, index: int, problem: str) -> CorruptionError:
@@ -517,27 +517,35 @@ class IndexFile:
             batch: At least one entry. All entries must fit in the file.
             mark: The sync mark of the first entry; see ``checksum_segment``.
         """
-        ends, count, data_size, handle = self.ends, self.count, self.data_size, self.handle
+        count, data_size, handle = len(self.ends), self.data_size, self.handle
         table = table_bytes(batch, data_size)
         pwrite = self._fs.pwrite
         pwrite(handle, batch.data, self.data_offset + data_size)
-        if self._checksums_offset:
-            pwrite(handle, checksum_bytes(batch, data_size, mark), self._checksums_offset + _FIELD_SIZE * count)
+        if self.checksums_offset:
+            pwrite(handle, checksum_bytes(batch, data_size, mark), self.checksums_offset + _FIELD_SIZE * count)
         pwrite(handle, table, TABLE_OFFSET + _FIELD_SIZE * count)
-        ends += table_of(table)
-        self.count = count + len(batch)
-        self.data_size = data_size + batch.size
+        self.adopt(batch)
+
+    def write_at(self, data: bytes, offset: int) -> None:
+        """Write bytes for the commit loop, which later passes its entries to `adopt`."""
+        self._fs.pwrite(self.handle, data, offset)
+
+    def adopt(self, batch: EntryBatch) -> None:
+        """Count entries that were written after the last one."""
+        self.ends.extend(table_of(table_bytes(batch, self.data_size)))
+        self.count += len(batch)
+        self.data_size += batch.size
 
     def begin(self) -> None:
         """Prepare an existing file for appending: clear everything after the last entry, and sync."""
         if self.leftover_count or self.unordered_end is not None:
             self._zero_table(self.count, self.capacity)
-        if self._checksums_offset:
+        if self.checksums_offset:
             self._clear_tail()
         self._rewrite()
         self._fs.fdatasync(self.handle)
         self.leftover_count, self.unordered_end = 0, None
-        if self._checksums_offset:
+        if self.checksums_offset:
             # Written after the sync, because the record asserts that the entries are durable.
             self._write_record(Record(FileState.OPEN, self.count, self.data_size))
             self._fs.fdatasync(self.handle)
@@ -554,7 +562,7 @@ class IndexFile:
 
     def finish(self) -> None:
         """Durably mark the file as closed and release its preallocated space. All entries must be synced."""
-        if self._checksums_offset and (self.may_be_torn or self.modified_by_zmq_raft):
+        if self.checksums_offset and (self.may_be_torn or self.modified_by_zmq_raft):
             self._clear_tail()
             self._write_record(Record(FileState.CLOSED, self.count, self.data_size))
             self._fs.fdatasync(self.handle)
@@ -566,7 +574,7 @@ class IndexFile:
         """
         if count < self.count:
             # Entries from zmq-raft do not match the stored checksums, so the record must not claim them.
-            has_record = self._checksums_offset > 0 and not self.modified_by_zmq_raft
+            has_record = self.checksums_offset > 0 and not self.modified_by_zmq_raft
             if has_record:
                 self._write_record(Record(FileState.TRUNCATING, count, self.ends[count - 1] if count else 0))
                 self._fs.fdatasync(self.handle)
@@ -586,7 +594,7 @@ class IndexFile:
     def store_checksums(self, checksums: Mapping[int, bytes]) -> None:
         """Durably store ``checksums``, which are runs keyed by the position of each run's first entry."""
         for position, data in checksums.items():
-            self._fs.pwrite(self.handle, data, self._checksums_offset + _FIELD_SIZE * position)
+            self._fs.pwrite(self.handle, data, self.checksums_offset + _FIELD_SIZE * position)
         self._fs.fdatasync(self.handle)
 
     def restore(self, position: int, end: int, data: bytes | memoryview) -> None:
@@ -620,7 +628,7 @@ class IndexFile:
             raise self.table_error
 
     def _write_record(self, record: Record) -> None:
-        self._fs.pwrite(self.handle, record.encode(), self._checksums_offset - RECORD_SIZE)
+        self._fs.pwrite(self.handle, record.encode(), self.checksums_offset - RECORD_SIZE)
         self.record = record
 
     def _clear_tail(self) -> None:
@@ -639,7 +647,7 @@ class IndexFile:
         self.allocated = self.data_size
 
     def _zero_checksums(self, first: int, stop: int) -> None:
-        self._fs.pwrite(self.handle, bytes(_FIELD_SIZE * (stop - first)), self._checksums_offset + _FIELD_SIZE * first)
+        self._fs.pwrite(self.handle, bytes(_FIELD_SIZE * (stop - first)), self.checksums_offset + _FIELD_SIZE * first)
 
     def _zero_table(self, first: int, stop: int) -> None:
         self._fs.pwrite(self.handle, bytes(_FIELD_SIZE * (stop - first)), TABLE_OFFSET + _FIELD_SIZE * first)

@@ -46,6 +46,17 @@ class TailCache:
             if batch.first_index <= index:
                 self.append(batch.slice(batch.first_index, index))
 
+    def suffix(self, first: int, size_max: int) -> list[EntryBatch] | None:
+        """Return all entries from ``first`` on, or None if some were evicted or they exceed ``size_max`` bytes."""
+        batches = []
+        for batch in reversed(self._batches):
+            batches.append(batch.slice(first, batch.last_index))
+            if (size_max := size_max - batches[-1].size) < 0:
+                break
+            if batch.first_index <= first:
+                return batches[::-1]
+        return None
+
     def read(self, first: int, last: int, size_max: int) -> EntryBatch | None:
         """Read entries from ``first``, which must not be after the last entry, up to ``last``.
 

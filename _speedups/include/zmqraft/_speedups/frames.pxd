@@ -1,7 +1,8 @@
 # The layout of log entries, the kinds of frames (docs/protocol.md, "Frames"), and functions for other compiled modules.
 
-from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from libc.stdint cimport int64_t, uint8_t, uint64_t
+from libc.string cimport memcmp
 
 cdef enum:
     REQUEST_ID_SIZE = 12
@@ -26,16 +27,36 @@ cdef enum Kind:
 cdef uint64_t load_uint(const uint8_t *source, Py_ssize_t size) noexcept nogil
 cdef void store_uint(uint8_t *target, uint64_t value, Py_ssize_t size) noexcept nogil
 
-cdef inline bint is_secret(bytes secret, const uint8_t *given, Py_ssize_t size) noexcept:
+# The bytes of a frame, which belong to someone else.
+cdef struct Span:
+    const uint8_t *start
+    Py_ssize_t size
+
+cdef inline Span span_of(bytes data) except *:
+    if data is None:
+        raise TypeError("expected bytes, not None")
+    return Span(<uint8_t *> PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data))
+
+cdef inline bytes bytes_of(Span span):
+    return PyBytes_FromStringAndSize(<const char *> span.start, span.size)
+
+cdef inline bint is_equal(Span first, Span second) noexcept nogil:
+    return first.size == second.size and (first.size == 0 or memcmp(first.start, second.start, first.size) == 0)
+
+cdef inline bint is_secret(Span secret, Span given) noexcept nogil:
     """Compare a received secret with the expected one in constant time."""
-    cdef const uint8_t *own = <uint8_t *> PyBytes_AS_STRING(secret)
     cdef uint8_t difference = 0
     cdef Py_ssize_t position
-    if size != PyBytes_GET_SIZE(secret):
+    if given.size != secret.size:
         return False
-    for position in range(size):
-        difference |= own[position] ^ given[position]
+    for position in range(secret.size):
+        difference |= secret.start[position] ^ given.start[position]
     return difference == 0
+
+cdef inline Py_ssize_t table_item(Span table, Py_ssize_t position) noexcept nogil:
+    """Return an end offset from the table of packed entries."""
+    cdef const uint8_t *item = table.start + 4 * position
+    return item[0] | <Py_ssize_t> item[1] << 8 | <Py_ssize_t> item[2] << 16 | <Py_ssize_t> item[3] << 24
 
 # Raises RemoteProtocolError unless `header` is the header of a valid log entry of that size.
 cdef int check_header(const uint8_t *header, Py_ssize_t size) except -1

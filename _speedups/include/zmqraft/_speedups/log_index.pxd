@@ -47,6 +47,9 @@ cdef EntryBatch new_batch(
     long long first_index, const unsigned char *start, const uint64_t *offsets, Py_ssize_t count, object owner
 )
 
+# Returns a batch with its own copy of `count` entries, which are laid out as in an EntryBatch.
+cdef EntryBatch copy_batch(long long first_index, const unsigned char *start, const uint64_t *offsets, Py_ssize_t count)
+
 cdef class BatchBuilder:
     cdef unsigned char *data
     cdef Py_ssize_t data_capacity
@@ -57,17 +60,19 @@ cdef class BatchBuilder:
 
     cdef str term_goes_back(self, term)
 
-    cdef Py_ssize_t used(self) noexcept
+    cdef Py_ssize_t used(self) noexcept nogil
     # Reserves space for an entry of that size, and returns where to write it. The entry counts after `commit`. Raises
     # MemoryError.
-    cdef unsigned char *reserve(self, Py_ssize_t size) except NULL
-    cdef void commit(self, Py_ssize_t size, uint64_t term) noexcept
+    cdef unsigned char *reserve(self, Py_ssize_t size) except NULL nogil
+    cdef void commit(self, Py_ssize_t size, uint64_t term) noexcept nogil
     # Adds an entry. If it is invalid, raises LocalProtocolError and adds nothing. `request_id` has 12 bytes.
     cdef int add(
         self, const unsigned char *request_id, unsigned char type, uint64_t term, const unsigned char *data,
         Py_ssize_t size
-    ) except -1
+    ) except -1 nogil
     # Adds an entry, or returns its EntryFault. Raises MemoryError.
-    cdef int add_frame(self, const unsigned char *frame, Py_ssize_t size) except -1
+    cdef int add_frame(self, const unsigned char *frame, Py_ssize_t size) except -1 nogil
+    # Adds `count` valid entries, which are laid out as in an EntryBatch. Raises MemoryError.
+    cdef int extend(self, const unsigned char *start, const uint64_t *offsets, Py_ssize_t count) except -1 nogil
     # Returns the batch, like `finish`. `first_index` must be from 0 to INTEGER_MAX + 1.
     cdef EntryBatch take(self, long long first_index)

@@ -34,23 +34,23 @@ cdef class RequestIndex:
     cdef RequestIndex ahead
 
     # Prefetches the slot of a 12-byte id. A large table exceeds the CPU cache, so misses would dominate the cost.
-    cdef void prefetch(self, const unsigned char *request_id) noexcept
+    cdef void prefetch(self, const unsigned char *request_id) noexcept nogil
     # Returns the index of the first entry with this id (12 bytes), or 0.
-    cdef long long find_c(self, const unsigned char *request_id) noexcept
+    cdef long long find_c(self, const unsigned char *request_id) noexcept nogil
     # Indexes an id, whose log index must exceed all others. Returns 1, or 0 for a duplicate or all-zero id. Raises
     # MemoryError.
-    cdef int insert_c(self, const unsigned char *request_id, long long index) except -1
+    cdef int insert_c(self, const unsigned char *request_id, long long index) except -1 nogil
 
     cdef Range recent_seconds(self) noexcept
     cdef int forget(self) except -1
     cdef uint64_t last_index(self) noexcept
     cdef uint64_t first_above(self, int64_t index) noexcept
-    cdef Record *record(self, uint64_t sequence) noexcept
-    cdef uint64_t sequence_of(self, uint32_t tag) noexcept
-    cdef uint64_t *slot_of(self, const unsigned char *request_id, uint32_t hash) noexcept
-    cdef int reserve(self) except -1
-    cdef int resize(self, uint64_t slot_count) noexcept
-    cdef int add_block(self) except -1
+    cdef Record *record(self, uint64_t sequence) noexcept nogil
+    cdef uint64_t sequence_of(self, uint32_t tag) noexcept nogil
+    cdef uint64_t *slot_of(self, const unsigned char *request_id, uint32_t hash) noexcept nogil
+    cdef int reserve(self) except -1 nogil
+    cdef int resize(self, uint64_t slot_count) noexcept nogil
+    cdef int add_block(self) except -1 nogil
     cdef void remove_slot(self, const unsigned char *request_id) noexcept
     cdef void forget_first(self) noexcept
     cdef void forget_last(self) noexcept

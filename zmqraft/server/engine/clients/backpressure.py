@@ -20,8 +20,9 @@ if TYPE_CHECKING:
 CLIENT_SIZE_MAX = 16 * 1024 * 1024
 #: Maximum bytes of unread replies for all clients. It scales with the maximum entry size.
 TOTAL_SIZE_MAX = 48 * 1024 * 1024
-#: Minimum size of a counted reply, in bytes. The high-water mark is a sufficient bound for smaller replies.
-_COUNTED_SIZE_MIN = 512
+#: Minimum size of a counted reply, in bytes. The high-water mark is a sufficient bound for smaller replies, which
+#: the commit loop may therefore send.
+COUNTED_SIZE_MIN = 2048
 #: Bytes sent between tracked messages. Tracking a message costs about 30 µs.
 _TRACK_INTERVAL_SIZE = 512 * 1024
 #: Maximum number of clients before clients with no tracked messages are evicted.
@@ -76,7 +77,7 @@ class UnreadReplies:
 
     def add_sent(self, identity: bytes, size: int) -> bool:
         """Count a reply that is about to be sent. If this returns True, pass its tracker to `track`."""
-        if size < _COUNTED_SIZE_MIN:
+        if size < COUNTED_SIZE_MIN:
             return False
         backlog = self._backlogs.get(identity)
         if backlog is None:
@@ -104,9 +105,16 @@ class UnreadReplies:
         return size < CLIENT_SIZE_MAX and not self.is_full
 
     @property
+    def is_low(self) -> bool:
+        """Whether every client certainly `has_capacity`."""
+        return not self._exceeds(CLIENT_SIZE_MAX - _TRACK_INTERVAL_SIZE) and not self.is_full
+
+    @property
     def is_full(self) -> bool:
         """Whether the total limit is reached, which blocks replies to all clients."""
-        size_max = self._total_factor * TOTAL_SIZE_MAX
+        return self._exceeds(self._total_factor * TOTAL_SIZE_MAX)
+
+    def _exceeds(self, size_max: int) -> bool:
         if self.pending_size + self._sent_size < size_max:
             return False
         if (now := time.monotonic()) >= self._polled_at + _POLL_INTERVAL:

@@ -9,7 +9,7 @@ from collections import Counter, deque
 class ClientQuotas:
     """Counts each client's pending requests that were accepted while the leader was overloaded.
 
-    Overload is rare. Nothing is counted otherwise, so the intake needs no per-client state.
+    Overload is rare. Nothing is counted otherwise, so the reader needs no per-client state.
     """
 
     def __init__(self) -> None:

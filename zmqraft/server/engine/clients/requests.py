@@ -21,10 +21,10 @@ from zmqraft.protocol import EntryBatch, EntryType, Protocols, request_id_second
 from zmqraft.protocol.packing import unpack
 from zmqraft.server.config.settings import Limits, Settings
 from zmqraft.server.engine.clients.backpressure import UnreadReplies
-from zmqraft.server.engine.clients.commit_loop import Intake, ReplyQueue, WaitingUpdates
 from zmqraft.server.engine.clients.config_updates import ConfigUpdates, check_request_id
 from zmqraft.server.engine.clients.entry_streams import EntryStreams
 from zmqraft.server.engine.clients.quotas import ClientQuotas
+from zmqraft.server.engine.clients.router import ReplyQueue, RequestReader, WaitingUpdates
 from zmqraft.server.engine.clients.wall_clock import WallClock
 from zmqraft.server.engine.peers.identities import Identities
 from zmqraft.server.engine.peers.snapshot_transfer import requests_up_to
@@ -115,8 +115,8 @@ class ClientRequests:
         self._streams = EntryStreams(log, settings, self.unread, dropped)
         self._waiting = WaitingUpdates()
         self._quotas = ClientQuotas()
-        #: The fast path for new updates. It sees every message before `handle` does; see `open_intake`.
-        self.intake = self._new_intake()
+        #: Collects new updates. It sees every message before `handle` does; see `open_reader`.
+        self.reader = self._new_reader()
         self.config_updates = ConfigUpdates(
             raft, self._find_request, self._check_time, self._reply, lambda: self.last_applied, zmq_raft_members
         )
@@ -126,12 +126,12 @@ class ClientRequests:
         self._read_quotas = ClientQuotas()
         # Rate limiting: the earliest time for the next warning of each kind.
         self._log_rejection_at = self._log_eviction_at = -math.inf
-        # Recent timestamps of request ids in the leader's log, at most one per iteration.
+        # Recent timestamps of request ids in the leader's log, at most one per batch.
         self._log_times: deque[int] = deque(maxlen=_LOG_TIMES_MAX)
         # Upper bound for request id timestamps, as an offset from the monotonic clock. Valid only in `_ceiling_term`.
         self._ceiling_offset, self._ceiling_term = 0.0, -1
-        # Scheduled "accepted" replies, in ascending order: (time, first index, last index).
-        self._accept: deque[tuple[float, int, int]] = deque()
+        #: Scheduled "accepted" replies, in ascending order: (time, first index, last index).
+        self.unapplied_batches: deque[tuple[float, int, int]] = deque()
         #: The rejection reason that clients receive for new updates, or None if the leader accepts updates.
         self.rejection_reason: str | None = None
         #: A description for clients of what blocks compaction, or None.
@@ -156,14 +156,14 @@ class ClientRequests:
             constants.SNAPSHOT_REQUESTS: self._snapshot_requests,
         }
 
-    def _new_intake(self) -> Intake:
+    def _new_reader(self) -> RequestReader:
         find_request = self._log.request_index.find
-        return Intake(self._settings.secret, self._settings.max_log_entry_data_size, self._waiting, find_request)
+        return RequestReader(self._settings.secret, self._settings.max_log_entry_data_size, self._waiting, find_request)
 
     def on_snapshot_installed(self) -> None:
         """Reject pending updates and switch to the new request index, after a snapshot has replaced the log."""
         self.reject_updates()
-        self.intake = self._new_intake()
+        self.reader = self._new_reader()
 
     def handle(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> bool:
         """Handle one message whose ``frames`` start with the type. Return False if it is not a client request.
@@ -222,7 +222,7 @@ class ClientRequests:
         last = self._find_request(ids[-1]) or 0
         if [*map(self._find_request, ids)] != [*range(last - len(ids) + 1, last + 1)]:
             self._reply(identity, message_id, Protocols.UPDATES.encode_response(False))
-        elif self.intake.find(ids[-1]):
+        elif self.reader.find(ids[-1]):
             self._waiting.add(last, identity, message_id, 0)
         else:
             self._await_entry(identity, message_id, last)
@@ -265,8 +265,8 @@ class ClientRequests:
             self._dropped[limit] += 1
         else:
             is_overloaded = self._is_overloaded
-            self.open_intake()
-            self.intake.add(identity, request_id, data)
+            self.open_reader()
+            self.reader.add(identity, request_id, data)
             if is_overloaded:
                 self._quotas.add(self._find_request(request_id) or 0, client, len(data))
 
@@ -274,11 +274,11 @@ class ClientRequests:
         """Add all payloads to the leader's current batch and return the last index, or add none and return None."""
         if self.rejection_reason is not None or self._reached_limit(LOCAL_IDENTITY) is not None:
             return None
-        self.open_intake()
+        self.open_reader()
         for payload in payloads:
             # The request index ignores this id, so it needs no clock, takes no memory, and delays no compaction.
-            self.intake.add(LOCAL_IDENTITY, constants.REQUEST_ID_NONE, payload)
-        return self.intake.find(constants.REQUEST_ID_NONE)
+            self.reader.add(LOCAL_IDENTITY, constants.REQUEST_ID_NONE, payload)
+        return self.reader.find(constants.REQUEST_ID_NONE)
 
     @property
     def waiting_count(self) -> int:
@@ -300,21 +300,21 @@ class ClientRequests:
         """Whether so many updates are uncommitted that per-client quotas apply."""
         return len(self._waiting) >= self._limits.overload_count_min or self._waiting.size >= UNCOMMITTED_SIZE_MAX // 2
 
-    def open_intake(self) -> None:
-        """Open the intake if this peer is the leader, otherwise close it. Call this before offering messages."""
+    def open_reader(self) -> None:
+        """Open the reader if this peer is the leader, otherwise close it. Call this before offering messages."""
         raft = self._raft
         if not raft.is_leader or self.is_holding:
-            self.intake.close()
+            self.reader.close()
             return
         if self._is_exclusive:
             # With these limits, the compiled module consumes no update from the socket.
             index = raft.log.last_index + 1
-            self.intake.open(raft.current_term, index, after_seconds=0, before_seconds=0, count_max=0, size_max=0)
+            self.reader.open(raft.current_term, index, after_seconds=0, before_seconds=0, count_max=0, size_max=0)
             return
         after_seconds, before_seconds = self._acceptable_times()
-        # The intake does not enforce quotas, so under overload it leaves updates to `_request_update`.
+        # The reader does not enforce quotas, so under overload it leaves updates to `_request_update`.
         count_max = min(self._limits.uncommitted_count_max, self._limits.overload_count_min) - len(self._waiting)
-        self.intake.open(
+        self.reader.open(
             raft.current_term,
             raft.log.last_index + 1,
             after_seconds=after_seconds,
@@ -325,7 +325,7 @@ class ClientRequests:
 
     def _find_request(self, request_id: bytes) -> int | None:
         """Return the index of the entry with this request id in the log or the current batch, or None if it is new."""
-        return self.intake.find(request_id) or self._log.find_request(request_id)
+        return self.reader.find(request_id) or self._log.find_request(request_id)
 
     def _check_time(self, request_id: bytes) -> bool:
         """Return whether the timestamp of a new request id is acceptable. Rejections are logged, rate-limited."""
@@ -386,10 +386,7 @@ class ClientRequests:
         margin = self._settings.request_id_ttl_accept_margin
         earliest, latest = self._clock.earliest, self._clock.latest
         if (newest := index.newest_seconds) is not None:
-            times = self._log_times
-            if not times or times[-1] != newest:
-                times.append(newest)
-            earliest, latest = min(earliest, *times), max(latest, *times)
+            earliest, latest = min(earliest, newest, *self._log_times), max(latest, newest, *self._log_times)
         now = self._clock.now
         if self._ceiling_term != self._raft.current_term:
             self._ceiling_offset, self._ceiling_term = latest - now, self._raft.current_term
@@ -416,23 +413,32 @@ class ClientRequests:
 
     def take_proposals(self, now: float) -> EntryBatch | None:
         """Return the updates since the last call as one batch, or None. They keep the term in which they arrived."""
-        batch = self.intake.take()
+        batch = self.reader.take()
         if batch is not None:
-            self._warn_early_eviction(now)
-            self._accept.append((now + ACCEPT_AFTER, batch.first_index, batch.last_index))
+            self.record_proposal(batch.first_index, batch.last_index, now)
         return batch
+
+    def record_proposal(self, first_index: int, last_index: int, now: float) -> None:
+        """Record a batch that is about to be appended to the log."""
+        self.unapplied_batches.append((now + ACCEPT_AFTER, first_index, last_index))
+        if (newest := self._log.request_index.newest_seconds) is not None:
+            self._warn_early_eviction(now)
+            if not self._log_times or self._log_times[-1] != newest:
+                self._log_times.append(newest)
 
     def on_apply(self, last_applied: int) -> None:
         """Acknowledge the updates up to ``last_applied``, which the state machine has applied."""
         first = self.last_applied + 1
+        if last_applied < first:
+            return
         self.last_applied = last_applied
         self._waiting.applied(first, last_applied, self.replies)
         self._quotas.release(last_applied)
 
     def on_leadership_lost(self) -> None:
         """Drop unproposed updates, and reject all pending requests, either now or at the end of a `hold`."""
-        self.intake.close()
-        self._accept.clear()
+        self.reader.close()
+        self.unapplied_batches.clear()
         self.rejection_reason = None
         # A quorum in a later term must not confirm these reads.
         while self._reads:
@@ -444,7 +450,7 @@ class ClientRequests:
 
     def hold(self) -> None:
         """Hold new requests until `release`, for a leadership transfer. Call `take_proposals` first."""
-        self.intake.close()
+        self.reader.close()
         self.is_holding = True
 
     def _hold_request(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> None:
@@ -595,14 +601,14 @@ class ClientRequests:
     # --- time -------------------------------------------------------------------------------------------------------
 
     @property
-    def has_reads(self) -> bool:
-        """Whether any linearizable reads await confirmation."""
-        return len(self._reads) > 0
+    def oldest_read(self) -> int:
+        """The sequence number of the oldest read that awaits confirmation, or 0."""
+        return self._reads[0][0] if self._reads else 0
 
     def tick(self, now: float) -> None:
         """Run the timers: send "accepted" for slow updates, serve reads, and resume or expire streams."""
-        while self._accept and self._accept[0][0] <= now:
-            _, first, last = self._accept.popleft()
+        while self.unapplied_batches and self.unapplied_batches[0][0] <= now:
+            _, first, last = self.unapplied_batches.popleft()
             self._waiting.accepted(max(first, self.last_applied + 1), last, self.replies)
         self.config_updates.tick(now)
         self.serve_reads()
@@ -612,7 +618,11 @@ class ClientRequests:
 
     def next_deadline(self) -> float:
         """Return when `tick` must be called."""
-        while self._accept and self._accept[0][2] <= self.last_applied:
-            self._accept.popleft()
-        accept_at = self._accept[0][0] if self._accept else math.inf
-        return min(accept_at, self.config_updates.deadline, self._streams.next_deadline())
+        while self.unapplied_batches and self.unapplied_batches[0][2] <= self.last_applied:
+            self.unapplied_batches.popleft()
+        return min(self.unapplied_batches[0][0] if self.unapplied_batches else math.inf, self.timer_deadline)
+
+    @property
+    def timer_deadline(self) -> float:
+        """`next_deadline` without the "accepted" replies, which the commit loop schedules itself."""
+        return min(self.config_updates.deadline, self._streams.next_deadline())

@@ -41,6 +41,11 @@ class WallClock:
         self.earliest, self.latest = sorted((wall_seconds, now + self._accepted_offset))
 
     @property
+    def offset(self) -> float | None:
+        """The Unix time minus the monotonic time, or None while that is in doubt."""
+        return self._accepted_offset if self._jumped_at is None else None
+
+    @property
     def persistent_jump(self) -> float:
         """The size of the jump in seconds if it has persisted long enough to be accepted, otherwise 0."""
         if self._jumped_at is None or self._accepted_offset is None or self.now < self._jumped_at + _JUMP_TIMEOUT:

@@ -14,7 +14,7 @@ from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.core.messages import AppendEntries, CommitNotice, RequestVote, SnapshotReply
 from zmqraft.core.raft import Raft
 from zmqraft.errors import RemoteProtocolError
-from zmqraft.protocol import EntryBatch, Protocols, decode_json, decode_uint
+from zmqraft.protocol import EntryBatch, Protocols, decode_json, decode_uint, encode_uint
 from zmqraft.protocol.packing import unpack
 from zmqraft.server.config.settings import Limits
 from zmqraft.server.engine.peers.fragments import IncomingFragments
@@ -93,8 +93,6 @@ class InboundRpcs:
         self._install = install
         # The key and reply of the last request that changes the log. A retransmission gets the cached reply.
         self._last: tuple[tuple[bytes, ...], list[bytes]] = ((), [])
-        #: The `unpack` function, exposed for the compiled `take_append`, which cannot import it.
-        self.unpack = unpack
         self._limits = limits
         self._fragments = IncomingFragments(message_size_max)
 
@@ -173,6 +171,23 @@ class InboundRpcs:
             self._check_sender(identity, leader_id)
             self._raft.step_transfer_notice(leader_id, term, target_id, _sanitize(reason), now)
         return None
+
+    def leader_connection(self) -> tuple[bytes, bytes] | None:
+        """Return the routing id and message id of the last append, if it succeeded and came from the current leader.
+
+        The commit loop accepts further appends only on this connection, which must be from a zmqraft peer.
+        """
+        (key, reply), raft = self._last, self._raft
+        term = encode_uint(raft.current_term)
+        if key[2:3] != (constants.APPEND_ENTRIES,) or key[4:] != (str(raft.leader_id).encode(), term):
+            return None
+        is_trusted = is_peer_connection(key[0]) and self._identities.check(key[0]) is None
+        return (key[0], key[1]) if is_trusted and reply == [term, b"\1"] else None
+
+    def adopt(self, message_id: bytes) -> None:
+        """Record the id of the last append that the commit loop has accepted on the `leader_connection`."""
+        key, reply = self._last
+        self._last = ((key[0], message_id, *key[2:]), reply)
 
     @staticmethod
     def is_peer_type(message_type: bytes) -> bool:

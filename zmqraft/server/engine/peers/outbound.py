@@ -12,16 +12,15 @@ See docs/protocol.md, "Peer RPCs". `InboundRpcs` is the receiving side.
 
 from __future__ import annotations
 
-import itertools
 import math
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import NamedTuple
 
 from zmqraft import constants
 from zmqraft.api import LogBase
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.core.messages import AppendReply, CommitNotice, RequestVote, SendAppend, SendSnapshot, VoteReply
-from zmqraft.core.progress import ProgressState
 from zmqraft.core.raft import Raft, Role
 from zmqraft.errors import RemoteProtocolError
 from zmqraft.protocol import EntryBatch, FramesProtocol, Protocols
@@ -54,6 +53,7 @@ _RECONNECT_INTERVAL = 0.5
 _BANDWIDTH_MIN = 1_000_000
 #: Maximum retries before a snapshot transfer restarts, because another process may be serving the peer's URL by now.
 _CHUNK_RETRIES_MAX = 20
+_NO_APPEND: tuple[None, list[bytes], EntryBatch, None] = (None, [], EntryBatch.empty(1), None)
 
 
 class LinkAction(NamedTuple):
@@ -95,18 +95,16 @@ class OutboundRpcs:
         #: The other peers, by id.
         self.peers: dict[str, RemotePeer] = {}
         # Message ids continue across terms and memberships, as connections do. A late response must match no new id.
-        self._message_ids: dict[str, Iterator[int]] = {}
-        # The peers to reconnect to in the next iteration.
-        self._resets: list[str] = []
+        self._message_counts: Counter[str] = Counter()
+        #: The peers to reconnect to in the next iteration.
+        self.resets: list[str] = []
         # The peers that were sent a message in the current iteration.
         self._sent_to: set[str] = set()
         self._reconnect_at: dict[str, float] = {}
         #: Whether to request the capabilities of all unidentified peers, even when this peer is not the leader.
         self.queries_all = False
-        # Cache of the last append, which most followers share: the key, then the result of `_encode_append`.
-        self._append: tuple[object, list[bytes], EntryBatch, list[bytes] | None] = (None, [], EntryBatch.empty(1), None)
-        #: Whether a request has timed out since the last call of `next_query_at`, which may make a query due.
-        self.has_retried = False
+        # The last append of this iteration, which most followers share: the key, then the result of `_encode_append`.
+        self._append: tuple[object, list[bytes], EntryBatch, list[bytes] | None] = _NO_APPEND
         self._query_config_at = -math.inf
         # The members reported by another peer, valid until `_reported_until`.
         self._reported_members: Sequence[tuple[str, str]] = ()
@@ -129,11 +127,6 @@ class OutboundRpcs:
         """Return whether a peer is known to support the zmqraft extensions."""
         peer = self.peers.get(peer_id)
         return peer is not None and peer.is_zmqraft
-
-    @property
-    def all_zmqraft(self) -> bool:
-        """Whether all other peers are known to support the zmqraft extensions."""
-        return None not in [peer.append_size_max for peer in self.peers.values()]
 
     def reported_members(self, now: float) -> Sequence[tuple[str, str]]:
         """Return the members recently reported by another peer, if this peer uses keys and has no leader.
@@ -170,12 +163,12 @@ class OutboundRpcs:
 
     def _reset_peer(self, peer: RemotePeer, *, reconnects: bool = True) -> RemotePeer:
         if peer.outstanding and reconnects:
-            self._resets.append(peer.id)
+            self.resets.append(peer.id)
         return self._add(peer.id, peer)
 
     def _add(self, peer_id: str, previous: RemotePeer | None) -> RemotePeer:
-        ids, progress = self._message_ids.setdefault(peer_id, itertools.count(1)), self._raft.progress.get(peer_id)
-        peer = self.peers[peer_id] = RemotePeer(peer_id, self._limits.fragment_size_min, ids, progress, previous)
+        size_min, progress = self._limits.fragment_size_min, self._raft.progress.get(peer_id)
+        peer = self.peers[peer_id] = RemotePeer(peer_id, size_min, self._message_counts, progress, previous)
         return peer
 
     def link_lost(self, peer_id: str, now: float) -> None:
@@ -201,18 +194,14 @@ class OutboundRpcs:
             if now >= self._reconnect_at.get(peer_id, now):
                 # The name may resolve to another address by now.
                 self._reconnect_at[peer_id] = now + _RECONNECT_INTERVAL
-                self._resets.append(peer_id)
+                self.resets.append(peer_id)
                 self.link_lost(peer_id, now)
         elif (peer := self.peers.get(peer_id)) is not None:
             peer.overdue_since = math.inf
             peer.is_unadmitted = self._raft.is_leader and len(peer.outstanding) > 0
 
-    def receive_reply(self, peer_id: str, frames: Sequence[bytes], now: float) -> bool:
-        """Handle a reply from a peer, or drop it if it matches no outstanding request.
-
-        Returns:
-            Whether the engine needs an iteration. False for a heartbeat reply that changes nothing.
-        """
+    def receive_reply(self, peer_id: str, frames: Sequence[bytes], now: float) -> None:
+        """Handle a reply from a peer, or drop it if it matches no outstanding request."""
         peer = self.peers.get(peer_id)
         message_id, values = frames[0] if frames else b"", frames[1:]
         if peer is not None:
@@ -220,23 +209,18 @@ class OutboundRpcs:
         try:
             if peer is not None and message_id in (_PING_ID, _FRAGMENT_ID):
                 self._receive_heartbeat_reply(peer, message_id, values, now)
-                return True
-            if peer is not None and message_id == _CAPABILITIES_ID:
+            elif peer is not None and message_id == _CAPABILITIES_ID:
                 self._receive_capabilities(peer, values)
-                return True
-            if message_id == _CONFIG_ID:
+            elif message_id == _CONFIG_ID:
                 self._receive_configuration(peer_id, values, now)
-                return True
-            if peer is None or not (count := peer.acknowledged_by(message_id)):
+            elif peer is None or not (count := peer.acknowledged_by(message_id)):
                 self._drop("late reply", None)
             elif peer.snapshot is not None:
                 self._receive_snapshot_reply(peer, peer.snapshot, count, values, now)
-                return True
             else:
-                return self._receive_reply(peer, count, values, now)
+                self._receive_reply(peer, count, values, now)
         except RemoteProtocolError as error:
             self._drop("malformed reply", error)
-        return False
 
     def _receive_heartbeat_reply(
         self, peer: RemotePeer, message_id: bytes, frames: Sequence[bytes], now: float
@@ -250,7 +234,7 @@ class OutboundRpcs:
         if self._raft.is_leader:
             self._raft.step_heartbeat_reply(peer.id, self._checked_term(term), now)
 
-    def _receive_reply(self, peer: RemotePeer, count: int, frames: Sequence[bytes], now: float) -> bool:
+    def _receive_reply(self, peer: RemotePeer, count: int, frames: Sequence[bytes], now: float) -> None:
         # A role change drops all outstanding requests, so the current role determines the request type.
         if self._raft.role is Role.CANDIDATE:
             term, granted, would_grant = Protocols.PRE_VOTE.decode_response(frames)
@@ -261,17 +245,16 @@ class OutboundRpcs:
             vote = VoteReply(self._checked_term(term), granted)
             peer.close_requests(count, now)
             self._raft.step_vote_reply(peer.id, vote, now)
-            return True
+            return
         if not self._raft.is_leader:
             peer.close_requests(count, now)
-            return False
+            return
         term, success, conflict_index, _ = Protocols.APPEND_ENTRIES.decode_response(frames)
         reply = AppendReply(self._checked_term(term), success, conflict_index)
         peer.close_requests(count, now)
-        has_work = self._raft.step_append_reply(peer.id, reply, now, count=count, supports_notices=peer.is_zmqraft)
+        self._raft.step_append_reply(peer.id, reply, now, count=count)
         if not success or term < self._raft.current_term:
             peer.abandon_requests()
-        return has_work
 
     def _checked_term(self, term: int) -> int:
         """Validate the term in a reply. Large jumps are trusted, because this peer opened the connection.
@@ -317,26 +300,18 @@ class OutboundRpcs:
         elif leader_id is not None:
             self._reported_members, self._reported_until = configuration.peers, now + _REPORTED_MEMBERS_TTL
 
-    def awaits_heartbeats_only(self, now: float) -> bool:
-        """Return whether the leader has outstanding requests, and all of them are heartbeats."""
-        awaits_any = False
-        for peer in self.peers.values():
-            if peer.append_size_max is None:
-                return False
-            if peer.outstanding:
-                if now >= peer.measure_at or not self._raft.has_only_heartbeat_in_flight(peer.progress):
-                    return False
-                awaits_any = True
-        return awaits_any
-
     # --- sending ----------------------------------------------------------------------------------------------------
 
     def begin_iteration(self) -> list[LinkAction]:
         """Start a loop iteration, and return its connection resets."""
-        actions = [LinkAction(peer_id, None) for peer_id in self._resets]
-        self._resets = []
-        self._sent_to = set()
+        actions = [LinkAction(peer_id, None) for peer_id in self.resets]
+        self.resets = []
+        self.adopt(())
         return actions
+
+    def adopt(self, sent_to: Iterable[str]) -> None:
+        """Continue an iteration in which messages were sent to these peers."""
+        self._sent_to, self._append = {*sent_to}, _NO_APPEND
 
     def send(
         self, actions: list[LinkAction], now: float, *, entries_only: bool, unwritten: EntryBatch | None = None
@@ -380,34 +355,6 @@ class OutboundRpcs:
             return False
         return not self._raft.is_leader or bool(self._identities.is_zmqraft(peer.id))
 
-    def send_new(self, actions: list[LinkAction], entries: EntryBatch, now: float) -> bool:
-        """Fast path: send the leader's new entries to the followers whose window has capacity.
-
-        Returns:
-            False, without sending anything, unless all followers run zmqraft and need exactly these entries. The caller
-                then falls back to `send`.
-        """
-        ready: list[RemotePeer] = []
-        for peer in self.peers.values():
-            progress = peer.progress
-            if now >= peer.deadline or peer.append_size_max is None or peer.snapshot is not None or progress is None:
-                return False
-            if peer.has_capacity:
-                is_next = progress.next == entries.first_index and progress.state is ProgressState.REPLICATE
-                size = entries.size
-                if not is_next or not peer.can_send_unfragmented(size, now) or size > peer.append_size_max:
-                    return False
-                ready.append(peer)
-        if ready:
-            raft, previous = self._raft, entries.first_index - 1
-            previous_term = raft.log.term_at(previous) or 0
-            message = SendAppend(
-                raft.current_term, previous, previous_term, raft.commit_index, entries.last_index, None
-            )
-            append = self._encode_append(message, entries.size, entries)
-            actions.extend(filter(None, [self._append_to(peer, message, *append, now) for peer in ready]))
-        return True
-
     def _has_all_entries(self, peer: RemotePeer) -> bool:
         return peer.progress is None or peer.progress.next > self._raft.log.last_index
 
@@ -419,7 +366,6 @@ class OutboundRpcs:
     def _handle_overdue(self, peer: RemotePeer, now: float, unwritten: EntryBatch | None) -> LinkAction | None:
         """Return a ping or a retry for a peer that has not responded in time."""
         raft, requests_lost = self._raft, peer.requests_lost
-        self.has_retried = True
         if peer.is_unadmitted:
             peer.snapshot = None
             peer.abandon_requests()
@@ -468,8 +414,7 @@ class OutboundRpcs:
             actions.append(LinkAction(peer_id, (request, None), keep=self._raft.role is Role.CANDIDATE))
 
     def next_query_at(self) -> float:
-        """Return when `send_queries` is next due. Valid until a peer sends a message or `has_retried` is set."""
-        self.has_retried = False
+        """Return when `send_queries` is next due. Valid until a request times out, or gets an unusual reply."""
         retry_times = [peer.capabilities_retry_at for peer in self.peers.values() if self._needs_query(peer)]
         return min(retry_times, default=math.inf)
 

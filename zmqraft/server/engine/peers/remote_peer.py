@@ -7,12 +7,12 @@ be cleared.
 from __future__ import annotations
 
 import math
-from collections import deque
-from collections.abc import Iterator, Sequence
+from collections import Counter, deque
+from collections.abc import Sequence
 from typing import TypeAlias
 
 from zmqraft.constants import PACKED_APPEND_SIZE_MAX, PEER_MESSAGE_ID_MAX
-from zmqraft.core.progress import Progress
+from zmqraft.core.progress import Progress, ProgressState
 from zmqraft.protocol import EntryBatch, encode_uint
 from zmqraft.server.engine.peers.fragments import OutgoingFragments
 from zmqraft.server.engine.peers.snapshot_transfer import OutgoingSnapshot
@@ -24,16 +24,15 @@ Message: TypeAlias = "tuple[list[bytes], EntryBatch | None]"
 _WINDOW = 2
 #: Target transfer time of a message, in seconds. The message size grows if a transfer takes less than half of this
 #: time, and shrinks if it takes longer than this time.
-_TRANSFER_TIME = 0.07
+TRANSFER_TIME = 0.07
 #: Minimum message size after a slow response to an unfragmented request, in bytes. The delay may be disk latency.
-_BATCH_SIZE_MIN = 64 * 1024
+BATCH_SIZE_MIN = 64 * 1024
 #: Lifetime of the bandwidth estimate after the last large message, in seconds. It then resets, as in TCP slow start.
-_BANDWIDTH_TTL = 10.0
+BANDWIDTH_TTL = 10.0
 #: Maximum backoff between retries of a large request to a zmq-raft peer, in seconds.
 _BACKOFF_MAX = 5.0
-#: Seconds between samples of `RemotePeer.round_trip`. Only these periodic samples are valid: at other times, an idle
-#: leader reads replies late.
-_MEASURE_INTERVAL = 1.0
+#: Seconds between samples of `RemotePeer.round_trip`.
+MEASURE_INTERVAL = 1.0
 #: Initial and maximum delay between Capabilities requests, in seconds. The delay doubles each time.
 _CAPABILITIES_DELAY = 0.2
 _CAPABILITIES_DELAY_MAX = 60.0
@@ -48,7 +47,7 @@ class RemotePeer:
     Args:
         peer_id: The id of the other peer.
         size_min: The initial and smallest `append_size`, in bytes.
-        message_ids: The sequence of message ids, which outlives this object.
+        message_counts: The number of requests to each peer, from which their ids are taken. It outlives this object.
         progress: The peer's replication progress, if the local peer is the leader. Owned by the Raft core.
         previous: The replaced `RemotePeer` with the same id, if any.
     """
@@ -57,13 +56,13 @@ class RemotePeer:
         self,
         peer_id: str,
         size_min: int,
-        message_ids: Iterator[int],
+        message_counts: Counter[str],
         progress: Progress | None = None,
         previous: RemotePeer | None = None,
     ) -> None:
         self.id = peer_id
         self.progress = progress
-        self._message_ids = message_ids
+        self.message_counts = message_counts
         #: The time at which responses became overdue; infinity if any message has arrived since.
         self.overdue_since: float = math.inf if previous is None else previous.overdue_since
         #: Unacknowledged requests, oldest first: (message, timeout, payload bytes, send time).
@@ -127,9 +126,30 @@ class RemotePeer:
             return False
         return self.is_zmqraft and (self.snapshot is None or self.snapshot.is_extended)
 
+    @property
+    def is_replicating(self) -> bool:
+        """Whether this is a zmqraft follower that needs nothing but the next entries."""
+        progress = self.progress
+        return (
+            progress is not None
+            and progress.state is ProgressState.REPLICATE
+            and len(progress.pending) == len(self.outstanding)
+            and self.is_zmqraft
+            and self.snapshot is None
+            and not (self.requests_lost or self.is_unadmitted)
+        )
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether a leader sends nothing to this follower before its next reply or `deadline`."""
+        progress = self.progress
+        if progress is None or not (progress.pending or progress.state is ProgressState.SNAPSHOT):
+            return False
+        return not self.has_capacity or progress.state is ProgressState.PROBE
+
     def can_send_unfragmented(self, size: int, now: float) -> bool:
-        """Return whether the link is estimated to carry ``size`` bytes within `_TRANSFER_TIME`."""
-        if now > self._large_reply_at + _BANDWIDTH_TTL:
+        """Return whether the link is estimated to carry ``size`` bytes within `TRANSFER_TIME`."""
+        if now > self._large_reply_at + BANDWIDTH_TTL:
             self.append_size = self._size_min
         return size <= self.append_size
 
@@ -137,7 +157,8 @@ class RemotePeer:
         self, frames: Sequence[bytes], entries: EntryBatch | None, timeout: float, now: float, size: int = 0
     ) -> Message:
         """Register a request with ``size`` bytes of payload, and return its message with the id prepended."""
-        message = ([encode_uint(next(self._message_ids) % (PEER_MESSAGE_ID_MAX + 1)), *frames], entries)
+        self.message_counts[self.id] += 1
+        message = ([encode_uint(self.message_counts[self.id] % (PEER_MESSAGE_ID_MAX + 1)), *frames], entries)
         self.send_seq += 1
         self.outstanding.append((message, timeout, size, now))
         if len(self.outstanding) == 1:
@@ -191,9 +212,9 @@ class RemotePeer:
         """Adapt `append_size` to the bandwidth, after a reply to a message of ``size`` bytes."""
         if 2 * size > self.append_size:
             seconds = now - max(sent_at + self._latency, self._replied_at)
-            if seconds < _TRANSFER_TIME / 2:
+            if seconds < TRANSFER_TIME / 2:
                 self.append_size = min(2 * self.append_size, PACKED_APPEND_SIZE_MAX)
-            elif seconds > _TRANSFER_TIME and self.append_size > size_min:
+            elif seconds > TRANSFER_TIME and self.append_size > size_min:
                 self.append_size //= 2
         if size >= self._size_min or 2 * size > self.append_size:
             self._large_reply_at = now
@@ -211,9 +232,9 @@ class RemotePeer:
         outstanding = self.outstanding
         _, _, size, sent_at = outstanding[0]
         if now >= self.measure_at:
-            self.round_trip, self.measure_at = now - sent_at, now + _MEASURE_INTERVAL
+            self.round_trip, self.measure_at = now - sent_at, now + MEASURE_INTERVAL
         if 2 * size > self._size_min and self.fragments is None:
-            self._adapt(size, sent_at, now, _BATCH_SIZE_MIN)
+            self._adapt(size, sent_at, now, BATCH_SIZE_MIN)
         for _ in range(count):
             outstanding.popleft()
         self.overdue_since = math.inf

@@ -1,10 +1,10 @@
-"""The hot path for updates on the leader and for all messages on the ROUTER socket. Fallback for commit_loop.pyx.
+"""The hot path for updates on the leader and for all messages on the ROUTER socket. Fallback for router.pyx.
 
 Handles non-duplicate updates (the common case): appends them to the current batch, and replies once they are applied.
 All other messages are returned as frames. Only the client that sent a request most recently waits for its entry.
 See docs/protocol.md, "Updates".
 
-Import this module through `zmqraft.server.engine.clients.commit_loop`.
+Import this module through `zmqraft.server.engine.clients.router`.
 """
 
 from __future__ import annotations
@@ -31,15 +31,15 @@ _UNAUTHENTICATED_FRAMES = 5
 _UPDATES_FRAMES = 6
 #: Bytes per update in the offset table.
 _TABLE_ITEM_SIZE = 4
-#: Maximum number of unauthenticated messages that `Intake.drain` returns. The excess is dropped and counted.
+#: Maximum number of unauthenticated messages that `RequestReader.drain` returns. The excess is dropped and counted.
 _UNAUTHENTICATED_MAX = 16
-#: Maximum number of unconsumed messages per `Intake.drain`.
+#: Maximum number of unconsumed messages per `RequestReader.drain`.
 _UNCONSUMED_MAX = 1024
 #: Maximum total size of those messages, in bytes.
 _UNCONSUMED_SIZE_MAX = 16 * 1024 * 1024
 #: The minimum accounted size of a frame (the smallest log entry), so that empty frames count towards the limits.
 _FRAME_SIZE_MIN = ENTRY_HEADER_SIZE + 1
-#: Maximum frames skipped per `Intake.drain` (about 25 ms), so that a huge message cannot delay heartbeats. The
+#: Maximum frames skipped per `RequestReader.drain` (about 25 ms), so that a huge message cannot delay heartbeats. The
 #: compiled module skips more in the same time.
 _SKIPPED_FRAMES_MAX = 16 * 1024
 #: Capacity of the cache of authenticated connections.
@@ -139,13 +139,16 @@ class WaitingUpdates:
         self.size = 0
 
 
-class Intake:
+class RequestReader:
     """Reads messages from the ROUTER socket, and batches the leader's new updates between `open` and `close`.
 
     Each new update becomes the next entry of the batch, and its client is registered in ``waiting``. `ClientRequests`
     decides which updates are new. As an optimization, the compiled module directly consumes updates that cannot
     be duplicates. It uses ``find_request``, which returns the log index of a request id or None.
     """
+
+    #: The number of frames that the commit loop has read for the next `drain`. There is no such loop in pure Python.
+    held_count = 0
 
     def __init__(
         self,
@@ -321,7 +324,7 @@ def _cost(frame: bytes) -> int:
 
 
 def split_entries(frames: list[bytes]) -> tuple[list[bytes], EntryBatch | None]:
-    """Separate the entries of an AppendEntries, as `Intake.drain` does."""
+    """Separate the entries of an AppendEntries, as `RequestReader.drain` does."""
     if len(frames) <= _APPEND_FRAMES or frames[2] != APPEND_ENTRIES:
         return frames, None
     builder = BatchBuilder()

@@ -23,13 +23,13 @@ from zmqraft.storage.request_index import RequestIndex
 
 NOW = 1_800_000_000
 OPERATIONS = 110_000
-#: The largest message that `Intake.drain` does not truncate.
+#: The largest message that `RequestReader.drain` does not truncate.
 SIZE_MAX = 64 * 1024 * 1024
 
 
 @pytest.fixture(scope="session")
 def loop(build: str) -> ModuleType:
-    return build_module("commit_loop", build)
+    return build_module("router", build)
 
 
 @pytest.fixture(scope="session")
@@ -74,17 +74,17 @@ class Leader:
         self.loop = loop
         self.replies = loop.ReplyQueue()
         self.waiting = loop.WaitingUpdates()
-        self.intake = loop.Intake(SECRET, 1000, self.waiting, self.known.get if index is None else index.find)
+        self.reader = loop.RequestReader(SECRET, 1000, self.waiting, self.known.get if index is None else index.find)
 
     def open(self, term: int = 7, first_index: int = 1, **changes: Any) -> None:
         limits = {"after_seconds": NOW - 100.0, "before_seconds": NOW + 100.0, "count_max": 100, "size_max": 10_000}
-        self.intake.open(term, first_index, **(limits | changes))
+        self.reader.open(term, first_index, **(limits | changes))
 
     def add(self, message: list[bytes]) -> None:
-        self.intake.add(message[0], message[1], message[4])
+        self.reader.add(message[0], message[1], message[4])
 
     def taken(self) -> list[LogEntry]:
-        batch = self.intake.take()
+        batch = self.reader.take()
         return list(batch) if batch is not None else []
 
 
@@ -98,13 +98,13 @@ def test_new_update_becomes_next_entry(loop: ModuleType) -> None:
     first, second = update(), update(data=b"more")
     leader.add(first)
     leader.add(second)
-    assert leader.intake.find(second[1]) == 12
+    assert leader.reader.find(second[1]) == 12
     assert leader.taken() == [
         LogEntry(11, 7, EntryType.STATE, first[1], b"data"),
         LogEntry(12, 7, EntryType.STATE, second[1], b"more"),
     ]
-    assert leader.intake.find(second[1]) is None
-    assert leader.intake.take() is None
+    assert leader.reader.find(second[1]) is None
+    assert leader.reader.take() is None
     assert (len(leader.waiting), leader.waiting.size) == (2, 8)
     leader.waiting.applied(1, 12, leader.replies)
     assert list(leader.replies) == [[b"12345", first[1], b"\1", b"\x0b"], [b"12345", second[1], b"\1", b"\x0c"]]
@@ -123,7 +123,7 @@ def test_batch_survives_only_same_term_and_index(loop: ModuleType) -> None:
     leader.open(8, 13)
     assert leader.taken() == []
     leader.add(update())
-    leader.intake.close()
+    leader.reader.close()
     leader.open(8, 13)
     assert leader.taken() == []
 
@@ -134,7 +134,7 @@ def test_batch_with_many_ids(loop: ModuleType) -> None:
     ids = [new_request_id(NOW) for _ in range(5000)]
     for request_id in ids:
         leader.add(update(request_id))
-    assert [leader.intake.find(request_id) for request_id in ids] == list(range(1, 5001))
+    assert [leader.reader.find(request_id) for request_id in ids] == list(range(1, 5001))
     assert [entry.request_id for entry in leader.taken()] == ids
     leader.waiting.applied(1, 5000, leader.replies)
     assert [reply[1] for reply in leader.replies] == ids
@@ -169,7 +169,7 @@ def test_index_encoding_matches_node(loop: ModuleType, index: int, packed: str, 
 
 
 def test_drain_returns_all_other_messages(loop: ModuleType, sockets: Sockets) -> None:
-    intake = Leader(loop).intake
+    reader = Leader(loop).reader
     entries = [encode_entry(bytes(12), 2, 3, b"\xc0"), encode_entry(new_request_id(NOW), 0, 4, bytes(500))]
     append = [b"\1", b"+", SECRET, b"2", b"\4", b"\x09", b"\3", b"\x08"]
     messages = [
@@ -185,8 +185,8 @@ def test_drain_returns_all_other_messages(loop: ModuleType, sockets: Sockets) ->
         sockets.dealer.send_multipart(message)
     others: list[Any] = []
     while len(others) < len(messages):
-        others += intake.drain(sockets.router, 3, SIZE_MAX)
-    assert intake.drain(sockets.router, 3, SIZE_MAX) == []
+        others += reader.drain(sockets.router, 3, SIZE_MAX)
+    assert reader.drain(sockets.router, 3, SIZE_MAX) == []
     assert others == [
         ([b"12345", *messages[0]], None),
         ([b"12345", *append], EntryBatch.from_frames(0, entries)),
@@ -199,8 +199,8 @@ def test_drain_returns_all_other_messages(loop: ModuleType, sockets: Sockets) ->
 
 
 @pytest.mark.parametrize("build", [COMPILED])
-def test_compiled_intake_consumes_new_updates(build: str, sockets: Sockets) -> None:
-    leader = Leader(build_module("commit_loop", build))
+def test_compiled_reader_consumes_new_updates(build: str, sockets: Sockets) -> None:
+    leader = Leader(build_module("router", build))
     leader.open()
     new, known, longer = update(), update(), [*update(), b"", b"surplus", b"", b"", b"", b""]
     leader.known[known[1]] = 5
@@ -208,8 +208,8 @@ def test_compiled_intake_consumes_new_updates(build: str, sockets: Sockets) -> N
         sockets.dealer.send_multipart(message[1:])
     others: list[Any] = []
     while len(others) < 2:
-        others += leader.intake.drain(sockets.router, 3, SIZE_MAX)
-    leader.intake.drain(sockets.router, 3, SIZE_MAX)
+        others += leader.reader.drain(sockets.router, 3, SIZE_MAX)
+    leader.reader.drain(sockets.router, 3, SIZE_MAX)
     assert others == [(known, None), (new, None)]
     assert [entry.request_id for entry in leader.taken()] == [new[1], longer[1]]
 
@@ -223,14 +223,14 @@ def test_drain_limit_counts_batched_updates(loop: ModuleType, sockets: Sockets) 
         updates = [(request_id, b"data") for request_id in ids[first : first + 10]]
         sockets.dealer.send_multipart([new_request_id(NOW), UPDATES, SECRET, *pack_updates(updates)])
     for handled in (2, 2, 0):
-        others = leader.intake.drain(sockets.router, 15, SIZE_MAX)
+        others = leader.reader.drain(sockets.router, 15, SIZE_MAX)
         assert len(others) + len(leader.taken()) // 10 == handled
 
 
 @pytest.mark.parametrize("build", [COMPILED])
 def test_partly_known_batch_keeps_order(build: str, sockets: Sockets) -> None:
     """After an election, a client retries all its batches, and the new leader may have a prefix of one."""
-    leader = Leader(build_module("commit_loop", build))
+    leader = Leader(build_module("router", build))
     leader.open()
     ids = [new_request_id(NOW) for _ in range(6)]
     leader.known[ids[0]] = 5
@@ -241,7 +241,7 @@ def test_partly_known_batch_keeps_order(build: str, sockets: Sockets) -> None:
     others: list[Any] = []
     taken: list[bytes] = []
     while ids[-1] not in taken:
-        others += leader.intake.drain(sockets.router, 100, SIZE_MAX)
+        others += leader.reader.drain(sockets.router, 100, SIZE_MAX)
         taken += [entry.request_id for entry in leader.taken()]
     assert taken == ids[1:]
     assert len(others) == 1
@@ -262,7 +262,7 @@ def test_drain_limits_returned_bytes(loop: ModuleType, sockets: Sockets) -> None
     leader.open()
     for message in messages:
         sockets.dealer.send_multipart(message)
-    drained = [[frames[1] for frames, _ in leader.intake.drain(sockets.router, 100, SIZE_MAX)] for _ in range(4)]
+    drained = [[frames[1] for frames, _ in leader.reader.drain(sockets.router, 100, SIZE_MAX)] for _ in range(4)]
     assert drained == [[messages[0][0], messages[1][0]], [b"\2"], [b"\3", b"\4", b"\5"], []]
 
 
@@ -288,7 +288,7 @@ def test_drain_truncates_oversized_and_unauthenticated_messages(loop: ModuleType
     leader = Leader(loop)
     others: list[Any] = []
     while len(others) < len(messages):
-        others += leader.intake.drain(sockets.router, 100, 1000)
+        others += leader.reader.drain(sockets.router, 100, 1000)
     assert others == [
         ([b"12345", *messages[0]], None),
         ([b"12345"], None),
@@ -306,12 +306,12 @@ def test_skips_huge_message_over_several_calls(loop: ModuleType, sockets: Socket
     """The iteration ends before the message does, so a leader's heartbeats continue."""
     sockets.dealer.send_multipart([b"\1", b"mine", b"wrong", *[b""] * 600_000])
     sockets.dealer.send_multipart([b"\2", b"^", SECRET])
-    intake = Leader(loop).intake
-    assert intake.drain(sockets.router, 100, SIZE_MAX) == [([b"12345", b"\1", b"mine", b"wrong", b""], None)]
-    assert intake.is_skipping
-    assert intake.drain(sockets.router, 100, SIZE_MAX) == []
-    while intake.is_skipping:
-        others = intake.drain(sockets.router, 100, SIZE_MAX)
+    reader = Leader(loop).reader
+    assert reader.drain(sockets.router, 100, SIZE_MAX) == [([b"12345", b"\1", b"mine", b"wrong", b""], None)]
+    assert reader.is_skipping
+    assert reader.drain(sockets.router, 100, SIZE_MAX) == []
+    while reader.is_skipping:
+        others = reader.drain(sockets.router, 100, SIZE_MAX)
     assert others == [([b"12345", b"\2", b"^", SECRET], None)]
 
 
@@ -321,18 +321,18 @@ def test_unauthenticated_flood_is_only_counted(loop: ModuleType, sockets: Socket
     for _ in range(100):
         for message in (*unauthenticated, [b"\1", b"^", SECRET]):
             sockets.dealer.send_multipart(message)
-    intake = Leader(loop).intake
-    others = intake.drain(sockets.router, 1000, SIZE_MAX)
+    reader = Leader(loop).reader
+    others = reader.drain(sockets.router, 1000, SIZE_MAX)
     assert [frames[1:] for frames, _ in others[:5]] == [*unauthenticated, [b"\1", b"^", SECRET]]
     assert len(others) == 16 + 100
-    assert intake.flood_count == 400 - 16
-    assert intake.drain(sockets.router, 1000, SIZE_MAX) == []
-    assert intake.flood_count == 0
+    assert reader.flood_count == 400 - 16
+    assert reader.drain(sockets.router, 1000, SIZE_MAX) == []
+    assert reader.flood_count == 0
 
 
 def test_reports_authenticated_and_flooding_connections(loop: ModuleType) -> None:
     """Each authenticated connection is reported once. A flooding connection is reported so that it can be closed."""
-    intake, known = Leader(loop).intake, []
+    reader, known = Leader(loop).reader, []
     with zmq.Context() as context, context.socket(zmq.ROUTER) as router:
         port = router.bind_to_random_port("tcp://127.0.0.1")
         dealers = [context.socket(zmq.DEALER) for _ in range(2)]
@@ -342,16 +342,16 @@ def test_reports_authenticated_and_flooding_connections(loop: ModuleType) -> Non
                 dealer.send_multipart([b"\1", b"^", secret])
         missing = 22
         while missing:
-            missing -= len(intake.drain(router, 3, SIZE_MAX))
-            known += intake.new_connections
-            assert intake.flood_source == -1
+            missing -= len(reader.drain(router, 3, SIZE_MAX))
+            known += reader.new_connections
+            assert reader.flood_source == -1
         assert len({*known}) == len(known) == 2
-        while intake.flood_source == -1:
+        while reader.flood_source == -1:
             for _ in range(100):
                 dealer.send_multipart([b"\1", b"^", b"wrong"])
-            intake.drain(router, 1000, SIZE_MAX)
-            assert intake.new_connections == []
-        assert intake.flood_source in [descriptor for _, descriptor in known]
+            reader.drain(router, 1000, SIZE_MAX)
+            assert reader.new_connections == []
+        assert reader.flood_source in [descriptor for _, descriptor in known]
         for dealer in dealers:
             dealer.close(0)
 
@@ -368,7 +368,7 @@ def test_drain_separates_denied_messages(loop: ModuleType, sockets: Sockets) -> 
         calls.append((key, message_type, frame_count))
         return message_type == b"^"
 
-    others = leader.intake.drain(sockets.router, 100, SIZE_MAX, allows)
+    others = leader.reader.drain(sockets.router, 100, SIZE_MAX, allows)
     # The last message does not have the secret.
     assert others == [([b"12345", *messages[1]], None), ([b"12345", *messages[4]], None)]
     assert calls == [("", b"=", 5), ("", b"^", 4), ("", b"=", 5), ("", b"mine", 9)]
@@ -377,9 +377,9 @@ def test_drain_separates_denied_messages(loop: ModuleType, sockets: Sockets) -> 
         ("", 5, [b"12345", *messages[2][:2]]),
         ("", 9, [b"12345", b"\2", b"mine"]),
     ]
-    assert leader.intake.denied == denied
+    assert leader.reader.denied == denied
     assert leader.taken() == []
-    assert leader.intake.drain(sockets.router, 100, SIZE_MAX, allows) == leader.intake.denied == []
+    assert leader.reader.drain(sockets.router, 100, SIZE_MAX, allows) == leader.reader.denied == []
 
 
 def test_replies_keep_order(loop: ModuleType, sockets: Sockets) -> None:
@@ -453,14 +453,14 @@ def test_closed_socket_raises(zmq_io: ModuleType, loop: ModuleType) -> None:
     with pytest.raises(zmq.ZMQError):
         zmq_io.send_message(pair.dealer, [b"x"])
     with pytest.raises(zmq.ZMQError):
-        Leader(loop).intake.drain(pair.router, 1, SIZE_MAX)
+        Leader(loop).reader.drain(pair.router, 1, SIZE_MAX)
 
 
 @pytest.mark.parametrize("build", [COMPILED])
 def test_compiled_module_matches_fallback(build: str, seed: int) -> None:
     """After each random operation, both implementations are in the same state."""
     random = Random(seed)
-    leaders = [Leader(build_module("commit_loop", PURE)), Leader(build_module("commit_loop", build))]
+    leaders = [Leader(build_module("router", PURE)), Leader(build_module("router", build))]
     term, last_index, applied = 1, 0, 0
     for number in range(OPERATIONS):
         action = random.choices(
@@ -474,15 +474,15 @@ def test_compiled_module_matches_fallback(build: str, seed: int) -> None:
         first = random.randint(max(1, applied - 3), last_index + 2)
         last = random.randint(first, last_index + 5)
         actions: dict[str, Callable[[Leader], Any]] = {
-            "update": lambda leader: leader.intake.add(identity, request_id, data),  # noqa: B023
+            "update": lambda leader: leader.reader.add(identity, request_id, data),  # noqa: B023
             "take": lambda leader: leader.taken(),
             "applied": lambda leader: leader.waiting.applied(first, last, leader.replies),  # noqa: B023
             "accepted": lambda leader: leader.waiting.accepted(first, last, leader.replies),  # noqa: B023
             "refuse": lambda leader: leader.waiting.refuse_all([b"", b"\xc0"], leader.replies),
             "open": lambda leader: leader.open(term, last_index + 1),  # noqa: B023
-            "close": lambda leader: leader.intake.close(),
+            "close": lambda leader: leader.reader.close(),
             "wait": lambda leader: leader.waiting.add(first, identity, request_id, 9),  # noqa: B023
-            "find": lambda leader: leader.intake.find(request_id),  # noqa: B023
+            "find": lambda leader: leader.reader.find(request_id),  # noqa: B023
         }
         results = [outcome(lambda: actions[action](leader)) for leader in leaders]  # noqa: B023
         assert results[0] == results[1], f"operation {number} of seed {seed}: {action}"
@@ -497,8 +497,8 @@ def test_compiled_module_matches_fallback(build: str, seed: int) -> None:
                 leader.replies = leader.loop.ReplyQueue()
 
 
-def test_intake_matches_client_requests(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The compiled intake consumes only updates that `ClientRequests` would accept, with the same result."""
+def test_reader_matches_client_requests(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The compiled reader consumes only updates that `ClientRequests` would accept, with the same result."""
     monkeypatch.setattr(requests, "UNCOMMITTED_SIZE_MAX", 5000)
     random = Random(seed)
     clusters = [VirtualCluster(1, seed, max_log_entry_data_size=1000) for _ in range(2)]
@@ -524,7 +524,7 @@ def test_intake_matches_client_requests(seed: int, monkeypatch: pytest.MonkeyPat
         frames = [random.choice((b"client", b"1", b"2", b"3", b"4", b"5", b"6")), *frames]
         offered, admitted = (cluster.peers["1"].running for cluster in clusters)
         offered.receive(frames, clusters[0].now, clusters[0].wall)
-        admitted.open_intake(clusters[1].now, clusters[1].wall)
+        admitted.open_reader(clusters[1].now, clusters[1].wall)
         admitted.receive_request(frames, None, clusters[1].now)
         if number % 50 == 0:
             for cluster in clusters:

@@ -1,0 +1,49 @@
+# Everything that the commit loop needs from the outside world.
+
+from libc.stdint cimport int64_t
+
+from zmqraft._speedups.frames cimport Span
+from zmqraft._speedups.router cimport HELD_FRAMES_MAX, RequestReader
+
+cdef enum:
+    #: The source or target of a message that does not use a link. Links are numbered from 0.
+    ROUTER = -1
+    LINKS_MAX = 16
+
+cdef struct Message:
+    int source
+    # 0 if the message is too long for the loop.
+    int count
+    Span frames[HELD_FRAMES_MAX]
+    # On the ROUTER: the sender's key and role, and whether it is a client whose connection is already registered.
+    Span key
+    int role
+    bint is_from_known_client
+
+cdef class LoopIo:
+    # The newest file of the log, and its descriptor if the loop may use that directly, or -1.
+    cdef object file
+    cdef int descriptor
+    # Whether the engine must run the next iteration.
+    cdef bint is_interrupted
+    cdef Message message
+
+    # Prepares for a run of the loop. Link k leads to peer_ids[k], or is the engine's if that is None. Returns False if
+    # the engine has to run instead.
+    cdef bint open(self, RequestReader reader, list peer_ids) except -1
+    # Ends a run. A message that was received but not consumed goes to the engine.
+    cdef int close(self) except -1
+
+    # The monotonic time and the Unix time, in seconds.
+    cdef double now(self) except? -1 nogil
+    cdef double wall_seconds(self) except? -1 nogil
+    # Waits for a message, a queue or the deadline. Returns False if the engine must handle what has happened.
+    cdef bint wait(self, double deadline) except -1 nogil
+    # Returns whether there is a next message, which is then in `message` until `consume`.
+    cdef bint receive(self) except -1 nogil
+    cdef int consume(self) except -1 nogil
+    # Sends a message without blocking. `keep` is as in `LinkAction`.
+    cdef int send(self, int target, const Span *frames, int count, bint keep) except -1 nogil
+    # Writes to the file, and makes all writes durable. Both raise OSError.
+    cdef int write(self, Span data, int64_t offset) except -1 nogil
+    cdef int sync(self) except -1 nogil

@@ -1,0 +1,143 @@
+# The memory layout of waiting clients and of replies, and what the commit loop uses without the GIL.
+
+cimport cython
+from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
+
+from zmqraft._speedups.frames cimport Span
+from zmqraft._speedups.log_index cimport BatchBuilder
+from zmqraft._speedups.request_index cimport RequestIndex
+from zmqraft._speedups.zmq_io cimport zmqraft_msg_t
+
+cdef enum:
+    #: The frames of the longest message that the commit loop handles, a PackedAppend with its identity.
+    HELD_FRAMES_MAX = 11
+    # The base-2 logarithm of the capacity of the cache of authenticated connections.
+    SEEN_BITS = 14
+    #: libzmq creates identities of 5 bytes. Identities above this size are kept as Python objects.
+    IDENTITY_SIZE_MAX = 18
+
+# 40 bytes.
+cdef struct Route:
+    uint8_t identity_size  # 0: no client waits
+    uint8_t identity[IDENTITY_SIZE_MAX]
+    uint8_t request_id[12]
+    uint32_t size
+
+# 48 bytes. A reply to `route`: the index, or "accepted" if the index is 0.
+cdef struct Acknowledgement:
+    Route route
+    int64_t index
+
+# Encodes an index as MessagePack, and returns the number of bytes, at most 9.
+cdef Py_ssize_t pack_index(uint8_t *target, uint64_t index) noexcept nogil
+
+@cython.final
+cdef class ReplyQueue:
+    cdef Acknowledgement *acknowledgements
+    cdef Py_ssize_t count, _capacity
+    # Other replies: (number of acknowledgements before the reply, frames, entries after them or None).
+    cdef list _others
+
+    cdef int acknowledge(self, Route *route, int64_t index) except -1 nogil
+    cdef list _frames(self, Py_ssize_t position)
+    cdef int _send(self, void *handle, Py_ssize_t position, Py_ssize_t end) except -1
+
+@cython.final
+cdef class WaitingUpdates:
+    # A ring of _length slots for the indexes from _base on; its capacity is a power of two.
+    cdef Route *_slots
+    cdef Py_ssize_t _capacity, _head, _length
+    cdef int64_t _base
+    # By index: (identity, request id, size), for clients that do not fit into the ring.
+    cdef dict _others
+    # The number of clients in the ring, and outside it. Only the latter need the GIL.
+    cdef Py_ssize_t live_count, other_count
+    #: The total size of the pending updates, in bytes.
+    cdef readonly int64_t size
+
+    cdef int add_route(self, int64_t index, Span identity, Span request_id, Py_ssize_t size) except -1 nogil
+    # `applied` or `accepted`.
+    cdef int answer(self, int64_t first, int64_t last, ReplyQueue replies, bint is_applied) except -1 nogil
+
+    cdef Route *_slot(self, int64_t index) noexcept nogil
+    cdef int _extend_to(self, int64_t index) except -1 nogil
+    cdef int _add_other(self, int64_t index, bytes identity, bytes request_id, Py_ssize_t size) except -1
+    cdef int _answer_with_others(self, int64_t first, int64_t last, ReplyQueue replies, bint is_applied) except -1
+    cdef void _release(self, Route *slot) noexcept nogil
+    cdef void _trim(self) noexcept nogil
+    cdef list _indexes(self, int64_t first, int64_t last)
+    cdef list _route(self, int64_t index)
+
+@cython.final
+cdef class RequestReader:
+    cdef WaitingUpdates waiting
+    # The updates that are not proposed yet.
+    cdef BatchBuilder batch
+    # The log's index of request ids if it is compiled, and the ids that the commit loop has not passed to it yet.
+    cdef RequestIndex index, unindexed
+    #: The first frames of a message that the commit loop has read, but cannot handle. `drain` begins with them.
+    cdef zmqraft_msg_t held[HELD_FRAMES_MAX]
+    cdef readonly int held_count
+    cdef int _held_position
+    cdef bytes _secret_bytes
+    cdef Span _secret
+    cdef Py_ssize_t _data_size_max
+    cdef object _find_request
+    # An open-addressing hash table from request id to batch position + 1. Its size is a power of two, and its load
+    # factor at most 0.5.
+    cdef uint32_t *_table
+    cdef Py_ssize_t _table_size
+    cdef bint _is_open
+    cdef uint64_t _term
+    cdef int64_t _first_index
+    cdef double _after_seconds, _before_seconds
+    cdef Py_ssize_t _count_left, _size_left, _others_size
+    #: Whether the last call of `drain` ended inside a message. The next call skips the rest of it.
+    cdef readonly bint is_skipping
+    #: The number of flood messages that the last `drain` dropped, and the file descriptor of one of their connections,
+    #: or -1.
+    cdef readonly Py_ssize_t flood_count
+    cdef readonly int flood_source
+    #: The identity and file descriptor of each connection that first authenticated in the last `drain`. A connection
+    #: may be reported more than once.
+    cdef readonly list new_connections
+    # A direct-mapped cache of the identities of authenticated connections.
+    cdef uint64_t _seen[1 << SEEN_BITS]
+    #: The messages that the last `drain` denied: (sender's key, frame count, first three frames).
+    cdef readonly list denied
+    #: The sender's key for each message that the last `drain` returned, if it was given ``allows``.
+    cdef readonly list sender_keys
+    cdef Py_ssize_t _unauthenticated_count
+    # The key most recently authorized for updates in the current `drain`.
+    cdef bytes _writer
+
+    # Changes the bounds that `open` has set.
+    cdef void set_limits(
+        self, double after_seconds, double before_seconds, Py_ssize_t count_max, Py_ssize_t size_max
+    ) noexcept nogil
+    # Consumes an update if it is certainly new and within the limits. Returns whether it was.
+    cdef bint offer_one(self, Span identity, Span request_id, Span secret, Span data) except -1 nogil
+    # Consumes the certainly new updates in the six frames of a batch, and returns whether all were consumed. With
+    # `stops_early`, none is consumed after the first that is not.
+    cdef bint offer_many(self, const Span *frames, bint stops_early) except -1 nogil
+    # Adds an entry without a request id or a client, and returns its index.
+    cdef int64_t add_local(self, Span data) except -1 nogil
+    # Empties `batch`. The next update gets `first_index`.
+    cdef void begin_batch(self, int64_t first_index) noexcept nogil
+    # Returns whether `drain` has already reported the connection with this identity.
+    cdef bint is_known(self, Span name) noexcept nogil
+    cdef void drop_held(self) noexcept nogil
+
+    cdef int _grow(self) except -1 nogil
+    cdef const uint8_t *_id_at(self, Py_ssize_t position) noexcept nogil
+    cdef Py_ssize_t _bucket_of(self, const uint8_t *request_id) noexcept nogil
+    cdef bint _is_new(self, const uint8_t *request_id) except -1 nogil
+    cdef int _add(self, Span identity, Span message_id, Span request_id, Span data) except -1 nogil
+    cdef int _next_frame(self, void *handle, zmqraft_msg_t *message) except -1
+    cdef bint _has_secret(self, zmqraft_msg_t *parts, int count) noexcept
+    cdef uint64_t *_seen_slot(self, Span name, uint64_t *identity) noexcept nogil
+    cdef int _note_connection(self, Span name, zmqraft_msg_t *parts, int count) except -1
+    cdef bint _is_denied(self, zmqraft_msg_t *parts, int count, object allows) except -1
+    cdef bint _is_flood(self, zmqraft_msg_t *parts, int count) noexcept
+    cdef bint _take_update(self, Span name, zmqraft_msg_t *parts, int count) except -1
+    cdef tuple _read_rest(self, void *handle, zmqraft_msg_t *parts, int count, bint more, Py_ssize_t size_max)

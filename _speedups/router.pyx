@@ -1,0 +1,827 @@
+# cython: language_level=3
+"""The hot path for updates on the leader and for all messages on the ROUTER socket.
+
+The pure-Python fallback, _router.py, documents the interface in full. Import either module through
+`zmqraft.server.engine.clients.router`.
+
+An update allocates no Python object. Its frames are read from libzmq's memory, its data is copied once into the batch,
+and the route to its client is stored in a ring buffer by entry index.
+"""
+
+cimport cython
+from cpython.bytes cimport PyBytes_AS_STRING
+from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
+from libc.stdlib cimport calloc, free, malloc, realloc
+from libc.string cimport memcmp, memcpy, memset, strcmp
+
+from zmqraft._speedups.frames cimport (
+    ENTRY_HEADER_SIZE,
+    ENTRY_TYPE_OFFSET,
+    bytes_of,
+    is_equal,
+    is_secret,
+    span_of,
+    table_item,
+)
+from zmqraft._speedups.log_index cimport BatchBuilder, EntryBatch
+from zmqraft._speedups.request_index cimport RequestIndex
+from zmqraft._speedups.zmq_io cimport (
+    clipped_count,
+    content_of,
+    handle_of,
+    msg_close,
+    msg_data,
+    msg_gets,
+    msg_more,
+    msg_size,
+    receive_first,
+    receive_next,
+    send_frame,
+    skip_rest,
+    zmqraft_msg_t,
+)
+
+from zmqraft import constants
+from zmqraft.errors import LocalProtocolError
+
+cdef enum:
+    REQUEST_ID_SIZE = 12
+    STATE = 0
+    # Identity, message id, type, secret, data.
+    UPDATE_FRAMES = 5
+    # Identity, message id, type, secret, table, data.
+    UPDATES_FRAMES = 6
+    # Identity, message id, type, secret, leader id, term, previous index, previous term, commit index; then entries.
+    APPEND_FRAMES = 9
+    RING_SIZE_MIN = 1024
+    # Larger gaps between waiting indexes are not padded with empty slots.
+    GAP_MAX = 65536
+    # Identity, message id, type, secret.
+    HEAD_FRAMES = 4
+    # The same, plus the sender's id if it is a peer.
+    UNAUTHENTICATED_FRAMES = 5
+    # `RequestReader.drain` returns at most this many unauthenticated messages. The rest are counted as a flood.
+    UNAUTHENTICATED_MAX = 16
+    # `RequestReader.drain` returns early after this many unconsumed messages, or this many bytes of them.
+    OTHERS_MAX = 1024
+    OTHERS_SIZE_MAX = 16 * 1024 * 1024
+    # The minimum accounted size of a frame (the smallest log entry), so that empty frames count towards the limits.
+    FRAME_SIZE_MIN = 21
+    # `drain` skips at most this many frames (about 25 ms), so that a huge message cannot delay heartbeats.
+    SKIPPED_FRAMES_MAX = 256 * 1024
+
+cdef bytes _OK = b"\x01"
+
+cdef bytes LOCAL_IDENTITY = constants.LOCAL_IDENTITY
+cdef bytes UPDATES = constants.UPDATES
+cdef Span LOCAL = span_of(LOCAL_IDENTITY), UPDATES_TYPE = span_of(UPDATES)
+cdef Py_ssize_t UPDATES_MAX = constants.UPDATES_MAX
+
+
+cdef Py_ssize_t pack_index(uint8_t *target, uint64_t index) noexcept nogil:
+    """Encode an index as MessagePack like Node.js: in the shortest form, and as a float from 2^31 up.
+
+    Returns the number of bytes, at most 9.
+    """
+    cdef int size, position
+    cdef double number
+    cdef uint64_t bits
+    if index <= 0x7F:
+        target[0] = <uint8_t> index
+        return 1
+    if index <= 0xFF:
+        target[0] = 0xCC
+        size = 1
+        bits = index
+    elif index <= 0xFFFF:
+        target[0] = 0xCD
+        size = 2
+        bits = index
+    elif index <= 0x7FFFFFFF:
+        target[0] = 0xCE
+        size = 4
+        bits = index
+    else:
+        target[0] = 0xCB
+        size = 8
+        number = <double> index
+        memcpy(&bits, &number, 8)
+    for position in range(size):
+        target[1 + position] = <uint8_t> (bits >> (8 * (size - 1 - position)))
+    return 1 + size
+
+
+cdef bytes packed_index(int64_t index):
+    cdef uint8_t packed[9]
+    return bytes_of(Span(&packed[0], pack_index(packed, index)))
+
+
+cdef inline bint is_local(Route *route) noexcept nogil:
+    """Return whether this is `LOCAL_IDENTITY`. Only libzmq generates identities that start with 0, and those have 5 bytes."""
+    return route.identity_size == 4 and route.identity[0] == 0
+
+
+cdef list frames_of(Route *route):
+    """Return the identity and the request id of a client."""
+    cdef Span identity = Span(&route.identity[0], route.identity_size)
+    return [bytes_of(identity), bytes_of(Span(&route.request_id[0], REQUEST_ID_SIZE))]
+
+
+@cython.final
+cdef class ReplyQueue:
+    """A FIFO queue of replies for the ROUTER socket."""
+
+    def __cinit__(self):
+        self._others = []
+
+    def __dealloc__(self):
+        free(self.acknowledgements)
+
+    cdef int acknowledge(self, Route *route, int64_t index) except -1 nogil:
+        cdef Acknowledgement *grown
+        if self.count == self._capacity:
+            grown = <Acknowledgement *> realloc(
+                self.acknowledgements, (2 * self._capacity + 64) * sizeof(Acknowledgement)
+            )
+            if grown is NULL:
+                with gil:
+                    raise MemoryError()
+            self.acknowledgements = grown
+            self._capacity = 2 * self._capacity + 64
+        self.acknowledgements[self.count].route = route[0]
+        self.acknowledgements[self.count].index = index
+        self.count += 1
+        return 0
+
+    def append(self, frames, EntryBatch entries=None):
+        """Add a reply: socket identity, message id and other frames, then a frame for each of ``entries``."""
+        self._others.append((self.count, frames, entries))
+
+    def extend(self, replies):
+        """Add several replies without entries."""
+        for frames in replies:
+            self.append(frames)
+
+    def __len__(self):
+        return self.count + len(self._others)
+
+    cdef list _frames(self, Py_ssize_t position):
+        cdef Acknowledgement *one = &self.acknowledgements[position]
+        return [*frames_of(&one.route), _OK, *([packed_index(one.index)] if one.index else [])]
+
+    def __iter__(self):
+        cdef Py_ssize_t position = 0
+        for before, frames, entries in list(self._others):
+            while position < before:
+                yield self._frames(position)
+                position += 1
+            yield frames if entries is None else [*frames, *entries.frames()]
+        while position < self.count:
+            yield self._frames(position)
+            position += 1
+
+    def flush(self, socket, send):
+        """Send all replies. Those that are not update acknowledgments go through ``send``.
+
+        ``send`` has the signature of `send_message`. A reply is dropped if its client has disconnected or has reached
+        the high-water mark.
+        """
+        cdef void *handle = handle_of(socket)
+        cdef Py_ssize_t position = 0, before
+        for before, frames, entries in self._others:
+            self._send(handle, position, before)
+            position = before
+            send(socket, frames, entries)
+        self._send(handle, position, self.count)
+        self.count = 0
+        self._others.clear()
+
+    cdef int _send(self, void *handle, Py_ssize_t position, Py_ssize_t end) except -1:
+        cdef Acknowledgement *one
+        cdef uint8_t packed[9]
+        while position < end:
+            one = &self.acknowledgements[position]
+            position += 1
+            if not send_frame(handle, one.route.identity, one.route.identity_size, True):
+                continue
+            send_frame(handle, one.route.request_id, REQUEST_ID_SIZE, True)
+            send_frame(handle, "\x01", 1, one.index != 0)
+            if one.index:
+                send_frame(handle, packed, pack_index(packed, one.index), False)
+        return 0
+
+
+@cython.final
+cdef class WaitingUpdates:
+    """The clients that wait for their update to be applied, by entry index."""
+
+    def __cinit__(self):
+        self._others = {}
+        self._slots = <Route *> calloc(RING_SIZE_MIN, sizeof(Route))
+        if self._slots is NULL:
+            raise MemoryError()
+        self._capacity = RING_SIZE_MIN
+
+    def __dealloc__(self):
+        free(self._slots)
+
+    def __len__(self):
+        return self.live_count + self.other_count
+
+    cdef Route *_slot(self, int64_t index) noexcept nogil:
+        return &self._slots[(self._head + (index - self._base)) & (self._capacity - 1)]
+
+    cdef int _extend_to(self, int64_t index) except -1 nogil:
+        """Extend the ring up to ``index`` with empty slots."""
+        cdef Py_ssize_t needed, capacity, first
+        cdef Route *grown
+        if self._length == 0:
+            self._base = index
+            self._head = 0
+        needed = index - self._base + 1
+        if needed > self._capacity:
+            capacity = self._capacity
+            while capacity < needed:
+                capacity *= 2
+            grown = <Route *> calloc(capacity, sizeof(Route))
+            if grown is NULL:
+                with gil:
+                    raise MemoryError()
+            first = min(self._length, self._capacity - self._head)
+            memcpy(grown, self._slots + self._head, first * sizeof(Route))
+            memcpy(grown + first, self._slots, (self._length - first) * sizeof(Route))
+            free(self._slots)
+            self._slots, self._capacity, self._head = grown, capacity, 0
+        while self._length < needed:
+            self._length += 1
+            self._slot(self._base + self._length - 1).identity_size = 0
+        return 0
+
+    cdef int add_route(self, int64_t index, Span identity, Span request_id, Py_ssize_t size) except -1 nogil:
+        cdef Route *slot
+        cdef bint fits = 0 < identity.size <= IDENTITY_SIZE_MAX
+        if self._length and not self._base <= index <= self._base + self._length + GAP_MAX:
+            fits = False
+        if not fits or self.other_count:
+            with gil:
+                if not fits or index in self._others:
+                    return self._add_other(index, bytes_of(identity), bytes_of(request_id), size)
+        self._extend_to(index)
+        slot = self._slot(index)
+        if slot.identity_size == 0:
+            slot.size = <uint32_t> size
+            self.size += size
+            self.live_count += 1
+        slot.identity_size = <uint8_t> identity.size
+        memcpy(slot.identity, identity.start, identity.size)
+        memcpy(slot.request_id, request_id.start, REQUEST_ID_SIZE)
+        return 0
+
+    cdef int _add_other(self, int64_t index, bytes identity, bytes request_id, Py_ssize_t size) except -1:
+        cdef Route *slot
+        known = self._others.get(index)
+        if known is not None:
+            size = known[2]
+        elif self._length and self._base <= index < self._base + self._length and self._slot(index).identity_size:
+            slot = self._slot(index)
+            size = slot.size
+            slot.identity_size = 0
+            self.live_count -= 1
+        else:
+            self.size += size
+        self._others[index] = (identity, request_id, size)
+        self.other_count = len(self._others)
+        return 0
+
+    def add(self, int64_t index, bytes identity not None, bytes request_id not None, Py_ssize_t size):
+        """Register a client for the entry at ``index``, which has ``size`` bytes.
+
+        It replaces any earlier client for this index, but the original size is kept.
+        """
+        if len(request_id) != REQUEST_ID_SIZE:
+            raise LocalProtocolError(f"a request id must have {REQUEST_ID_SIZE} bytes, not {len(request_id)}")
+        self.add_route(index, span_of(identity), span_of(request_id), size)
+
+    def applied(self, int64_t first, int64_t last, ReplyQueue replies not None):
+        """Acknowledge the applied entries from ``first`` to ``last``, and remove their clients."""
+        self.answer(first, last, replies, True)
+
+    def accepted(self, int64_t first, int64_t last, ReplyQueue replies not None):
+        """Send "accepted" to the clients of the entries from ``first`` to ``last``, which keep waiting."""
+        self.answer(first, last, replies, False)
+
+    cdef int answer(self, int64_t first, int64_t last, ReplyQueue replies, bint is_applied) except -1 nogil:
+        cdef int64_t index
+        cdef Route *slot
+        if self.other_count:
+            with gil:
+                self._answer_with_others(first, last, replies, is_applied)
+        elif self._length:
+            for index in range(max(first, self._base), min(last, self._base + self._length - 1) + 1):
+                slot = self._slot(index)
+                if slot.identity_size:
+                    if not is_local(slot):
+                        replies.acknowledge(slot, index if is_applied else 0)
+                    if is_applied:
+                        self._release(slot)
+        self._trim()
+        return 0
+
+    cdef int _answer_with_others(self, int64_t first, int64_t last, ReplyQueue replies, bint is_applied) except -1:
+        for index in self._indexes(first, last):
+            reply = [*self._route(index), _OK]
+            if is_applied:
+                reply.append(packed_index(index))
+                if index in self._others:
+                    self.size -= self._others.pop(index)[2]
+                    self.other_count -= 1
+                else:
+                    self._release(self._slot(index))
+            if reply[0] != LOCAL_IDENTITY:
+                replies.append(reply)
+        return 0
+
+    cdef void _release(self, Route *slot) noexcept nogil:
+        self.size -= slot.size
+        self.live_count -= 1
+        slot.identity_size = 0
+
+    cdef void _trim(self) noexcept nogil:
+        while self._length and self._slots[self._head].identity_size == 0:
+            self._head = (self._head + 1) & (self._capacity - 1)
+            self._base += 1
+            self._length -= 1
+
+    cdef list _indexes(self, int64_t first, int64_t last):
+        """Return the indexes in a range for which a client waits, in ascending order."""
+        cdef int64_t index
+        cdef list indexes = [index for index in self._others if first <= index <= last]
+        for index in range(max(first, self._base), min(last, self._base + self._length - 1) + 1):
+            if self._slot(index).identity_size:
+                indexes.append(index)
+        indexes.sort()
+        return indexes
+
+    cdef list _route(self, int64_t index):
+        """Return the identity and the request id of the client that waits for an index."""
+        other = self._others.get(index)
+        return frames_of(self._slot(index)) if other is None else [other[0], other[1]]
+
+    def refuse_all(self, refusal, ReplyQueue replies not None):
+        """Send ``refusal`` to all waiting clients in index order, and remove them."""
+        for index in self._indexes(0, 0x7FFFFFFFFFFFFFFE):
+            route = self._route(index)
+            if route[0] != LOCAL_IDENTITY:
+                replies.append([*route, *refusal])
+        self._others.clear()
+        self._length = self.live_count = self.other_count = 0
+        self.size = 0
+
+
+@cython.final
+cdef class RequestReader:
+    """Reads messages from the ROUTER socket, and batches the leader's new updates between `open` and `close`.
+
+    Each new update becomes the next entry of the batch, and its client is registered in ``waiting``. `ClientRequests`
+    decides which updates are new. As an optimization, the compiled module directly consumes updates that cannot
+    be duplicates. It uses ``find_request``, which returns the log index of a request id or None.
+    """
+
+    def __init__(self, bytes secret not None, Py_ssize_t data_size_max, WaitingUpdates waiting not None, find_request):
+        self._secret_bytes = secret
+        self._secret = span_of(secret)
+        self._data_size_max = data_size_max
+        self.waiting = waiting
+        self._find_request = find_request
+        # Call the compiled RequestIndex directly, bypassing Python.
+        owner = getattr(find_request, "__self__", None)
+        if type(owner) is RequestIndex and find_request == owner.find:
+            self.index = owner
+        self.batch = BatchBuilder()
+        self._first_index = 1
+        self.denied = []
+        self.sender_keys = []
+        self.new_connections = []
+        self.flood_source = -1
+        self._grow()
+
+    def __dealloc__(self):
+        free(self._table)
+        self.drop_held()
+
+    def open(
+        self,
+        uint64_t term,
+        int64_t first_index,
+        *,
+        double after_seconds,
+        double before_seconds,
+        Py_ssize_t count_max,
+        Py_ssize_t size_max,
+    ):
+        """Start collecting updates as the leader of ``term``. The next entry gets ``first_index``.
+
+        Updates that `take` has not returned yet are kept if the term and index are unchanged.
+
+        The remaining arguments bound what `offer` accepts. The timestamp of a request id must be strictly between the
+        two Unix times. At most ``count_max`` updates are consumed, and none once their data has reached ``size_max``
+        bytes.
+        """
+        if term != self._term or first_index != self._first_index:
+            self.close()
+        self._is_open = True
+        self._term, self._first_index = term, first_index
+        self.set_limits(after_seconds, before_seconds, count_max, size_max)
+
+    cdef void set_limits(
+        self, double after_seconds, double before_seconds, Py_ssize_t count_max, Py_ssize_t size_max
+    ) noexcept nogil:
+        self._after_seconds, self._before_seconds = after_seconds, before_seconds
+        self._count_left, self._size_left = count_max, size_max
+
+    def close(self):
+        """Stop collecting updates, and drop those that `take` has not returned yet."""
+        self._is_open = False
+        self.take()
+
+    def find(self, bytes request_id not None):
+        """Return the index of an update in the current batch, or None."""
+        cdef uint32_t position = 0
+        if len(request_id) == REQUEST_ID_SIZE:
+            position = self._table[self._bucket_of(span_of(request_id).start)]
+        return self._first_index + position - 1 if position else None
+
+    cdef int _grow(self) except -1 nogil:
+        """Double the size of the table."""
+        cdef Py_ssize_t size = max(2 * self._table_size, 2048), position
+        cdef uint32_t *table = <uint32_t *> calloc(size, sizeof(uint32_t))
+        if table is NULL:
+            with gil:
+                raise MemoryError()
+        free(self._table)
+        self._table, self._table_size = table, size
+        for position in range(self.batch.count):
+            table[self._bucket_of(self._id_at(position))] = <uint32_t> (position + 1)
+        return 0
+
+    cdef const uint8_t *_id_at(self, Py_ssize_t position) noexcept nogil:
+        return self.batch.data + self.batch.offsets[position]
+
+    cdef Py_ssize_t _bucket_of(self, const uint8_t *request_id) noexcept nogil:
+        """Return the bucket that holds an id, or the empty bucket for it."""
+        cdef uint64_t hash
+        cdef Py_ssize_t bucket
+        memcpy(&hash, request_id + 4, 8)
+        hash = (hash ^ (hash >> 29)) * <uint64_t> 0x9E3779B97F4A7C15
+        bucket = <Py_ssize_t> (hash >> 32) & (self._table_size - 1)
+        while self._table[bucket] and memcmp(self._id_at(self._table[bucket] - 1), request_id, REQUEST_ID_SIZE):
+            bucket = (bucket + 1) & (self._table_size - 1)
+        return bucket
+
+    # --- updates ----------------------------------------------------------------------------------------------------
+
+    cdef bint _is_new(self, const uint8_t *request_id) except -1 nogil:
+        cdef uint32_t seconds = (
+            (<uint32_t> request_id[0] << 24) | (<uint32_t> request_id[1] << 16) | (request_id[2] << 8) | request_id[3]
+        )
+        if not self._after_seconds < seconds < self._before_seconds or self._table[self._bucket_of(request_id)]:
+            return False
+        if self.unindexed is not None and self.unindexed.find_c(request_id):
+            return False
+        if self.index is not None:
+            return self.index.find_c(request_id) == 0
+        with gil:
+            return self._find_request(bytes_of(Span(request_id, REQUEST_ID_SIZE))) is None
+
+    cdef bint offer_one(self, Span identity, Span request_id, Span secret, Span data) except -1 nogil:
+        if not (
+            self._is_open
+            and request_id.size == REQUEST_ID_SIZE
+            and is_secret(self._secret, secret)
+            and 0 < data.size <= self._data_size_max
+            and self._count_left > 0
+            and self._size_left > 0
+            and self._is_new(request_id.start)
+        ):
+            return False
+        self._add(identity, request_id, request_id, data)
+        return True
+
+    cdef bint offer_many(self, const Span *frames, bint stops_early) except -1 nogil:
+        cdef Span identity = frames[0], message_id = frames[1], secret = frames[3], table = frames[4], data = frames[5]
+        cdef Py_ssize_t count = table.size // 4, position, start = 0, end
+        cdef const uint8_t *entry
+        cdef Span update
+        cdef uint64_t type_and_term
+        cdef bint all_taken = True, is_last
+        if not (
+            self._is_open
+            and message_id.size == REQUEST_ID_SIZE
+            and is_secret(self._secret, secret)
+            and table.size % 4 == 0
+            and 0 < count <= UPDATES_MAX
+        ):
+            return False
+        for position in range(count):
+            end = table_item(table, position)
+            if not start + ENTRY_HEADER_SIZE < end <= data.size:
+                return False
+            # The type STATE and the term 0 are 8 bytes of zeros.
+            memcpy(&type_and_term, data.start + start + ENTRY_TYPE_OFFSET, 8)
+            if type_and_term != 0:
+                return False
+            start = end
+        if start != data.size:
+            return False
+        start = 0
+        for position in range(count):
+            end = table_item(table, position)
+            entry = data.start + start
+            update = Span(entry + ENTRY_HEADER_SIZE, end - start - ENTRY_HEADER_SIZE)
+            start = end
+            if not (
+                update.size <= self._data_size_max
+                and self._count_left > 0
+                and self._size_left > 0
+                and self._is_new(entry)
+            ):
+                if stops_early:
+                    return False
+                # Consume the rest anyway, so that the client's later messages cannot overtake it.
+                all_taken = False
+                continue
+            is_last = all_taken and position == count - 1
+            self._add(identity if is_last else LOCAL, message_id, Span(entry, REQUEST_ID_SIZE), update)
+        return all_taken
+
+    cdef int _add(self, Span identity, Span message_id, Span request_id, Span data) except -1 nogil:
+        cdef int64_t index = self._first_index + self.batch.count
+        if 2 * self.batch.count >= self._table_size:
+            self._grow()
+        self.batch.add(request_id.start, STATE, self._term, data.start, data.size)
+        self._table[self._bucket_of(request_id.start)] = <uint32_t> self.batch.count
+        self._count_left -= 1
+        self._size_left -= data.size
+        return self.waiting.add_route(index, identity, message_id, data.size)
+
+    cdef int64_t add_local(self, Span data) except -1 nogil:
+        cdef uint8_t no_id[REQUEST_ID_SIZE]
+        memset(no_id, 0, REQUEST_ID_SIZE)
+        self._add(LOCAL, Span(&no_id[0], REQUEST_ID_SIZE), Span(&no_id[0], REQUEST_ID_SIZE), data)
+        return self._first_index + self.batch.count - 1
+
+    def offer(self, frames):
+        """Consume a message if its updates cannot be duplicates and are within the limits. Return whether it was.
+
+        The fallback never consumes any. The compiled module returns False if it consumed only some of the updates.
+        """
+        cdef Span spans[UPDATES_FRAMES]
+        if len(frames) == UPDATES_FRAMES and frames[2] == UPDATES:
+            for position in range(UPDATES_FRAMES):
+                spans[position] = span_of(frames[position])
+            return self.offer_many(spans, False)
+        return len(frames) >= UPDATE_FRAMES and frames[2] == b"=" and self.offer_one(
+            span_of(frames[0]), span_of(frames[1]), span_of(frames[3]), span_of(frames[4])
+        )
+
+    def add(self, bytes identity not None, bytes request_id not None, bytes data not None):
+        """Append a new update to the batch, and register its client.
+
+        Raises:
+            LocalProtocolError: The id has the wrong size, or the data is empty. No state has changed.
+        """
+        if len(request_id) != REQUEST_ID_SIZE or len(data) == 0:
+            raise LocalProtocolError(
+                f"an update needs an id of {REQUEST_ID_SIZE} bytes and some data, not {len(request_id)} and "
+                f"{len(data)} bytes"
+            )
+        self._add(span_of(identity), span_of(request_id), span_of(request_id), span_of(data))
+
+    def take(self):
+        """Return the entries since the last call as a batch, or None. The next update gets the index after them."""
+        cdef Py_ssize_t count = self.batch.count
+        if count == 0:
+            return None
+        batch = self.batch.take(self._first_index)
+        self.begin_batch(self._first_index + count)
+        return batch
+
+    cdef void begin_batch(self, int64_t first_index) noexcept nogil:
+        self.batch.count = self.batch.last_term = 0
+        self._first_index = first_index
+        memset(self._table, 0, self._table_size * sizeof(uint32_t))
+
+    # --- the socket -------------------------------------------------------------------------------------------------
+
+    def drain(self, socket, count_max, size_max, allows=None):
+        """Read the available messages and `offer` each. Return those that were not consumed.
+
+        Stops after ``count_max`` messages, counting each update of a batch, or after 1024 unconsumed messages or 16 MiB
+        of them. The entries of an AppendEntries are returned separately, as a batch with first index 0. If an entry is
+        malformed, the whole message is returned as frames.
+
+        A message with a wrong secret is truncated to five frames. A message larger than ``size_max`` bytes is truncated
+        to its identity frame. Each call skips a limited number of frames, so discarding the rest may take several calls
+        (`is_skipping`). Only the first 16 unauthenticated messages are returned; the rest count as a flood.
+
+        If connections have keys, ``allows`` authorizes each message, given the sender's key, the message type and the
+        frame count (at most 9). Rejected messages are listed in `denied`.
+        """
+        cdef void *handle = handle_of(socket)
+        cdef zmqraft_msg_t parts[APPEND_FRAMES]
+        cdef Py_ssize_t taken = 0, allowed = clipped_count(count_max), message_size_max = clipped_count(size_max)
+        cdef Py_ssize_t skippable = SKIPPED_FRAMES_MAX
+        cdef int count, position
+        cdef Span name
+        # Whether the previous message may have unread frames.
+        cdef bint more = True
+        cdef list others = []
+        self._others_size = self._unauthenticated_count = self.flood_count = 0
+        self.flood_source = -1
+        self.denied = []
+        self.sender_keys = []
+        self.new_connections = []
+        self._writer = None
+        while taken < allowed and len(others) < OTHERS_MAX and self._others_size < OTHERS_SIZE_MAX:
+            if self.held_count:
+                self._next_frame(handle, &parts[0])
+            else:
+                self.is_skipping = more and not skip_rest(handle, &skippable)
+                if self.is_skipping or not receive_first(handle, &parts[0]):
+                    break
+            taken += 1
+            count = 1
+            more = msg_more(&parts[0])
+            while more and count < APPEND_FRAMES:
+                self._next_frame(handle, &parts[count])
+                more = msg_more(&parts[count])
+                if count == 1 and self.index is not None and msg_size(&parts[1]) == REQUEST_ID_SIZE:
+                    self.index.prefetch(<uint8_t *> msg_data(&parts[1]))
+                count += 1
+            if _is_updates(parts, count) and self._has_secret(parts, count):
+                taken += msg_size(&parts[HEAD_FRAMES]) // 4
+            try:
+                name = content_of(&parts[0])
+                self._note_connection(name, parts, count)
+                if allows is not None and self._is_denied(parts, count, allows):
+                    pass
+                elif self._take_update(name, parts, count):
+                    pass
+                elif self._is_flood(parts, count):
+                    self.flood_count += 1
+                    self.flood_source = _source_of(&parts[0])
+                else:
+                    others.append(self._read_rest(handle, parts, count, more, message_size_max))
+                    if allows is not None:
+                        self.sender_keys.append(_key_of(&parts[0]))
+            finally:
+                for position in range(count):
+                    msg_close(&parts[position])
+                self.drop_held()
+        return others
+
+    cdef int _next_frame(self, void *handle, zmqraft_msg_t *message) except -1:
+        if self._held_position == self.held_count:
+            return receive_next(handle, message)
+        message[0] = self.held[self._held_position]
+        self._held_position += 1
+        return 1
+
+    cdef void drop_held(self) noexcept nogil:
+        while self._held_position < self.held_count:
+            msg_close(&self.held[self._held_position])
+            self._held_position += 1
+        self._held_position = self.held_count = 0
+
+    def forget_connections(self):
+        """Clear the connection cache, so that each connection is reported in `new_connections` again."""
+        memset(self._seen, 0, sizeof(self._seen))
+
+    cdef bint _has_secret(self, zmqraft_msg_t *parts, int count) noexcept:
+        """Return whether a message contains the secret."""
+        return count >= HEAD_FRAMES and is_secret(self._secret, content_of(&parts[3]))
+
+    cdef uint64_t *_seen_slot(self, Span name, uint64_t *identity) noexcept nogil:
+        identity[0] = 0
+        if name.size == 5:
+            memcpy(identity, name.start, 5)
+        return &self._seen[(identity[0] * <uint64_t> 0x9E3779B97F4A7C15) >> (64 - SEEN_BITS)]
+
+    cdef bint is_known(self, Span name) noexcept nogil:
+        cdef uint64_t identity
+        cdef uint64_t *slot = self._seen_slot(name, &identity)
+        # Identities generated by libzmq start with a zero byte and are never reused.
+        return identity != 0 and name.start[0] == 0 and slot[0] == identity
+
+    cdef int _note_connection(self, Span name, zmqraft_msg_t *parts, int count) except -1:
+        """Report an authenticated connection in `new_connections`, unless it is cached."""
+        cdef uint64_t identity
+        cdef uint64_t *slot
+        if not self.is_known(name) and self._has_secret(parts, count):
+            slot = self._seen_slot(name, &identity)
+            slot[0] = identity
+            self.new_connections.append((_frame(&parts[0]), _source_of(&parts[0])))
+        return 0
+
+    cdef bint _is_denied(self, zmqraft_msg_t *parts, int count, object allows) except -1:
+        """Return whether an authenticated message is unauthorized, and if so add it to `denied`."""
+        if not self._has_secret(parts, count):
+            return False
+        cdef const char *user = msg_gets(&parts[0], "User-Id")
+        cdef bint is_update = _is_type(&parts[2], 61)  # =
+        cdef bytes key = b""
+        cdef str name
+        if user is not NULL:
+            # Most messages are consecutive updates from the same client.
+            if is_update and self._writer is not None and strcmp(user, PyBytes_AS_STRING(self._writer)) == 0:
+                return False
+            key = user
+        # Without a ZAP handler, the client controls this value.
+        name = key.decode(errors="replace")
+        if allows(name, _frame(&parts[2]), count):
+            if is_update:
+                self._writer = key
+            return False
+        self.denied.append((name, count, [_frame(&parts[0]), _frame(&parts[1]), _frame(&parts[2])]))
+        return True
+
+    cdef bint _is_flood(self, zmqraft_msg_t *parts, int count) noexcept:
+        if self._has_secret(parts, count):
+            return False
+        self._unauthenticated_count += 1
+        return self._unauthenticated_count > UNAUTHENTICATED_MAX
+
+    cdef bint _take_update(self, Span name, zmqraft_msg_t *parts, int count) except -1:
+        cdef Span spans[UPDATES_FRAMES]
+        cdef int position
+        if count == UPDATES_FRAMES and _is_updates(parts, count):
+            for position in range(UPDATES_FRAMES):
+                spans[position] = content_of(&parts[position])
+            return self.offer_many(spans, False)
+        return count >= UPDATE_FRAMES and _is_type(&parts[2], 61) and self.offer_one(  # =
+            name, content_of(&parts[1]), content_of(&parts[3]), content_of(&parts[4])
+        )
+
+    cdef tuple _read_rest(self, void *handle, zmqraft_msg_t *parts, int count, bint more, Py_ssize_t size_max):
+        """Read the rest of a message unless it is too large or lacks the secret. `drain` skips what is left."""
+        cdef list frames = []
+        cdef Py_ssize_t size = 0
+        cdef int position
+        if not self._has_secret(parts, count):
+            count, more = min(count, UNAUTHENTICATED_FRAMES), False
+        for position in range(count):
+            size += _cost(&parts[position])
+        if size <= size_max:
+            for position in range(count):
+                frames.append(_frame(&parts[position]))
+        cdef bint is_append = more and _is_type(&parts[2], 43)  # +
+        cdef BatchBuilder builder = BatchBuilder() if is_append else None
+        cdef zmqraft_msg_t message
+        while more and size <= size_max:
+            self._next_frame(handle, &message)
+            try:
+                more = msg_more(&message)
+                size += _cost(&message)
+                if size > size_max:
+                    break
+                if builder is None:
+                    frames.append(_frame(&message))
+                elif builder.add_frame(<uint8_t *> msg_data(&message), msg_size(&message)) != 0:
+                    frames += builder.finish(0).frames()
+                    frames.append(_frame(&message))
+                    builder = None
+            finally:
+                msg_close(&message)
+        self._others_size += size
+        if size > size_max:
+            return [_frame(&parts[0])], None
+        return frames, builder.finish(0) if builder is not None else None
+
+
+cdef int _source_of(zmqraft_msg_t *message) except? -2:
+    """Return the file descriptor of a message's connection, or -1 if there is none."""
+    cdef const char *descriptor = msg_gets(message, "__fd")
+    return -1 if descriptor is NULL else int(descriptor)
+
+
+cdef str _key_of(zmqraft_msg_t *message):
+    """Return the public key of a message's connection, or "" if there is none."""
+    cdef const char *user = msg_gets(message, "User-Id")
+    return "" if user is NULL else user.decode("utf-8", "replace")
+
+
+cdef inline Py_ssize_t _cost(zmqraft_msg_t *message) noexcept:
+    return max(<Py_ssize_t> msg_size(message), FRAME_SIZE_MIN)
+
+
+cdef bint _is_type(zmqraft_msg_t *message, uint8_t character) noexcept:
+    return msg_size(message) == 1 and (<uint8_t *> msg_data(message))[0] == character
+
+
+cdef bint _is_updates(zmqraft_msg_t *parts, int count) noexcept:
+    """Return whether a message is a batch of updates with an offset table."""
+    return count >= UPDATES_FRAMES and is_equal(content_of(&parts[2]), UPDATES_TYPE)
+
+
+cdef bytes _frame(zmqraft_msg_t *message):
+    return bytes_of(content_of(message))

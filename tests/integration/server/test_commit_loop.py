@@ -1,0 +1,146 @@
+"""The commit loop of a real peer."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from simulator.machine import KeyValueMachine, encode_command
+from support.builds import BUILDS, COMPILED
+from support.command import WAIT_TIMEOUT_S, free_url
+from support.local_cluster import SECRET, RawClient, admitted, wait_for
+from zmqraft.constants import REQUEST_UPDATE
+from zmqraft.protocol import decode_json
+from zmqraft.protocol.outgoing import State
+from zmqraft.server.config.settings import DataSettings, PeerAddress, Settings
+from zmqraft.server.engine.peers.identities import NONCE_SIZE, Identities, routing_id
+from zmqraft.server.runtime import compaction, host
+from zmqraft.server.runtime.builder import build_peer
+
+pytestmark = pytest.mark.skipif(COMPILED not in BUILDS, reason="needs the compiled modules")
+
+_NEVER = 3600.0
+#: A leader of term 1. For each number on its input, it sends that many entries, each after the acknowledgment of the
+#: previous one. Then it prints how many were acknowledged.
+_LEADER = r"""
+import os, sys, time, zmq
+
+own_url, follower_url, identity, secret, timeout = sys.argv[1:]
+context = zmq.Context()
+router, dealer = context.socket(zmq.ROUTER), context.socket(zmq.DEALER)
+dealer.routing_id = bytes.fromhex(identity)
+router.bind(own_url)
+dealer.connect(follower_url)
+index = 0
+for line in sys.stdin:
+    count = 0
+    while count < int(line):
+        entry = int(time.time()).to_bytes(4, "big") + index.to_bytes(8, "big") + b"\0\1" + bytes(6) + b'["get", 1]'
+        message_id, previous = (index + 1).to_bytes(2, "little"), index.to_bytes(2, "little")
+        previous_term = b"\1" if index else b"\0"
+        header = [message_id, b"+", secret.encode(), b"1", b"\1"]
+        dealer.send_multipart([*header, previous, previous_term, previous, entry])
+        if not dealer.poll(1000 * float(timeout)) or dealer.recv_multipart() != [message_id, b"\1", b"\1"]:
+            break
+        index, count = index + 1, count + 1
+    os.write(1, b"%d\n" % count)
+context.destroy(linger=0)
+"""
+
+
+@pytest.fixture(autouse=True)
+def _distant_deadlines(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the timers from ending the loop."""
+    for name in ("_BUSY_INTERVAL", "_IDLE_INTERVAL", "_INTERVAL_MAX", "_STALL_THRESHOLD"):
+        monkeypatch.setattr(host, name, _NEVER)
+    monkeypatch.setattr(compaction, "_CHECK_INTERVAL", _NEVER)
+
+
+def settings_of_last_peer(directory: Path, size: int) -> Settings:
+    """Return the settings of an admitted peer without a broadcast, because publishing needs the engine."""
+    peers = tuple(PeerAddress(str(number), free_url()) for number in range(1, size + 1))
+    settings = Settings(
+        id=peers[-1].id,
+        peers=peers,
+        secret=SECRET,
+        data=DataSettings(directory),
+        election_timeout_min=_NEVER,
+        election_timeout_max=2 * _NEVER,
+    )
+    return admitted(settings)
+
+
+def new_machine(settings: Settings) -> KeyValueMachine:
+    return KeyValueMachine(inline=False)
+
+
+def test_follower_acknowledges_entries_while_another_thread_holds_the_gil(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The leader would not answer the follower's requests for its capabilities.
+    monkeypatch.setattr(Identities, "is_zmqraft", lambda self, peer_id: True)
+    settings = settings_of_last_peer(tmp_path, 2)
+    identity = routing_id(bytes(NONCE_SIZE), settings.id, "").hex()
+    urls = [peer.url for peer in settings.peers]
+    command = [sys.executable, "-c", _LEADER, *urls, identity, SECRET.decode(), str(WAIT_TIMEOUT_S)]
+    # Unlike those of a CDLL, these functions keep the GIL.
+    libc = ctypes.PyDLL(None)
+    with (
+        subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as leader,
+        build_peer(settings, state_machine=new_machine) as follower,
+    ):
+        assert leader.stdin is not None
+        assert leader.stdout is not None
+        requests, results = leader.stdin, leader.stdout
+
+        def is_steady() -> bool:
+            """Send two entries, and return whether the loop wrote both, with no work left for the engine."""
+            peer_host, link = follower._host, follower._opened._sockets.links.get("1")
+            is_idle = link is not None and link.state is State.CONNECTED and not peer_host.is_preallocating
+            count = peer_host.loop.entry_count
+            requests.write(b"2\n")
+            assert results.readline() == b"2\n"
+            is_idle = is_idle and not peer_host.is_preallocating
+            return is_idle and peer_host.loop.is_active and peer_host.loop.entry_count == count + 2
+
+        wait_for(lambda: follower._host.loop, "the commit loop")
+        wait_for(is_steady, "a steady follower")
+        result, interval = ctypes.create_string_buffer(16), sys.getswitchinterval()
+        # No other thread may take the GIL between the two calls.
+        sys.setswitchinterval(_NEVER)
+        try:
+            libc.write(requests.fileno(), b"100\n", ctypes.c_size_t(4))
+            libc.read(results.fileno(), result, ctypes.c_size_t(15))
+        finally:
+            sys.setswitchinterval(interval)
+        assert result.value == b"100\n"
+
+
+def test_leader_deduplicates_updates_that_the_log_has_not_indexed(tmp_path: Path) -> None:
+    """The simulator cannot check this, because its loop publishes the entries after each iteration."""
+    settings = settings_of_last_peer(tmp_path, 1)
+    with build_peer(settings, state_machine=new_machine) as leader, RawClient(settings.url) as client:
+
+        def update(request_id: bytes) -> list[bytes]:
+            client.send(request_id, REQUEST_UPDATE, SECRET, encode_command("get", 1))
+            # An "accepted" reply has no index.
+            while len(reply := client.receive()) < 3:
+                pass
+            return reply
+
+        def retry_update() -> bool:
+            """Send an update twice, and return whether it was unknown to the engine's log in between."""
+            request_id = int(time.time()).to_bytes(4, "big") + os.urandom(8)
+            reply, log = update(request_id), leader._host.engine.log
+            is_unindexed = log.last_index < decode_json(reply[2])
+            assert update(request_id) == reply
+            return is_unindexed
+
+        wait_for(lambda: leader.leader_id, "the election")
+        wait_for(lambda: all(retry_update() for _ in range(5)), "updates that only the loop knows")

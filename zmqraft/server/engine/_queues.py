@@ -1,0 +1,276 @@
+"""The queues between the peer's thread and the threads that run application code. Fallback for queues.pyx.
+
+The engine and the commit loop use the same queues, so neither has to hand their contents to the other. In the compiled
+module, the peer's side needs no GIL. Import these classes from `zmqraft.server.engine.queues`.
+
+In a `CommandQueue`, a request is *waiting*, then *taken* by the executor, then *proposed* together with its reply, and
+then *accepted* into the log. Its reply is released when that entry is committed. Requests pass each stage in order.
+
+A proposal builds on all earlier ones. So if the log refuses one, a new *generation* begins: the proposals of the old
+executor are discarded, and the next executor takes their requests again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from zmqraft.protocol import EntryBatch
+
+#: The bytes that each job adds to `ApplyQueue.size`, so that the size also limits their number.
+_JOB_SIZE = 256
+#: The bytes that each byte of a request's header adds to its size, and the most that a header adds. A header grows with
+#: the number of calls, so the size limit also keeps a backlog of simple calls to about a second. Callers would give up
+#: on a much longer one.
+_HEADER_WEIGHT, _HEADER_SIZE_MAX = 100, 512 * 1024
+#: Requests above this size cannot use the last quarter of the size limit, so that a bulk load does not starve lease
+#: renewals.
+_SMALL_SIZE = 32 * 1024
+
+
+class Wakeup:
+    """A flag that any thread can set, and that one thread waits for, either with `wait` or by polling `fileno`.
+
+    Args:
+        callback: If given, `set` only calls this. The simulator has no threads to wake.
+    """
+
+    def __init__(self, callback: Callable[[], object] | None = None) -> None:
+        self._callback = callback
+        # Reentrant, because a signal handler may close the peer.
+        self._lock = threading.RLock()
+        # Held while the flag is not set.
+        self._bell = threading.Lock()
+        self._bell.acquire()
+        self._pipe: tuple[int, int] | None = None
+
+    def set(self) -> None:
+        """End the current or the next wait."""
+        if self._callback is not None:
+            self._callback()
+            return
+        with self._lock:
+            if self._bell.locked():
+                self._bell.release()
+                if self._pipe is not None:
+                    os.write(self._pipe[1], b"\0")
+
+    def wait(self, timeout: float) -> None:
+        """Wait for the flag for at most ``timeout`` seconds, and clear it."""
+        self._bell.acquire(timeout=min(max(timeout, 0), threading.TIMEOUT_MAX))
+
+    def fileno(self) -> int:
+        """Return a descriptor that is readable while the flag is set. The first call must precede any `set`."""
+        if self._pipe is None:
+            self._pipe = os.pipe()
+            os.set_blocking(self._pipe[0], False)
+        return self._pipe[0]
+
+    def clear(self) -> None:
+        """Clear the flag after `fileno` has become readable."""
+        with self._lock, contextlib.suppress(BlockingIOError):
+            self._bell.acquire(blocking=False)
+            if self._pipe is not None:
+                os.read(self._pipe[0], 16)  # A forked child may have written to the pipe, too.
+
+    def close(self) -> None:
+        """Close the descriptor. `set` may still be called."""
+        with self._lock:
+            pipe, self._pipe = self._pipe, None
+        for descriptor in pipe or ():
+            os.close(descriptor)
+
+
+class ApplyQueue:
+    """The work of the applier thread: committed entries, and functions that must run between them.
+
+    Args:
+        applied_index: The last index that the state machine has applied.
+        applier: Set when there is a new job.
+        peer: Set when a job is finished.
+    """
+
+    def __init__(self, applied_index: int, applier: Wakeup, peer: Wakeup) -> None:
+        #: The index of the latest `finish`.
+        self.applied_index = applied_index
+        #: The approximate bytes of the unfinished jobs.
+        self.size = 0
+        self._applier, self._peer = applier, peer
+        self._lock = threading.Lock()
+        self._jobs: deque[EntryBatch | Callable[[], object]] = deque()
+        self._taken_size = 0
+
+    def put(self, job: EntryBatch | Callable[[], object]) -> None:
+        """Add a job. Entries must follow those that were added before, unless a function comes in between."""
+        with self._lock:
+            self._jobs.append(job)
+            self.size += _JOB_SIZE + (job.size if isinstance(job, EntryBatch) else 0)
+        self._applier.set()
+
+    def take(self, size_max: int) -> EntryBatch | Callable[[], object] | None:
+        """Return the next job, or None. Consecutive batches are joined, up to ``size_max`` bytes."""
+        jobs = self._jobs
+        if not jobs:
+            return None
+        if not isinstance(first := jobs.popleft(), EntryBatch):
+            self._taken_size += _JOB_SIZE
+            return first
+        batches, size = [first], first.size
+        while jobs and isinstance(batch := jobs[0], EntryBatch) and size + batch.size <= size_max:
+            batches.append(batch)
+            size += batch.size
+            jobs.popleft()
+        self._taken_size += size + _JOB_SIZE * len(batches)
+        return EntryBatch.join(batches)
+
+    def finish(self, applied_index: int) -> None:
+        """Report that the jobs from `take` are done, and that the state machine is at ``applied_index``."""
+        with self._lock:
+            self.size -= self._taken_size
+            self.applied_index, self._taken_size = applied_index, 0
+        self._peer.set()
+
+
+@dataclass(slots=True)
+class _Call:
+    route: tuple[bytes, bytes]
+    #: What `CommandQueue.take` returns.
+    request: tuple[int, bytes, bytes, bytes, float]
+    size: int
+    reply: bytes = b""
+    #: The last index of its proposal, once the log has accepted that.
+    index: int = 0
+
+
+class CommandQueue:
+    """The requests for the executor of an exclusive state machine during one term, and its proposals.
+
+    Args:
+        term: The leader's term.
+        peer: Set when there is a new proposal.
+        count_max: The limit for the number of requests.
+        size_max: The limit for their size in bytes.
+    """
+
+    def __init__(self, term: int, peer: Wakeup, count_max: int, size_max: int) -> None:
+        self.term = term
+        self.generation = 0
+        #: Set when there is a new request. Only the peer's thread may assign it.
+        self.executor: Wakeup | None = None
+        self._peer = peer
+        self._count_max, self._size_max = count_max, size_max
+        self._lock = threading.Lock()
+        # By number, in ascending order. The executor has taken those below `_taken`.
+        self._calls: dict[int, _Call] = {}
+        self._routes: set[tuple[bytes, bytes]] = set()
+        self._size = self._taken = self._next_number = 0
+        self._proposals: deque[tuple[list[bytes], list[bytes], list[int]]] = deque()
+        self._indexes: list[int] = []
+
+    # --- the peer's thread --------------------------------------------------------------------------------------------
+
+    def add(self, identity: bytes, message_id: bytes, key: bytes, header: bytes, body: bytes, now: float) -> str | None:
+        """Add a request from a connection with this ``key``, or return why it must be dropped."""
+        route = (identity, message_id)
+        size = len(message_id) + len(header) + len(body) + min(_HEADER_WEIGHT * len(header), _HEADER_SIZE_MAX)
+        size_max = self._size_max - (self._size_max // 4 if size > _SMALL_SIZE else 0)
+        with self._lock:
+            if route in self._routes:
+                return "retransmitted call"
+            number = self._next_number
+            if number - next(iter(self._calls), number) >= self._count_max or self._size >= size_max:
+                return "too many pending calls"
+            self._calls[number] = _Call(route, (number, key, header, body, now), size)
+            self._routes.add(route)
+            self._size += size
+            self._next_number += 1
+        if self.executor is not None:
+            self.executor.set()
+        return None
+
+    def next_proposal(self) -> tuple[list[bytes], list[bytes]] | None:
+        """Return the payloads and member ids of the oldest proposal, or None. Then call `accept` or `refuse`."""
+        return self._proposals[0][:2] if self._proposals else None
+
+    def accept(self, index: int) -> None:
+        """Record that the oldest proposal ends at ``index`` in the log."""
+        with self._lock:
+            for number in self._proposals.popleft()[2]:
+                if (call := self._calls.get(number)) is not None:
+                    call.index = index
+            self._indexes.append(index)
+
+    def refuse(self) -> None:
+        """Discard all proposals that are not accepted, and begin a new generation."""
+        with self._lock:
+            self.generation += 1
+            self._proposals.clear()
+            self._taken = next((number for number, call in self._calls.items() if not call.index), self._next_number)
+
+    def release(self, commit_index: int) -> list[list[bytes]]:
+        """Remove the committed requests, and return their replies. The index is appended as a MessagePack uint64."""
+        replies = []
+        with self._lock:
+            while self._calls and 0 < self._calls[number := next(iter(self._calls))].index <= commit_index:
+                call = self._remove(number)
+                replies.append([*call.route, call.reply + b"\xcf" + call.index.to_bytes(8, "big")])
+        return replies
+
+    def withdraw(self, *, keeps_accepted: bool) -> list[tuple[bytes, bytes]]:
+        """After `refuse`, remove requests without replying, and return their identities and message ids."""
+        with self._lock:
+            numbers = [number for number, call in self._calls.items() if not (keeps_accepted and call.index)]
+            return [self._remove(number).route for number in numbers]
+
+    def _remove(self, number: int) -> _Call:
+        call = self._calls.pop(number)
+        self._routes.remove(call.route)
+        self._size -= call.size
+        return call
+
+    # --- other threads ------------------------------------------------------------------------------------------------
+
+    def take(self, generation: int) -> list[tuple[int, bytes, bytes, bytes, float]]:
+        """Return the waiting requests as (number, key, header, body, time of arrival); none to an old generation."""
+        with self._lock:
+            if generation != self.generation:
+                return []
+            numbers, self._taken = range(self._taken, self._next_number), self._next_number
+            return [self._calls[number].request for number in numbers if number in self._calls]
+
+    def discard(self, number: int) -> None:
+        """Remove a taken request that gets no reply."""
+        with self._lock:
+            if number in self._calls:
+                self._remove(number)
+
+    def propose(
+        self, generation: int, payloads: list[bytes], member_ids: list[bytes], replies: Sequence[tuple[int, bytes]]
+    ) -> bool:
+        """Queue entries for the log. Return False if the generation has ended.
+
+        Args:
+            generation: That of the executor.
+            payloads: The data of consecutive entries.
+            member_ids: The members that must be notified of the commit at once, in UTF-8.
+            replies: For the oldest taken requests, their numbers and their replies without the index.
+        """
+        with self._lock:
+            if generation != self.generation:
+                return False
+            for number, reply in replies:
+                if (call := self._calls.get(number)) is not None:
+                    call.reply = reply
+            self._proposals.append((payloads, member_ids, [number for number, _ in replies]))
+        self._peer.set()
+        return True
+
+    def take_indexes(self) -> list[int]:
+        """Return the last index of each proposal that was accepted since the previous call."""
+        with self._lock:
+            indexes, self._indexes = self._indexes, []
+        return indexes
