@@ -504,10 +504,13 @@ class Host:
             engine.check_disk(now)
             self._maintain_at = min(self.compactor.tick(now), now + _INTERVAL_MAX)
         if now >= self._tick_at:
-            due = self.machine.tick(now)
-            self._tick_at = math.inf if due is None else due
+            self._tick_machine(now)
         if self._messages:
             self._send_messages()
+
+    def _tick_machine(self, now: float) -> None:
+        due = self.machine.tick(now)
+        self._tick_at = math.inf if due is None else due
 
     def _on_preallocated(self, _: object) -> None:
         self.call_soon(partial(setattr, self, "is_preallocating", False))
@@ -611,11 +614,12 @@ class Host:
         self.engine.on_apply(self.local_updates.last_applied)
 
     def apply_inline(self, batch: EntryBatch) -> bool:
-        """Apply entries in the peer's thread. Return False if the host has more work because of them."""
+        """Apply entries in the peer's thread. Return False if that leads to a reply or an earlier deadline."""
         self._apply(batch)
+        tick_at = self._tick_at
         if self.machine.ticks_after_apply:
-            self._tick_at = -math.inf
-        return not (self.machine.ticks_after_apply or self._messages)
+            self._tick_machine(self.now())
+        return self._tick_at >= tick_at and not self._messages
 
     def run_applier(self) -> bool:
         """Run the next job in the applier thread. Return False if there is none. None runs after a failure."""

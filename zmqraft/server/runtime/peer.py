@@ -642,6 +642,8 @@ class _RealPlatform:
         if changes.configuration or changes.links:
             self._sockets.update_keys()
         if changes.role and self._publisher is not None:
+            # Only a leader passes on each batch, because that interrupts the commit loop.
+            self._publisher.skip(self.host.local_updates.last_applied)
             self._publisher.on_role_change(self._engine.raft.role.value, self._engine.raft.current_term)
 
     def on_applied(self, index: int, batch: EntryBatch | None) -> None:
@@ -651,7 +653,7 @@ class _RealPlatform:
             return
         if self.host.machine.is_inline:
             self._publish(self._publisher, index, batch)
-        else:
+        elif self._engine.raft.is_leader:
             self.host.call_soon(functools.partial(self._publish, self._publisher, index, batch))
 
     def _publish(self, publisher: BroadcastStateMachine, index: int, batch: EntryBatch | None) -> None:
