@@ -10,7 +10,7 @@ import zmq
 
 from zmqraft.asyncio.loop_driver import LoopDriver
 from zmqraft.client.arguments import ClientOptions
-from zmqraft.replicated.direct import NOT_RUN, PATIENCE, DirectPath, result_of
+from zmqraft.replicated.direct import NOT_RUN, DIRECT_TIMEOUT, DirectPath, result_of
 from zmqraft.replicated.node.call_queue import Call
 from zmqraft.replicated.node.messages import Response, decode_response
 from zmqraft.replicated.node.requests import CallSession
@@ -35,7 +35,7 @@ class LoopPath(DirectPath):
             return False
         self._call, self._sent_at = call, now
         if self._timer is None:
-            self._timer = self._loop.call_at(now + PATIENCE, self._on_timer, call)
+            self._timer = self._loop.call_at(now + DIRECT_TIMEOUT, self._on_timer, call)
         if not self._send(call, now, partial(self._post_local_response, call)):
             self._finish(call, NOT_RUN)
         elif self._connection is not None:
@@ -73,7 +73,7 @@ class LoopPath(DirectPath):
         if call is self._call:
             self.close()
         elif self._call is not None:
-            self._timer = self._loop.call_at(self._sent_at + PATIENCE, self._on_timer, self._call)
+            self._timer = self._loop.call_at(self._sent_at + DIRECT_TIMEOUT, self._on_timer, self._call)
 
     def _finish(self, call: Call, response: Response | None) -> None:
         if call is not self._call:

@@ -5,7 +5,7 @@ result gains nothing from batching. So the session lends such a caller a client 
 process, a connection that it has verified. The rules:
 
 1. The path carries one small command at a time, and only handles its result. After any other response, or none within
-   `PATIENCE`, the path closes and the session adopts the batch. A retry has the same session id and number, so the
+   `DIRECT_TIMEOUT`, the path closes and the session adopts the batch. A retry has the same session id and number, so the
    command runs at most once.
 2. The session never waits for the path, and a caller on the path touches none of its requests. So a signal handler
    that interrupts the caller can raise, block, or use the client, without harm to other calls or to leases.
@@ -45,10 +45,10 @@ from zmqraft.replicated.node.messages import (
 from zmqraft.replicated.node.requests import CallSession, Routine, SessionState, Task
 
 #: Seconds for which a call on the path waits for its response, and then for the local replica.
-PATIENCE: Final = 0.05
+DIRECT_TIMEOUT: Final = 0.05
 #: The path opens after this many sequential commands, each within this many seconds of the previous one. That keeps
 #: slow commands from being sent twice, and occasional writers from holding a second connection.
-_STREAK_LENGTH, _STREAK_INTERVAL = 32, PATIENCE / 2
+_STREAK_LENGTH, _STREAK_INTERVAL = 32, DIRECT_TIMEOUT / 2
 #: Seconds without a call after which the path closes.
 _IDLE_TIMEOUT: Final = 10.0
 #: The maximum size of a command's arguments, in bytes.
@@ -94,7 +94,7 @@ class DirectPath(ABC):
 
     def _admit(self, call: Call, now: float) -> bool:
         """Claim the path for a call if it is suitable, or else count the call toward opening the path."""
-        if call.kind is not COMMAND or len(call.arguments) > _SIZE_MAX or call.deadline < now + PATIENCE:
+        if call.kind is not COMMAND or len(call.arguments) > _SIZE_MAX or call.deadline < now + DIRECT_TIMEOUT:
             return False
         if not self._session.is_sequential():
             self._streak = 0
@@ -242,11 +242,11 @@ class BlockingPath(DirectPath):
             return NOT_RUN
         if self._connection is None:
             try:
-                return decode_response([frames.get(timeout=PATIENCE)])
+                return decode_response([frames.get(timeout=DIRECT_TIMEOUT)])
             except Empty:
                 return None
         # A disconnect also ends the wait.
-        self._poller.poll(round(PATIENCE * 1000))
+        self._poller.poll(round(DIRECT_TIMEOUT * 1000))
         return self._receive()
 
     def _await_replica(self, applied: Callable[[], Position], position: Position) -> bool:
@@ -254,7 +254,7 @@ class BlockingPath(DirectPath):
         if applied().covers(position):
             return True
         changes: SimpleQueue[None] = SimpleQueue()
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + DIRECT_TIMEOUT
         # Register before checking again, because the replica may have changed since.
         self._session.wake_caller = partial(changes.put, None)
         try:

@@ -27,14 +27,14 @@ from zmqraft.replicated import direct
 FOREVER_S = 1e5
 
 
-def set_patience(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
-    monkeypatch.setattr("zmqraft.replicated.direct.PATIENCE", seconds)
-    monkeypatch.setattr("zmqraft.asyncio.direct.PATIENCE", seconds)
+def set_direct_timeout(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
+    monkeypatch.setattr("zmqraft.replicated.direct.DIRECT_TIMEOUT", seconds)
+    monkeypatch.setattr("zmqraft.asyncio.direct.DIRECT_TIMEOUT", seconds)
 
 
 @pytest.fixture(autouse=True)
 def eager_path(monkeypatch: pytest.MonkeyPatch) -> None:
-    set_patience(monkeypatch, FOREVER_S)
+    set_direct_timeout(monkeypatch, FOREVER_S)
     monkeypatch.setattr(direct, "_STREAK_LENGTH", 1)
     monkeypatch.setattr(direct, "_IDLE_TIMEOUT", FOREVER_S)
 
@@ -154,7 +154,7 @@ def test_calls_bypass_the_session_until_the_leader_changes(cluster: Cluster, cal
 def test_slow_command_is_sent_again_and_runs_once(
     cluster: Cluster, caller: Caller, gate: Gate, role: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    set_patience(monkeypatch, 0.05)
+    set_direct_timeout(monkeypatch, 0.05)
     attach(caller, cluster, role)
     result = caller.start("call", "gate")
     wait_for(lambda: caller.handle._channel.session._rpcs and not caller.path.is_open, "the session to take over")
@@ -174,7 +174,7 @@ def test_call_fails_over_when_the_connection_is_lost(cluster: Cluster, caller: C
 
 
 def test_call_times_out(single: Cluster, caller: Caller, monkeypatch: pytest.MonkeyPatch) -> None:
-    set_patience(monkeypatch, 0.05)
+    set_direct_timeout(monkeypatch, 0.05)
     single.start()
     caller.connect(single)
     caller.open_path()
@@ -184,7 +184,7 @@ def test_call_times_out(single: Cluster, caller: Caller, monkeypatch: pytest.Mon
 
 
 def test_call_waits_for_a_lagging_replica(cluster: Cluster, caller: Caller, monkeypatch: pytest.MonkeyPatch) -> None:
-    set_patience(monkeypatch, 0.05)
+    set_direct_timeout(monkeypatch, 0.05)
     attach(caller, cluster, "follower")
     with cluster.stalled("a"):
         result = caller.start("add")
@@ -199,7 +199,7 @@ def test_close_fails_the_call_and_closes_the_connection(
     single: Cluster, caller: Caller, gate: Gate, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if not caller.is_async:
-        set_patience(monkeypatch, 0.2)
+        set_direct_timeout(monkeypatch, 0.2)
     single.start()
     caller.connect(single)
     caller.open_path()
