@@ -10,7 +10,7 @@ import zmq
 
 from zmqraft.asyncio.loop_driver import LoopDriver
 from zmqraft.client.arguments import ClientOptions
-from zmqraft.replicated.direct import NOT_RUN, DIRECT_TIMEOUT, DirectPath, result_of
+from zmqraft.replicated.direct import DIRECT_TIMEOUT, NOT_RUN, DirectPath, result_of
 from zmqraft.replicated.node.call_queue import Call
 from zmqraft.replicated.node.messages import Response, decode_response
 from zmqraft.replicated.node.requests import CallSession

@@ -5,8 +5,8 @@ result gains nothing from batching. So the session lends such a caller a client 
 process, a connection that it has verified. The rules:
 
 1. The path carries one small command at a time, and only handles its result. After any other response, or none within
-   `DIRECT_TIMEOUT`, the path closes and the session adopts the batch. A retry has the same session id and number, so the
-   command runs at most once.
+   `DIRECT_TIMEOUT`, the path closes and the session adopts the batch. A retry has the same session id and number, so
+   the command runs at most once.
 2. The session never waits for the path, and a caller on the path touches none of its requests. So a signal handler
    that interrupts the caller can raise, block, or use the client, without harm to other calls or to leases.
 """

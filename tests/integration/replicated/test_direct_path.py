@@ -138,16 +138,23 @@ def test_calls_bypass_the_session_until_the_leader_changes(cluster: Cluster, cal
     session, submitted = caller.handle._channel.session, list[object]()
     submit = session.submit
     session.submit = lambda call, *now: submitted.append(call) or submit(call, *now)  # type: ignore[func-returns-value]
-    for total in range(1, 21):
-        assert caller.apply("add") == total
-        assert role == "client" or caller.target.total == total
-    with pytest.raises(TooManyError):
-        caller.apply("put", Item("pen", 100))
-    assert not submitted
+    totals = itertools.count(1)
+
+    def bypasses_the_session() -> bool:
+        submitted.clear()
+        for total in itertools.islice(totals, 20):
+            assert caller.apply("add") == total
+            assert role == "client" or caller.target.total == total
+        with pytest.raises(TooManyError):
+            caller.apply("put", Item("pen", 100))
+        return not submitted
+
+    # The path closes for one call whenever the session reconnects, which it may still be doing.
+    wait_for(bypasses_the_session, "a series of calls on the direct path")
     cluster.elect("c")
-    assert caller.apply("add") == 21
+    assert caller.apply("add") == next(totals)
     caller.open_path()
-    assert caller.apply("add") == 22
+    assert caller.apply("add") == next(totals)
 
 
 @pytest.mark.parametrize("role", ["client", "leader"])
