@@ -543,6 +543,8 @@ class Faults:
     def _full_disk(self, fault: Fault, random: Random) -> None:
         peers = self._cluster.peers.values()
         before = sum(peer.disk.rejected_writes for peer in peers)
+        if any(peer.settings.index_file_capacity > 16 for peer in peers):
+            self._optional.add(fault.kind)  # The preallocated space of a large file may last for the rest of the run.
 
         def end() -> None:
             for peer in peers:
