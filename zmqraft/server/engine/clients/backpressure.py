@@ -22,7 +22,7 @@ CLIENT_SIZE_MAX = 16 * 1024 * 1024
 TOTAL_SIZE_MAX = 48 * 1024 * 1024
 #: Minimum size of a counted reply, in bytes. The high-water mark is a sufficient bound for smaller replies, which
 #: the commit loop may therefore send.
-COUNTED_SIZE_MIN = 2048
+COUNTED_SIZE_MIN = 1024
 #: Bytes sent between tracked messages. Tracking a message costs about 30 µs.
 _TRACK_INTERVAL_SIZE = 512 * 1024
 #: Maximum number of clients before clients with no tracked messages are evicted.
