@@ -116,7 +116,9 @@ class DirectPath(ABC):
 
     def _is_usable(self) -> bool:
         """Return whether the path is still open, and the session has seen no sign of another leader."""
-        return self.is_open and self._session.link == self._link and self._session.route is self._route
+        # A slow `_release` can free the path after it was opened again.
+        is_ready = self.is_open and self._state is not None
+        return is_ready and self._session.link == self._link and self._session.route is self._route
 
     def _claim(self, holder: object) -> bool:
         return self._claims.setdefault(None, holder) is holder

@@ -130,10 +130,12 @@ class ReplicaChannel(Channel):
         return store
 
     def advance(self) -> Position:
-        """Let the objects show the latest state, and return its position. Call this in the driver's thread."""
+        """Let the objects show the latest state, and return its position. If stepwise, use the driver's thread."""
         position = self.node.replica.state.position
-        with self._shown_lock:
-            self._shown = None
+        # A blocking caller gets here on the direct path, where it must hold no lock that other threads need.
+        if self._is_stepwise:
+            with self._shown_lock:
+                self._shown = None
         return position
 
     def _on_leader(self, leader_id: str | None, reason: str) -> None:

@@ -266,8 +266,8 @@ def test_client_survives_interrupt_during_wakeup(sent: bool, used: bool) -> None
     with fake_peers(1) as peers:
         client = ZmqRaftClient(peers.urls, secret=SECRET, timeout=LONG_S)
         thread = client._driver
-        interrupted = InterruptedSocket(thread._wake_out, sent)
-        thread._wake_out = cast(socket.socket, interrupted)
+        assert thread._wakeup is not None
+        thread._wakeup.writer = cast(socket.socket, InterruptedSocket(thread._wakeup.writer, sent))
         with pytest.raises(KeyboardInterrupt):
             call_until_interrupted(thread)
         if used:

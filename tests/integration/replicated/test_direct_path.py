@@ -20,11 +20,14 @@ from support.embedded import HOOKS, Cluster, Item, Shop, TooManyError
 from support.local_cluster import wait_for
 from zmqraft import Client, Peer
 from zmqraft import asyncio as aio
+from zmqraft.client.io import io_thread
 from zmqraft.errors import ClosedError, RequestTimeoutError
-from zmqraft.replicated import direct
+from zmqraft.replicated import direct, replica_channel
 
 #: Seconds that never pass, so that a call leaves the path only for the reason under test.
 FOREVER_S = 1e5
+#: The files in which a blocking caller shares state with other threads.
+SHARED_FILES = {direct.__file__, io_thread.__file__, replica_channel.__file__}
 
 
 def set_direct_timeout(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
@@ -250,13 +253,13 @@ def test_cancelled_call_keeps_its_result_from_the_next(single: Cluster, gate: Ga
 
 
 def call_with_handler(call: Callable[[], object], number: int, handler: Callable[[], object]) -> bool:
-    """Run ``handler`` like a signal handler, before a line of the path. Return False if there are fewer lines."""
+    """Run ``handler`` like a signal handler, before a line of `SHARED_FILES`. Return False if there are fewer."""
     lines = itertools.count()
 
     def trace(frame: FrameType, event: str, _argument: object) -> Any:
         if event == "line" and next(lines) == number:
             handler()
-        return trace if frame.f_code.co_filename == direct.__file__ else None
+        return trace if frame.f_code.co_filename in SHARED_FILES else None
 
     previous = sys.gettrace()
     sys.settrace(trace)
@@ -288,4 +291,24 @@ def test_signal_handler_can_run_anywhere(single: Cluster, role: str, is_interrup
         wait_for(check_result, "the direct path")
         if not call_with_handler(lambda: handle.apply(target.add), line, interrupt if is_interrupt else check_result):
             break
+    assert line > 20
+
+
+@pytest.mark.parametrize("closes_path", [False, True])
+def test_other_threads_continue_during_signal_handler(single: Cluster, closes_path: bool) -> None:
+    peer, shop = single.start()
+    handle: Any = peer.options(timeout=math.inf)
+    path = handle._channel.driver.direct_path
+
+    def open_path() -> bool:
+        handle.apply(shop.add, 0)
+        return bool(path.is_open)
+
+    with ThreadPoolExecutor(1) as pool:
+        for line in itertools.count():
+            wait_for(open_path, "the direct path")
+            if closes_path:
+                path._route = None
+            if not call_with_handler(open_path, line, lambda: pool.submit(open_path).result(WAIT_TIMEOUT_S)):
+                break
     assert line > 20

@@ -71,8 +71,7 @@ def child():
     client.close()
 
 with client.lock("parent", ttl=60):
-    with client._channel.driver._lock:
-        in_child(child)
+    in_child(child)
     in_child(client.close)
     assert [*client.locks()] == ["parent"]
 client.apply(KeyValue.put, "after", 1)
@@ -94,8 +93,7 @@ def child():
         print(error)
 
 with Client.from_config(CONFIG, timeout=TIMEOUT) as client, client.{acquire} as held:
-    with client._channel.driver._lock:
-        in_child(child)
+    in_child(child)
     assert held.is_held
 """
     assert "the parent process" in run(source, tmp_path)[0]

@@ -53,7 +53,7 @@ from zmqraft import Client, ClosedError, KeyValue, Peer
 
 def hold_locks():
     # This thread will not exist in the child.
-    with peer._node._lock, peer._channel.driver._lock, client._channel.driver._lock:
+    with peer._node._lock:
         is_held.set()
         threading.Event().wait()
 

@@ -13,6 +13,7 @@ import socket
 import sys
 import threading
 import time
+from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
@@ -116,29 +117,57 @@ class ThreadSignal:
         return self._lock.acquire(timeout=min(max(deadline - time.monotonic(), 0), threading.TIMEOUT_MAX))
 
 
+class _Wakeup:
+    """Interrupts the I/O thread's poll. The sockets close with the last reference, so never during a `set`."""
+
+    def __init__(self) -> None:
+        self.reader, self.writer = socket.socketpair()
+        self.reader.setblocking(False)
+        self.writer.setblocking(False)
+        # One byte is enough between two calls of `clear`. A plain flag could be set just after it was cleared.
+        self._clear_count, self._set_at_count = 0, -1
+
+    def set(self) -> None:
+        """Make `reader` readable. Thread-safe."""
+        if self._set_at_count != (count := self._clear_count):
+            # Send first, because KeyboardInterrupt can occur in between. An extra byte is harmless.
+            with contextlib.suppress(BlockingIOError):
+                self.writer.send(b"\0")
+            self._set_at_count = count
+
+    def clear(self) -> None:
+        """Drain `reader`. Look for work afterward, because a `set` during this call may have no effect."""
+        self.reader.recv(16)
+        self._clear_count += 1
+
+    def __del__(self) -> None:
+        with contextlib.suppress(AttributeError):  # the constructor has failed
+            self.writer.close()
+            self.reader.close()
+
+
 class IoThread(Driver):
-    """Runs a session, and optionally a feed, until `close` is called."""
+    """Runs a session, and optionally a feed, until `close` is called.
+
+    Callers take no lock, because a signal handler can interrupt them anywhere, and then wait for this thread.
+    """
 
     def __init__(self, session: ClientSession, options: ClientOptions) -> None:
         check_native_threads()
         super().__init__(session, options)
         self._process_id = os.getpid()
-        # Reentrant, because the garbage collector can finalize a stream at any point, which calls `call`.
-        self._lock = threading.RLock()
-        self._commands: list[Command] = []
-        self._is_wakeup_pending = False
+        self._commands: deque[Command] = deque()
+        # None once the thread has stopped.
+        self._wakeup: _Wakeup | None = _Wakeup()
+        self._wakeup_fd = self._wakeup.reader.fileno()
         self._closing = False
-        self._has_stopped = False
         # The blocked calls that have a result, but whose threads have not run yet. The signal says that none is left.
         self._released: set[object] = set()
         self._all_resumed = ThreadSignal(lambda: None)
         # The events that each socket is polled for.
         self._polled: dict[zmq.Socket[bytes], int] = {}
         self._poller = zmq.Poller()
-        self._wake_in, self._wake_out = socket.socketpair()
-        self._wake_in.setblocking(False)
-        self._wake_out.setblocking(False)
-        self._poller.register(self._wake_in.fileno(), zmq.POLLIN)
+        self._poller.register(self._wakeup_fd, zmq.POLLIN)
         self._thread = threading.Thread(target=self._run, name="ZmqRaftClient", daemon=True)
         self._thread.start()
 
@@ -163,12 +192,15 @@ class IoThread(Driver):
 
     def call(self, command: Command) -> None:
         check_process(self._process_id, "client")
-        with self._lock:
-            if self._closing or self._has_stopped:
-                raise ClosedError("the client is closed")
+        if not self._closing:
             self._commands.append(command)
-            if not self._is_wakeup_pending:
-                self._wake()
+            if self._wake():
+                return
+            try:
+                self._commands.remove(command)
+            except ValueError:
+                return  # `_finish` has taken it
+        raise ClosedError("the client is closed")
 
     call_soon = call
 
@@ -184,21 +216,18 @@ class IoThread(Driver):
 
     def close(self) -> None:
         if os.getpid() != self._process_id:
-            return  # after a fork, the thread is gone but its lock may still be held
-        with self._lock:
-            self._closing = True
-            if not self._has_stopped:
-                self._wake()
+            return  # after a fork, the thread is gone, and its sockets belong to the parent
+        self._closing = True
+        self._wake()
         # While the interpreter shuts down, daemon threads are frozen, so joining the I/O thread would never return.
         if self.can_wait() and not sys.is_finalizing():
             self._thread.join()
 
-    def _wake(self) -> None:
-        """Interrupt the thread's poll. The caller must hold the lock."""
-        # Send before setting the flag, because KeyboardInterrupt can occur in between. An extra byte is harmless.
-        with contextlib.suppress(BlockingIOError):
-            self._wake_out.send(b"\0")
-        self._is_wakeup_pending = True
+    def _wake(self) -> bool:
+        """Interrupt the thread's poll, or return False if it has stopped."""
+        if (wakeup := self._wakeup) is not None:
+            wakeup.set()
+        return wakeup is not None
 
     # --- in the I/O thread ------------------------------------------------------------------------------------------
 
@@ -223,15 +252,16 @@ class IoThread(Driver):
             self._finish(error)
 
     def _finish(self, error: ClosedError) -> None:
-        with self._lock:
-            self._has_stopped = True
-            commands, self._commands = self._commands, []
-            self._wake_out.close()
+        self._closing, commands = True, []
+        self._wakeup = None
+        # From now on, a caller may take its command back at any time.
+        with contextlib.suppress(IndexError):
+            while True:
+                commands.append(self._commands.popleft())
         self._end(error)
         for command in commands:
             command(time.monotonic())
         self._close_sockets()
-        self._wake_in.close()
 
     def _await_released(self) -> None:
         """Let the threads that one reply has woken run first, so that their next calls share a batch.
@@ -247,13 +277,11 @@ class IoThread(Driver):
     def _iterate(self) -> bool:
         if len(self._released) > 1:
             self._await_released()
-        now = time.monotonic()
-        with self._lock:
-            if self._closing:
-                return False
-            commands, self._commands = self._commands, []
-        for command in commands:
-            command(now)
+        if self._closing:
+            return False
+        now, commands = time.monotonic(), self._commands
+        for _ in range(len(commands)):
+            commands.popleft()(now)
         deadline = self.step(now)
         self._set_poll_events(self.dealer, zmq.POLLIN | zmq.POLLOUT if self.blocked else zmq.POLLIN)
         self._set_poll_events(self.subscriber, 0 if self.paused else zmq.POLLIN)
@@ -269,12 +297,7 @@ class IoThread(Driver):
         for polled, _ in self._poller.poll(math.ceil(min(max(timeout_s, 0.0), _POLL_MAX_S) * 1000)):
             if not isinstance(polled, int):
                 self.receive(time.monotonic())
-            elif polled == self._wake_in.fileno():
-                self._drain_wake()
+            elif polled == self._wakeup_fd and self._wakeup is not None:
+                self._wakeup.clear()
             else:
                 self._on_connection_event()
-
-    def _drain_wake(self) -> None:
-        with self._lock:
-            self._is_wakeup_pending = False
-            self._wake_in.recv(16)
