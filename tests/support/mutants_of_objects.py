@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from support.mutant import Mutant, RareMutant, both, changed, replaced
+from support.mutant import Mutant, RareMutant, UnsimulatedMutant, both, changed, replaced
 from zmqraft.errors import OutcomeUnknownError
 from zmqraft.replicated.keeper import LeaseKeeper
 from zmqraft.replicated.node import executor, manifests, migration, scheduler
@@ -21,6 +21,11 @@ from zmqraft.replicated.store.locks import Locks
 from zmqraft.replicated.watch import _Cursor, _Request
 from zmqraft.server.engine.clients.requests import ClientRequests
 from zmqraft.server.engine.engine import Engine
+
+_ADOPTED_WITHOUT_RESPONSE = (
+    "unit/replicated/test_requests.py::test_adopted_batch_is_retried",
+    {"response": None, "is_same_batch": True, "error": OutcomeUnknownError},
+)
 
 OBJECTS = (
     # A write set applies only to the state that it was computed from.
@@ -114,6 +119,25 @@ OBJECTS = (
         "",
         changed(CallSession, "_remove_overdue", "not rpc.attempts and", "False and"),
         "unit/replicated/test_requests.py::test_call_that_timed_out_definitely_is_not_sent_with_its_batch",
+    ),
+    # The same holds on the direct path.
+    UnsimulatedMutant(
+        "objects: a call from the direct path is retried with a new number",
+        "",
+        changed(CallSession, "adopt", "_new_rpc(batch,", "_new_rpc(self.next_batch(state, [call], now),"),
+        _ADOPTED_WITHOUT_RESPONSE,
+    ),
+    UnsimulatedMutant(
+        "objects: the attempt on the direct path does not count",
+        "",
+        changed(CallSession, "adopt", "rpc.is_local = 1, True", "rpc.is_local = 0, True"),
+        _ADOPTED_WITHOUT_RESPONSE,
+    ),
+    UnsimulatedMutant(
+        "objects: a call on the direct path returns before the local replica includes it",
+        "",
+        changed(CallSession, "complete", "self._complete(position, [call], [result])", "_resolve([(call, result)])"),
+        "unit/replicated/test_requests.py::test_direct_result_waits_for_local_replica",
     ),
     # Only the leader's executor writes entries, and it stamps the time.
     Mutant(

@@ -134,6 +134,17 @@ def test_adopted_batch_is_retried(caller: Caller, response: Response | None, is_
     assert error_type(future) is error
 
 
+def test_direct_result_waits_for_local_replica(caller: Caller) -> None:
+    position, call = Position(b"", 1, 4), Call(Kind.COMMAND, "a", b"", None, caller.now + 100)
+    call.sink = future = Future[bytes]()
+    caller.session.applied = lambda: position
+    caller.session.complete(call, Position(b"", 1, 5), RETURNED, caller.now)
+    assert not future.done()
+    position = Position(b"", 1, 5)
+    caller.session.on_applied()
+    assert future.result(0) == RETURNED
+
+
 def test_calls_of_one_iteration_share_a_batch(caller: Caller) -> None:
     a, cancelled, b = caller.call("a"), caller.call("x"), caller.call("b")
     cancelled.cancel()
