@@ -39,7 +39,7 @@ tests=(
   tests/unit/protocol/test_zmq_io_differential.py tests/unit/replicated/test_tree.py
   tests/unit/replicated/test_codec.py tests/fuzz/test_values.py tests/unit/replicated/test_kernel.py
   tests/unit/replicated/test_transactions.py tests/unit/replicated/test_equivalence.py
-  tests/unit/server/test_queues.py tests/unit/server/test_queues_differential.py
+  tests/unit/server/test_queues.py
   tests/fuzz/test_commit_loop.py tests/integration/server/test_commit_loop.py
 )
 export PYTHONPATH=. PYTHONMALLOC=malloc ZMQRAFT_REQUIRE_EXTENSIONS=1

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import select
+from collections.abc import Callable, Iterator
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -80,40 +82,68 @@ def test_next_generation_takes_refused_requests_again(queues: Any) -> None:
     assert [frames[1] for frames in commands.release(100)] == [b"accepted"]
 
 
-def random_history(build: str, seed: int) -> list[object]:
-    """Use a small queue as the peer's thread and the executor would, and return all results."""
-    module, random = build_module("queues", build), Random(seed)
-    commands = module.CommandQueue(1, module.Wakeup(), 5, 1000)
-    results: list[object] = []
+def apply_history(queues: Any, random: Random) -> Iterator[object]:
+    """Use an `ApplyQueue` at random, and yield all that can be observed."""
+    wakes: list[str] = []
+    queue = queues.ApplyQueue(7, *(queues.Wakeup(partial(wakes.append, name)) for name in ("applier", "peer")))
+    index = 8
+    for step in range(1000):
+        action = random.choice(("entries", "entries", "entries", "function", "take", "take", "take", "finish"))
+        if action == "entries":
+            entries = [
+                LogEntry(each, 1, EntryType.STATE, random.randbytes(12), random.randbytes(random.choice((1, 20, 300))))
+                for each in range(index, index + random.randint(1, 4))
+            ]
+            queue.put(EntryBatch.from_entries(entries))
+            index += len(entries)
+        elif action == "function":
+            queue.put(partial(int, step))
+            index += random.choice((0, 100))
+        elif action == "take":
+            job = queue.take(random.choice((0, 42, 80, 500, 1 << 20)))
+            yield [*job] if isinstance(job, EntryBatch) else job and job()
+        else:
+            queue.finish(step)
+        yield action, queue.size, queue.applied_index, [*wakes]
+        wakes.clear()
+
+
+def command_history(queues: Any, random: Random) -> Iterator[object]:
+    """Use a small `CommandQueue` as the peer's thread and the executor would, and yield all results."""
+    commands = queues.CommandQueue(1, queues.Wakeup(), 5, 1000)
     taken: list[int] = []
     index = 0
     for step in range(300):
         action = random.choice(["add", "add", "take", "propose", "accept", "release", "discard", "refuse"])
         if action == "add":
-            results.append(add(commands, b"%d" % random.randrange(12), bytes(random.randrange(300))))
+            yield add(commands, b"%d" % random.randrange(12), bytes(random.randrange(300)))
         elif action == "take":
-            results.append(requests := commands.take(commands.generation))
+            yield (requests := commands.take(commands.generation))
             taken += [request[0] for request in requests]
         elif action == "propose":
             count = random.randrange(3)
             replies, taken = [(number, b"%d" % step) for number in taken[:count]], taken[count:]
-            results.append(commands.propose(commands.generation, [b"%d" % step], [], replies))
+            yield commands.propose(commands.generation, [b"%d" % step], [], replies)
         elif action == "accept" and (proposal := commands.next_proposal()) is not None:
             commands.accept(index := index + 1)
-            results += [proposal, commands.take_indexes()]
+            yield proposal, commands.take_indexes()
         elif action == "release":
-            results.append(commands.release(index - random.randrange(2)))
+            yield commands.release(index - random.randrange(2))
         elif action == "discard" and taken:
             commands.discard(taken.pop(random.randrange(len(taken))))
         elif action == "refuse" and random.random() < 0.3:
             commands.refuse()
             taken.clear()
             if random.random() < 0.5:
-                results.append(commands.withdraw(keeps_accepted=random.random() < 0.5))
-    return results
+                yield commands.withdraw(keeps_accepted=random.random() < 0.5)
 
 
 @pytest.mark.parametrize("build", [COMPILED])
-def test_command_queues_of_both_builds_agree(build: str) -> None:
-    for seed in range(100):
-        assert random_history(build, seed) == random_history(PURE, seed), seed
+@pytest.mark.parametrize(("history", "runs"), [(apply_history, 10), (command_history, 100)])
+def test_both_builds_agree(
+    build: str, history: Callable[[Any, Random], Iterator[object]], runs: int, seed: int
+) -> None:
+    for run in range(runs):
+        pure, compiled = (history(build_module("queues", each), Random(f"{seed} {run}")) for each in (PURE, build))
+        for position, (expected, found) in enumerate(zip(pure, compiled, strict=True)):
+            assert found == expected, f"observation {position} of run {run}"
