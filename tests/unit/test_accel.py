@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sysconfig
 from pathlib import Path
 
 import pytest
@@ -43,6 +44,13 @@ importlib.import_module = fail
 def test_uses_compiled_modules_if_built(tmp_path: Path, build: str, environment: dict[str, str]) -> None:
     done = run_python(REPORT, tmp_path, **environment)
     assert done.stdout == "True|zmqraft._speedups.frames|\n", done.stderr
+
+
+@pytest.mark.skipif(not sysconfig.get_config_var("Py_GIL_DISABLED"), reason="needs free-threaded Python")
+def test_gil_stays_disabled(tmp_path: Path) -> None:
+    """Python enables it when it imports a compiled module that does not declare support for free threading."""
+    done = run_python("import sys; from zmqraft import Peer; print(sys._is_gil_enabled())", tmp_path)
+    assert done.stdout == "False\n", done.stderr
 
 
 def test_no_extensions_selects_fallback(tmp_path: Path) -> None:

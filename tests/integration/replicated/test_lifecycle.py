@@ -26,6 +26,7 @@ from support.local_cluster import wait_for
 from zmqraft import ClosedError, ConfigurationError, PeerFailedError, RequestTimeoutError
 from zmqraft.api import StateMachineBase
 from zmqraft.protocol import EntryBatch
+from zmqraft.protocol.keys import Keys
 from zmqraft.server import DataSettings, PeerAddress, Settings, ZmqRaft
 from zmqraft.storage import lock_directory
 
@@ -327,6 +328,15 @@ def test_failed_start_closes(subject: Subject, tmp_path: Path) -> None:
         subject.run(peer.start)
     subject.check_calls_raise("closed|failed")
     lock_directory(tmp_path / "a").close()
+
+
+def test_start_with_unusable_authorized_keys_leaks_nothing(tmp_path: Path) -> None:
+    files = open_files()
+    with Cluster(tmp_path, "a", has_keys=True) as cluster:
+        Keys(tmp_path / "keys" / "a").authorized_path.write_text("not a key")
+        with pytest.raises(ConfigurationError, match="authorized"):
+            cluster.start()
+    assert open_files() <= files
 
 
 @members

@@ -1,0 +1,65 @@
+"""`Leader` without threads or a log. The test acts as the peer's thread, the applier and the executor's thread."""
+
+from __future__ import annotations
+
+from collections import Counter
+from unittest.mock import Mock
+
+import pytest
+
+from support import executors
+from zmqraft import KeyValue
+from zmqraft.constants import REQUEST_ID_NONE
+from zmqraft.protocol import EntryBatch, EntryType, LogEntry
+from zmqraft.replicated.node.executor import Request
+from zmqraft.replicated.node.leader import Leader
+from zmqraft.replicated.node.messages import OpenSession, Position, ReadEntries, decode_response
+from zmqraft.replicated.node.replica import State
+from zmqraft.server.engine.queues import Wakeup
+
+TERM = 1
+ENTRY = LogEntry(3, TERM, EntryType.STATE, REQUEST_ID_NONE, b"data")
+
+
+class Harness:
+    """A leader whose replica is at index 1. Its clock stands still."""
+
+    def __init__(self) -> None:
+        inline = executors.Leader(KeyValue())
+        self.peer, self.start_worker = Mock(wakeup=Wakeup(), call_soon=lambda function: function()), Mock()
+        self.start_worker.return_value.wakeup = Wakeup()
+        self.engine = self.peer.engine
+        self.engine.raft.configuration.urls, self.engine.dropped = ["a"], Counter()
+        self.engine.log.term_at.return_value, self.engine.log.read.return_value = TERM, EntryBatch.from_entries([ENTRY])
+        self.replica = Mock(state=State(Position(inline.store.origin, TERM, 1), inline.store))
+        self.leader = Leader(inline.services, self.peer, self.start_worker, self.replica)
+
+    def apply(self, index: int) -> None:
+        position, store = self.replica.state
+        self.replica.state = State(position._replace(log_index=index), store)
+        if self.leader.on_applied(self.replica.state):
+            self.leader.refresh()
+
+
+def test_poll_sees_the_entry_that_is_applied_while_it_awaits_read_index() -> None:
+    harness, frames = Harness(), list[bytes]()
+    harness.leader.receive(Request(ReadEntries(2, TERM), executors.WRITER, None, frames.append, 0))
+    harness.apply(2)
+    harness.apply(3)
+    (confirm,) = harness.engine.begin_read.call_args.args
+    confirm(2)
+    assert [decode_response([frame]).position.log_index for frame in frames] == [3]
+
+
+def test_drops_a_command_after_any_decoding_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise, the client would stop each leader in turn."""
+    decode = Mock(side_effect=[OverflowError, OpenSession()])
+    monkeypatch.setattr("zmqraft.replicated.node.leader.decode_request", decode)
+    harness = Harness()
+    harness.peer.identify.return_value = executors.WRITER
+    for message_id in (b"hostile", b"valid"):
+        harness.engine.commands.add(b"client", message_id, b"", b"header", b"", 0.0)
+    _, steps = harness.start_worker.call_args.args
+    next(steps)
+    assert harness.engine.dropped == {"malformed message": 1}
+    assert harness.engine.commands.next_proposal() is not None
