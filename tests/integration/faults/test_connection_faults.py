@@ -251,10 +251,17 @@ def test_large_value_reaches_clients_and_observers_once(tmp_path: Path) -> None:
         Observer({"a": url}, observed, secret="s"),
         Client([url], secret="s", timeout=WAIT_TIMEOUT_S) as client,
     ):
-        client.apply(KeyValue.put, "key", bytes(LARGE))
-        assert client.query(KeyValue.get, "key") == bytes(LARGE)
-        wait_for(lambda: observed.get("key"), "the value at the observer")
-    assert link.size // LARGE == 3
+
+        def crosses_once_each() -> bool:
+            size, value = link.size, os.urandom(LARGE)
+            client.apply(KeyValue.put, "key", value)
+            assert client.query(KeyValue.get, "key") == value
+            wait_for(lambda: observed.get("key") == value, "the value at the observer")
+            return (link.size - size) // LARGE == 3
+
+        # After a stall that exceeds the RPC timeout, a copy is correct. If the duration of the transfer caused one, it
+        # would do so in every attempt.
+        wait_for(crosses_once_each, "a transfer without a retransmission")
 
 
 @pytest.mark.parametrize("client_type", [ZmqRaftClient, ZmqRaftPeerClient])

@@ -174,11 +174,12 @@ def test_slow_command_is_sent_again_and_runs_once(
 
 def test_call_fails_over_when_the_connection_is_lost(cluster: Cluster, caller: Caller, gate: Gate) -> None:
     cluster.start()
+    cluster.elect("a")
     caller.connect(cluster)
     caller.open_path()
     result = caller.start("call", "gate")
     assert gate.is_reached.wait(WAIT_TIMEOUT_S)
-    next(peer for each, peer in cluster.peers.items() if cluster.raft(each).state == "leader").close()
+    cluster.peers["a"].close()
     gate.is_open.set()
     assert (result.result(WAIT_TIMEOUT_S), caller.apply("add")) == (1, 2)
 
