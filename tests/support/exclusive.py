@@ -11,6 +11,7 @@ from zmqraft.constants import OBJECT_CALL
 from zmqraft.protocol import EntryBatch
 from zmqraft.protocol.keys import Caller
 from zmqraft.server.engine.engine import Changes
+from zmqraft.server.engine.queues import CommandQueue, Wakeup
 from zmqraft.server.runtime.host import Host, HostedMachine
 
 
@@ -35,8 +36,15 @@ class Appender(HostedMachine):
     def start(self, peer: Host) -> None:
         self.peer = peer
 
-    def append(self, *payloads: bytes) -> int | None:
-        return self.peer.engine.append_local(self.peer.engine.raft.current_term, payloads)
+    def append(self, *payloads: bytes, term: int | None = None) -> int | None:
+        """Propose entries, by default in the current term. Return the last index, or None if they are refused."""
+        engine = self.peer.engine
+        engine.commands = commands = CommandQueue(engine.raft.current_term if term is None else term, Wakeup(), 1, 1)
+        try:
+            commands.propose(0, [*payloads], [], [])
+            return commands.take_indexes()[0] if engine.accept_proposals() else None
+        finally:
+            engine.commands = None
 
     def on_request(
         self, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes], caller: Caller

@@ -207,7 +207,7 @@ OBJECTS = (
     Mutant(
         "objects: new code runs on the data before its upgrade",
         "",
-        changed(Executor, "_obstacle", "self._ages[root] is Age.SAME", "True"),
+        changed(Executor, "_rejection", "self._ages[root] is Age.SAME", "True"),
     ),
     RareMutant(
         "objects: an upgrade does not wait for running members",

@@ -75,7 +75,7 @@ def test_calls_stay_in_the_loop() -> None:
 
     def open_commands() -> None:
         leader.running.commands = commands
-        leader.running.append_local(leader.term, [b"first"])
+        commands.propose(0, [b"first"], [], [])
 
     leader.call_soon(open_commands)
     cluster.run(0.1)

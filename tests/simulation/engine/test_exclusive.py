@@ -82,7 +82,7 @@ def test_iterates_promptly_after_work_queued_late_in_an_iteration(hook: str) -> 
 
 def test_refuses_to_append_in_another_term_or_on_a_follower() -> None:
     cluster, (leader, follower, _) = exclusive()
-    assert in_peer(leader, lambda: leader.running.append_local(leader.term - 1, [b"a"])) is None
+    assert in_peer(leader, lambda: machine(leader).append(b"a", term=leader.term - 1)) is None
     assert in_peer(follower, lambda: machine(follower).append(b"a")) is None
     cluster.run(1.0)
     assert machine(leader).data == []

@@ -407,7 +407,7 @@ class Case:
             self.seen(code, item, causes, may_generate=may_generate)
         return causes
 
-    def obstacles(self, caller: Code, *items: dict[str, Any], arguments: bool = False) -> set[str]:
+    def rejections(self, caller: Code, *items: dict[str, Any], arguments: bool = False) -> set[str]:
         """Return the causes for which the leader cannot run a command that touches some items."""
         causes = self.unreadable(self.leader, [*items], may_generate=True)
         if caller.spec.version > self.version and arguments:
@@ -478,7 +478,7 @@ class Case:
     def read(self, reader: Code, index: int, *, is_remote: bool) -> Any:
         item = self.items[index]
         if is_remote:
-            causes = self.obstacles(reader) | self.unreadable(self.leader, [item])
+            causes = self.rejections(reader) | self.unreadable(self.leader, [item])
             return self.call_for(item, reader, "get", causes, index=index)
         app, causes = self.cluster.view(reader.catalog).instance("App"), self.unreadable(reader, [item])
         result = self.attempt(lambda: (len(app.items), app.items[app.at(index)]), causes)
@@ -529,7 +529,7 @@ class Case:
         value = eval(source := caller.arguments(self.random), caller.names)
         item, key = self.stored(written := caller.plain(value)), f"key {len(self.log)}"
         options = {name: 0 for name in caller.spec.parameters if self.random.random() < 0.2}
-        causes = self.obstacles(caller, written, arguments=True) | {*options}.difference(self.leader.spec.parameters)
+        causes = self.rejections(caller, written, arguments=True) | {*options}.difference(self.leader.spec.parameters)
         if self.call_for(item, caller, "insert", causes, key=key, item=value, tags={1: 1, 2: 2}, **options) is FAILED:
             return
         self.items.append(item)
@@ -564,7 +564,7 @@ class Case:
     def edit(self, caller: Code, index: int) -> None:
         how, target = self.random.choice(["in place", "deepcopy", "replace"]), self.random.choice(["Item", "Part"])
         item, n = self.items[index], self.random.randrange(100)
-        causes = self.obstacles(caller, item) | self.at_risk(self.leader, item, self.rebuilt(self.leader, how, target))
+        causes = self.rejections(caller, item) | self.at_risk(self.leader, item, self.rebuilt(self.leader, how, target))
         if self.call(caller, "edit", causes, index=index, how=how, target=target, n=n) is not FAILED:
             self.items[index] = merged(item, {"n": n, "part": {}} if target == "Item" else {"part": {"n": n}})
 
@@ -575,7 +575,7 @@ class Case:
         value, old = modify(value, how, target, self.random.randrange(100)), self.items[index]
         sent = merged(old, caller.plain(value))
         item = self.after_deploy(sent, 0.3)
-        causes = self.obstacles(caller, sent, arguments=True) | self.retired(sent)
+        causes = self.rejections(caller, sent, arguments=True) | self.retired(sent)
         causes |= self.at_risk(caller, old, rebuilt := self.rebuilt(caller, how, target))
         if "Item" in rebuilt and item is not sent and "holder" in sent:
             # Nothing tells it from a new instance, so it overwrites the upgrade like any other write since the read.
@@ -588,14 +588,14 @@ class Case:
     def take(self, caller: Code, index: int) -> None:
         """Take an item, and put it back."""
         old, key = self.items[index], f"key {len(self.log)}"
-        causes = self.obstacles(caller, old, *self.moved(index))
+        causes = self.rejections(caller, old, *self.moved(index))
         causes |= self.at_risk(caller, old, self.rebuilt(caller, "deepcopy"))
         if (value := self.call_for(old, caller, "take", causes, key=key, index=index)) is FAILED:
             return
         del self.items[index]
         if value is not UNREADABLE:
             item = self.after_deploy(sent := merged(old, caller.plain(value)), 0.2)
-            causes = self.obstacles(caller, sent, arguments=True) | self.retired(sent)
+            causes = self.rejections(caller, sent, arguments=True) | self.retired(sent)
             if self.call(caller, "put_back", causes, item=copy.deepcopy(value)) is not FAILED:
                 self.items.append(self.stored(item))
         if self.random.random() < 0.3:
@@ -604,15 +604,15 @@ class Case:
     def overwrite(self, caller: Code, index: int) -> None:
         """Delete an item, or replace it with a new one. Neither needs to decode it."""
         if self.random.random() < 0.3:
-            if self.call(caller, "delete", self.obstacles(caller, *self.moved(index)), index=index) is not FAILED:
+            if self.call(caller, "delete", self.rejections(caller, *self.moved(index)), index=index) is not FAILED:
                 del self.items[index]
             return
         item = caller.plain(value := eval(caller.arguments(self.random), caller.names))
         lost = self.at_risk(caller, old := self.items[index], {"Item", "Part"})
-        causes = self.obstacles(caller, item, arguments=True) | lost
+        causes = self.rejections(caller, item, arguments=True) | lost
         causes |= self.at_risk(self.leader, old, {"Item", "Part"}) & {"extra"}
         if self.call(caller, "put", causes, index=index, item=value) is not FAILED:
-            if self.obstacles(caller, old):  # The leader's own code must be able to repair it.
+            if self.rejections(caller, old):  # The leader's own code must be able to repair it.
                 lost &= {name for _, name in self.leader.fields}
             assert not lost, f"{caller} has overwritten {lost}, which it does not have"
             self.items[index] = self.stored(item)
@@ -621,14 +621,14 @@ class Case:
         """Let a timer insert a new item, or one that the command has removed."""
         value = eval(caller.arguments(self.random), caller.names) if self.random.random() < 0.5 else None
         item = self.items[index] if value is None else caller.plain(value)
-        causes = self.obstacles(caller, item, *self.moved(index) if value is None else (), arguments=value is not None)
+        causes = self.rejections(caller, item, *self.moved(index) if value is None else (), arguments=value is not None)
         if (timer := self.call(caller, "postpone", causes, index=index, item=value)) is FAILED:
             return
         item = self.after_deploy(sent := self.stored(self.items.pop(index) if value is None else item), 0.8)
         while self.leader.spec.version < self.version:
             assert self.attempt(self.cluster.fire_timer, {"paused"}) is FAILED, "outdated code has used upgraded data"
             self.change_leader()
-        if self.attempt(self.cluster.fire_timer, self.obstacles(self.leader, sent) | self.retired(sent)) is FAILED:
+        if self.attempt(self.cluster.fire_timer, self.rejections(self.leader, sent) | self.retired(sent)) is FAILED:
             self.call(self.leader, "cancel_timer", set(), timer=timer)
         else:
             self.items.append(self.stored(item))

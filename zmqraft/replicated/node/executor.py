@@ -193,7 +193,7 @@ class Executor:
         # By object: its migration, and the next step.
         self._migrations: dict[str, tuple[migration.Migration, migration.Step]] = {}
         self._ages: dict[str, Age] = {}
-        # The names of the commands that certainly have no `_obstacle`.
+        # The names of the commands that certainly have no `_rejection`.
         self._ready: set[str] = set()
         self._reviewed_members: Sequence[str] | None = None
         # The members that were alive at the last planning, and when to plan the upgrades that wait again.
@@ -397,8 +397,8 @@ class Executor:
         if name == DROP:
             return self._drop(arguments.decode(errors="replace"), caller)
         target = self._services.catalog.commands.get(name)
-        if name not in self._ready and (obstacle := self._obstacle(name, target)) is not None:
-            return obstacle
+        if name not in self._ready and (rejection := self._rejection(name, target)) is not None:
+            return rejection
         assert target is not None
         try:
             return self._begin(target.definition, caller, target.definition.versioning(self._spaces, code))
@@ -410,7 +410,7 @@ class Executor:
         sessions.remember(writes, key, name, result, self._time_us)
         self._keep(writes)
 
-    def _obstacle(self, name: str, target: Target | None) -> bytes | None:
+    def _rejection(self, name: str, target: Target | None) -> bytes | None:
         """Return the result of a command that this code must not run now, or None if it may."""
         services, root = self._services, name.partition(".")[0]
         is_temporary = False
@@ -477,8 +477,8 @@ class Executor:
             timer = timers.read_timer(self._space(timers.TIMERS), item.timer_id)
             assert timer is not None
             name, target = timer.name, self._services.catalog.commands.get(timer.name)
-            if name not in self._ready and name not in missing and (obstacle := self._obstacle(name, target)):
-                if target is not None or obstacle.startswith(POSTPONED):
+            if name not in self._ready and name not in missing and (rejection := self._rejection(name, target)):
+                if target is not None or rejection.startswith(POSTPONED):
                     scheduler.pause(queue, name, now())
                     return
                 missing.add(name)

@@ -371,7 +371,7 @@ class Leader:
                 self._drop(number, "not allowed")
             else:
                 expires_at = received_at + operation.wait_max if isinstance(operation, Commands) else math.inf
-                inbox.append(Request(operation, caller, None, _ignore, 0, expires_at, number))
+                inbox.append(Request(operation, caller, None, lambda _: None, 0, expires_at, number))
         return bool(inbox)
 
     def _drop(self, number: int, reason: str) -> None:
@@ -536,10 +536,6 @@ class Leader:
             self._polls.append((deadline or self._services.now() + POLL_TIMEOUT, request))
             return
         self._respond(request, Response(Status.OK, value, position))
-
-
-def _ignore(frame: bytes) -> None:
-    """Stand in for the reply function of a request whose reply the queue sends."""
 
 
 def _read_parts(state: State, cursor: tuple[str, bytes] | None, on_last: Callable[[], None]) -> Steps[Response]:

@@ -128,7 +128,7 @@ class Engine:
         self._persistence = persistence
         self._on_message = on_message
         self._on_request = on_request
-        #: Whether the state machine is the only writer of the log; see `append_local`.
+        #: Whether the state machine is the only writer of the log; see `accept_proposals`.
         self.is_exclusive = on_request is not None
         #: Whether the state machine has queued entries or reads since the current iteration began.
         self.needs_iteration = False
@@ -360,41 +360,31 @@ class Engine:
             self.receive_request(*split_entries([*frames]), now)
 
     def accept_proposals(self) -> bool:
-        """Append the executor's proposals. Return False if one was refused, which ends the executor's generation."""
+        """Append the proposals in `commands` to this leader's log, each with all of its entries or none.
+
+        Accepted entries keep their indexes unless this peer loses leadership. They are never forwarded or retried.
+
+        Returns:
+            False if one was refused, which ends the executor's generation: this peer is not the leader of the queue's
+            term, is transferring leadership, is low on disk space (see `append_refusal`), or has too much uncommitted
+            data.
+
+        Raises:
+            LocalProtocolError: A proposal has no payloads, or one is empty or exceeds ``max_log_entry_data_size``.
+        """
         while (commands := self.commands) is not None and (proposal := commands.next_proposal()) is not None:
-            payloads, member_ids = proposal
-            if (index := self.append_local(commands.term, payloads)) is None:
+            (payloads, member_ids), size_max = proposal, self.settings.max_log_entry_data_size
+            if not payloads or not all(0 < len(payload) <= size_max for payload in payloads):
+                raise LocalProtocolError(f"expected payloads of 1 to {size_max} bytes, not {[*map(len, payloads)]}")
+            is_leader = self.raft.is_leader and commands.term == self.raft.current_term
+            if not is_leader or self.transfer.in_progress or (index := self.clients.append_local(payloads)) is None:
                 commands.refuse()
                 return False
+            self.needs_iteration = True
             for member_id in member_ids:
                 self.raft.request_commit_notice(member_id.decode(), index)
             commands.accept(index)
         return True
-
-    def append_local(self, term: int, payloads: Sequence[bytes]) -> int | None:
-        """Append entries of an exclusive state machine to this leader's log, either all of them or none.
-
-        Accepted entries keep their indexes unless this peer loses leadership. They are never forwarded or retried.
-
-        Args:
-            term: The term in which the entries were computed.
-            payloads: The data of consecutive STATE entries.
-
-        Returns:
-            The index of the last entry. None if this peer is not the leader of ``term``, is transferring leadership, is
-            low on disk space (see `append_refusal`), or has too much uncommitted data.
-
-        Raises:
-            LocalProtocolError: There are no payloads, or one is empty or exceeds ``max_log_entry_data_size``.
-        """
-        size_max = self.settings.max_log_entry_data_size
-        if not payloads or not all(0 < len(payload) <= size_max for payload in payloads):
-            raise LocalProtocolError(f"expected payloads of 1 to {size_max} bytes, not {[*map(len, payloads)]}")
-        if not self.raft.is_leader or term != self.raft.current_term or self.transfer.in_progress:
-            return None
-        index = self.clients.append_local(payloads)
-        self.needs_iteration |= index is not None
-        return index
 
     @property
     def append_refusal(self) -> str | None:

@@ -130,7 +130,7 @@ class HostedMachine(ABC):
     """
 
     #: Whether this is the only writer of its log. Its entries are valid only after those from which they were computed,
-    #: so it appends them with `Engine.append_local`, and the peer refuses all other updates. See docs/protocol.md,
+    #: so it proposes them through `Engine.commands`, and the peer refuses all other updates. See docs/protocol.md,
     #: "Exclusive state machines".
     is_exclusive = True
     #: Whether it runs in the peer's thread instead of the applier thread.
