@@ -23,12 +23,11 @@ from bench.harness.processes import BenchError
 from bench.harness.report import markdown_table, short_path
 from bench.systems.zmqraft import Embedded, EncryptedZmqRaft, Member, blocking_put
 from zmqraft import KeyValue
+from zmqraft.server.runtime import host
 
 #: The most calls per write that `check` accepts, by role.
 LIMITS: Final = {"leader": 150, "follower": 40}
 WRITES: Final = 2000
-#: The time for a new cluster to finish its own writes, such as the announcements of its members.
-_SETTLE_S: Final = 1.0
 _ATTEMPTS: Final = 3
 
 #: Calls by thread and function.
@@ -81,12 +80,13 @@ def _calls_per_write(cluster: Embedded, writes: int) -> list[Counts]:
         return [server.request() for server in cluster.servers]
 
     with blocking_put(cluster.urls, cluster.key_file("client")) as put:
+        sample()  # A peer responds once it is ready, so the cluster has finished its own writes.
         put("first")
-        time.sleep(_SETTLE_S)
         before, started = sample(), time.monotonic()
         for number in range(writes):
             put(f"key{number}")
         after = sample()
+        # Timers make calls in proportion to the elapsed time, so subtract those of an equally long idle period.
         time.sleep(time.monotonic() - started)
         return [
             {key: ((written[key] - start[key]) - (idle[key] - written[key])) / writes for key in idle}
@@ -106,6 +106,8 @@ def _run_counted_peer(connection: Connection, member: Member) -> None:
         threads.append((threading.current_thread().name, counts))
         sys.setprofile(count)
 
+    # Maintenance runs by the clock, and more often while the log grows. Slower writes would be charged with more of it.
+    host._BUSY_INTERVAL = host._IDLE_INTERVAL = host._INTERVAL_MAX
     threads: list[tuple[str, dict[CodeType, int]]] = []
     threading.setprofile(start_counting)
     with member.peer(KeyValue(), timeout=60):
