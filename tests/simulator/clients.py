@@ -24,6 +24,8 @@ _RETRY_DELAY_S = 0.1
 _READ_MAX = 20
 #: The random value above which a client sends a batch of updates.
 _BATCH_THRESHOLD = 0.8
+#: The number of updates in a burst, and the mean seconds between them. Appends then overlap, as under load.
+_BURST_LENGTH, _BURST_INTERVAL_S = 30, 0.001
 
 
 @dataclass(slots=True)
@@ -58,6 +60,7 @@ class SimulatedClient:
         keys: The number of distinct keys in the default commands.
         timeout: Seconds without a response before failing over to another peer.
         reads: The fraction of requests that are ReadIndex requests.
+        bursts: The number of bursts of updates. Each one follows an acknowledgment, so that it finds a leader.
         command: Returns the data of the next update. By default, a random `KeyValueMachine` command.
 
     Attributes:
@@ -79,6 +82,7 @@ class SimulatedClient:
         keys: int = 3,
         timeout: float = 0.5,
         reads: float = 0.08,
+        bursts: int = 0,
         command: Callable[[Random], bytes] | None = None,
     ) -> None:
         self.name = name
@@ -95,6 +99,7 @@ class SimulatedClient:
         self._keys = keys
         self._timeout_s = timeout
         self._reads = reads
+        self._bursts = bursts
         self._command = command
         self._pending: dict[bytes, _Pending] = {}
         self._target = random.choice(cluster.ids)
@@ -132,15 +137,24 @@ class SimulatedClient:
         delay = self._random.expovariate(1 / self._think_s) if self._think_s else 0.0
         self._cluster.call_at(self._cluster.now + delay, self._next)
 
+    def burst(self, count: int = _BURST_LENGTH) -> None:
+        """Send about ``count`` updates without waiting for their responses, unless many are pending."""
+        if count > 0 and len(self._pending) < _BURST_LENGTH:
+            before = len(self.history)
+            self._update_batch(12) if self._random.random() < 0.6 else self.update()
+            rest = count - (len(self.history) - before)
+            at = self._cluster.now + self._random.expovariate(1 / _BURST_INTERVAL_S)
+            self._cluster.call_at(at, lambda: self.burst(rest))
+
     def update(self) -> bytes:
         """Send a new update, and return its request id."""
         update = self._new_update()
         self._send_new(update)
         return update.message_id
 
-    def _update_batch(self) -> None:
+    def _update_batch(self, count_max: int = 4) -> None:
         """Send a batch of new updates in one message."""
-        updates = [self._new_update() for _ in range(self._random.randint(2, 4))]
+        updates = [self._new_update() for _ in range(self._random.randint(2, count_max))]
         packed = pack_updates((update.message_id, update.frames[-1]) for update in updates)
         frames = Protocols.UPDATES.encode_request(constants.UPDATES, SECRET, *packed)
         self._counter += 1
@@ -328,6 +342,9 @@ class SimulatedClient:
             result = peer.machine.results.get(index) if isinstance(peer.machine, KeyValueMachine) else None
             pending.operation.finish(cluster.now, index, result)
             self.acknowledged.append((pending.message_id, pending.frames, index))
+            if self._bursts and not (self._pending or self.stopped) and self._random.random() < 0.3:
+                self._bursts -= 1
+                self.burst()
 
     def _read_reply(self, peer_id: str, pending: _Pending, reply: list[bytes]) -> None:
         status = decode_uint(reply[0])

@@ -33,6 +33,8 @@ _FAULTS_S = 4.0
 _APPLICATION_FAULTS_S = 1.5
 #: The maximum extension of the fault phase for undelivered faults, in virtual seconds.
 _FAULTS_EXTENSION_S = 10.0
+#: The number of updates after the recovery.
+_FINAL_UPDATES = 120
 #: The recovery time limit, in election timeouts.
 _LIVENESS_TIMEOUTS = 20
 #: Extra recovery time for the longer first election timeout after startup, in virtual seconds.
@@ -138,6 +140,9 @@ def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None,
     # With objects, five peers and the smallest messages take much more time, and find little that plain runs miss.
     size = random.choice((1, 1, *7 * (3,), 5) if workload.has_applications else (1, 3, 3, 3, 3, 5))
     sizes = _MESSAGE_SIZES[1:] if workload.has_applications else _MESSAGE_SIZES
+    # Small messages and files reach rare paths of the engine. The other runs are for the commit loop.
+    has_small_limits = random.random() < 0.5
+    sizes, capacities = (sizes, (4, 16, 16, 128)) if has_small_limits else (sizes[-1:], (512,))
     timeouts = random.choice(_ELECTION_TIMEOUTS)
     settings: dict[str, Any] = {}
     if workload.has_applications and random.random() < 0.2:
@@ -148,7 +153,7 @@ def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None,
         syncs_in_background=random.random() < 0.4,
         trace_kept=trace_kept,
         peer_msg_data_size=random.choice(sizes),
-        index_file_capacity=random.choice((4, 16, 128, 128)),
+        index_file_capacity=random.choice(capacities),
         election_timeout_min=timeouts[0],
         election_timeout_max=timeouts[1],
         # Clocks jump by up to 9 hours, which is between these two TTLs.
@@ -158,7 +163,7 @@ def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None,
     cluster.make_machine = lambda peer: KeyValueMachine(inline=peer.incarnation % 2 == seed % 2)
     cluster.uses_commit_loop = workload.uses_commit_loop
     applications = Applications(cluster, drawn) if workload.has_applications else None
-    run = _Run(cluster, drawn, random, applications)
+    run = _Run(cluster, drawn, random, applications, has_bursts=not has_small_limits)
     violation, message = None, ""
     cluster.limits.append_size_max = random.choice(sizes)
     cluster.limits.fragment_size_min = random.choice(sizes) // 2
@@ -199,8 +204,10 @@ class _Run:
         faults: list[Fault],
         random: Random,
         applications: Applications | None,
+        has_bursts: bool,
     ) -> None:
         self.cluster = cluster
+        self._has_bursts = has_bursts
         self.faults = Faults(cluster, faults, applications)
         self._applications = applications
         self._random = random
@@ -222,6 +229,8 @@ class _Run:
             for client in self._clients:
                 client.stop()
             self._check_liveness()
+            if self._has_bursts:
+                self._check_steady_state()
             self._check_histories()
             return
         applications.stop_calling()
@@ -243,6 +252,7 @@ class _Run:
                 timeout=random.choice((0.15, 0.5)),
                 # The first client mostly writes, so that the log grows.
                 reads=random.choice((0.05, 0.4, 0.95, 0.95) if number else (0.05, 0.05, 0.4)),
+                bursts=int(self._has_bursts and not number),
             )
             for number in range(random.choice((1, 2, 2, 3)))
         ]
@@ -287,6 +297,12 @@ class _Run:
         )
         cluster.run_until(lambda: all(client.is_idle for client in self._clients), 5.0, "all requests to complete")
         cluster.run_until(self._is_settled, max(end - cluster.now, 1.0), "logs and membership to converge")
+
+    def _check_steady_state(self) -> None:
+        """Put the recovered cluster under load. The commit loop then starts from whatever the faults have left."""
+        self._clients[0].burst(_FINAL_UPDATES)
+        self.cluster.run(0.05)
+        self.cluster.run_until(lambda: self._clients[0].is_idle, 10.0, "the last burst to complete")
 
     def _is_settled(self) -> bool:
         cluster = self.cluster
