@@ -45,10 +45,10 @@ from zmqraft.replicated.node.messages import (
 from zmqraft.replicated.node.requests import CallSession, Routine, SessionState, Task
 
 #: Seconds for which a call on the path waits for its response, and then for the local replica.
-DIRECT_TIMEOUT: Final = 0.05
+DIRECT_TIMEOUT: Final = 0.1
 #: The path opens after this many sequential commands, each within this many seconds of the previous one. That keeps
 #: slow commands from being sent twice, and occasional writers from holding a second connection.
-_STREAK_LENGTH, _STREAK_INTERVAL = 32, DIRECT_TIMEOUT / 2
+_STREAK_LENGTH, _STREAK_INTERVAL = 8, DIRECT_TIMEOUT / 2
 #: Seconds without a call after which the path closes.
 _IDLE_TIMEOUT: Final = 10.0
 #: The maximum size of a command's arguments, in bytes.

@@ -87,7 +87,7 @@ class Threads(Protocol):
 class Member(HostedMachine):
     """``on_change`` is called in any thread after the replica or ``route`` has changed."""
 
-    apply_delay = 0.004
+    apply_delay = 0.008
     # A request takes a hundred times as long as a raw update.
     message_count_max = 256
 

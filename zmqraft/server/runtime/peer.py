@@ -516,6 +516,8 @@ class _RealPlatform:
         self._send_tracked = functools.partial(send_tracked, engine.unread)
         # Publishes entries once they are applied, unless the state machine is itself the publisher.
         self._publisher: BroadcastStateMachine | None = None
+        # The applier thread publishes, because passing each batch to the peer's thread would interrupt the commit loop.
+        self._publisher_lock = threading.Lock()
         if isinstance(parts.state_machine, BroadcastStateMachine):
             parts.state_machine.dropped = engine.dropped
         elif settings.broadcast.url is not None:
@@ -538,7 +540,7 @@ class _RealPlatform:
             stack.callback(host.compactor.close)
             host.start()
             if self._publisher is not None:
-                stack.callback(self._publisher.close)
+                stack.callback(self._close_publisher, self._publisher)
                 self._publisher.start(host)
             if EXTENSIONS:
                 host.use_commit_loop(self._sockets.loop_io())
@@ -642,24 +644,22 @@ class _RealPlatform:
         if changes.configuration or changes.links:
             self._sockets.update_keys()
         if changes.role and self._publisher is not None:
-            # Only a leader passes on each batch, because that interrupts the commit loop.
-            self._publisher.skip(self.host.local_updates.last_applied)
-            self._publisher.on_role_change(self._engine.raft.role.value, self._engine.raft.current_term)
+            with self._publisher_lock:
+                self._publisher.on_role_change(self._engine.raft.role.value, self._engine.raft.current_term)
 
     def on_applied(self, index: int, batch: EntryBatch | None) -> None:
         if batch is not None:
             self._sockets.io_threads.update_policy(len(batch))
-        if self._publisher is None:
+        if (publisher := self._publisher) is None:
             return
-        if self.host.machine.is_inline:
-            self._publish(self._publisher, index, batch)
-        elif self._engine.raft.is_leader:
-            self.host.call_soon(functools.partial(self._publish, self._publisher, index, batch))
+        with self._publisher_lock:
+            if batch is not None and index >= self._first_published_index:
+                publisher.apply_entries(batch.slice(self._first_published_index, index), self._engine.raft.current_term)
+            publisher.skip(index)
 
-    def _publish(self, publisher: BroadcastStateMachine, index: int, batch: EntryBatch | None) -> None:
-        if batch is not None and index >= self._first_published_index:
-            publisher.apply_entries(batch.slice(self._first_published_index, index), self._engine.raft.current_term)
-        publisher.skip(index)
+    def _close_publisher(self, publisher: BroadcastStateMachine) -> None:
+        with self._publisher_lock:
+            publisher.close()
 
     def on_message(self, route: Route, message_type: bytes) -> bool:
         if message_type == PEER_STATUS:
@@ -675,7 +675,8 @@ class _RealPlatform:
 
     def maintain(self, now: float) -> float:
         self._sockets.check_keys(now)
-        due = None if self._publisher is None else self._publisher.tick(now)
+        with self._publisher_lock:
+            due = None if self._publisher is None else self._publisher.tick(now)
         return min(self._sockets.enforce_limits(now), math.inf if due is None else due)
 
     def status(self) -> dict[str, Any]:

@@ -109,6 +109,7 @@ class BroadcastStateMachine(StateMachineBase):
         self._unread = UnreadReplies()
         self._evict_at = 0.0
         self._accept_at = 0.0
+        self._has_had_subscribers = False
         # Whether libzmq may apply a subscription to the wrong connection; see `_accept_subscribers`.
         self._is_desynchronized = False
 
@@ -186,18 +187,16 @@ class BroadcastStateMachine(StateMachineBase):
             term: Unused. Broadcasts carry the term of the last role change.
         """
         self._last_applied = entries.last_index
-        if self._is_leader:
+        if self._is_leader and self._has_had_subscribers:
             self._publish(entries)
 
     def _publish(self, entries: EntryBatch | None) -> None:
         if self._socket is None:
             return
-        now = time.monotonic()
-        self._accept_subscribers(self._socket, now)
         head = Protocols.STATE_BROADCAST.encode_request(self._peer.secret, self._term, self._last_applied)
         # Never blocks: the socket drops messages for a subscriber at its high-water mark.
         send_tracked(self._unread, self._socket, head, entries)
-        self._heartbeat_at = now + self._heartbeat_interval
+        self._heartbeat_at = time.monotonic() + self._heartbeat_interval
 
     def _accept_subscribers(self, socket: zmq.Socket[bytes], now: float) -> None:
         """Apply subscriptions that match the secret, and disconnect the senders of anything else.
@@ -223,6 +222,7 @@ class BroadcastStateMachine(StateMachineBase):
                 limits.disconnect(source_of(frame))
             else:
                 limits.mark_authenticated(source_of(frame))
+                self._has_had_subscribers = True
                 if self._access is not None and kind == _SUBSCRIBE:
                     self._subscribers[source_of(frame)] = key_of(frame)
                 socket.setsockopt(zmq.SUBSCRIBE if kind == _SUBSCRIBE else zmq.UNSUBSCRIBE, topic)
@@ -296,5 +296,6 @@ class BroadcastStateMachine(StateMachineBase):
 
     def close(self) -> None:
         """Store the last applied index and close the socket."""
+        self._socket = None
         with self._resources:
             self._store()
