@@ -141,7 +141,7 @@ class SimulatedClient:
         """Send about ``count`` updates without waiting for their responses, unless many are pending."""
         if count > 0 and len(self._pending) < _BURST_LENGTH:
             before = len(self.history)
-            self._update_batch(12) if self._random.random() < 0.6 else self.update()
+            self._update_batch(16) if self._random.random() < 0.6 else self.update()
             rest = count - (len(self.history) - before)
             at = self._cluster.now + self._random.expovariate(1 / _BURST_INTERVAL_S)
             self._cluster.call_at(at, lambda: self.burst(rest))

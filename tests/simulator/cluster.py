@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from simulator.disk import PowerCut
 from simulator.environment import Environment, Violation
-from simulator.invariants import UNCOMMITTED_MAX, Invariants
+from simulator.invariants import Invariants
 from simulator.machine import KeyValueMachine
 from simulator.network import Network
 from simulator.peer import SimulatedPeer
@@ -57,9 +57,7 @@ class ClusterBase(Environment[_Peer]):
 
     def __init__(self, *, syncs_in_background: bool) -> None:
         size_min = 0 if syncs_in_background else math.inf
-        super().__init__(
-            Limits(background_size_min=size_min, uncommitted_count_max=UNCOMMITTED_MAX, snapshot_pause_max=0.0)
-        )
+        super().__init__(Limits(background_size_min=size_min, uncommitted_count_max=8, snapshot_pause_max=0.0))
         self.ids: list[str] = []
         self.peers: dict[str, _Peer] = {}
 

@@ -27,9 +27,6 @@ from zmqraft.core.raft import Role
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, decode_json, decode_uint
 from zmqraft.server.engine.engine import Engine
 
-#: The maximum number of uncommitted updates that a leader accepts in its term.
-UNCOMMITTED_MAX = 8
-
 
 class Fingerprint(NamedTuple):
     """Identifies an entry without its data."""
@@ -452,7 +449,7 @@ class Invariants(Agreement):
         # Stepping down only helps if the followers have already stored these entries.
         if is_late and peer.iteration_commit >= peer.sync_index:
             raise Violation("stalled disk", f"{peer.id} is still leader, although its disk has stalled since {start}")
-        if len(model.log) > raft.commit_index + UNCOMMITTED_MAX:
+        if len(model.log) > raft.commit_index + peer.running.limits.uncommitted_count_max:
             self._check_bound(peer)
         if model.leader_term != term:
             self._first_members = self._first_members or raft.configuration.urls
@@ -473,7 +470,7 @@ class Invariants(Agreement):
         raft = peer.running.raft
         uncommitted = self.logs[peer.id][raft.commit_index :]
         count = sum(entry.term == raft.current_term and entry.is_update for entry in uncommitted)
-        if count > UNCOMMITTED_MAX:
+        if count > peer.running.limits.uncommitted_count_max:
             raise Violation("bound", f"{peer.id} has accepted {count} uncommitted updates")
 
     def _check_completeness(self, peer: SimulatedPeer) -> None:

@@ -34,7 +34,7 @@ _APPLICATION_FAULTS_S = 1.5
 #: The maximum extension of the fault phase for undelivered faults, in virtual seconds.
 _FAULTS_EXTENSION_S = 10.0
 #: The number of updates after the recovery.
-_FINAL_UPDATES = 120
+_FINAL_UPDATES = 200
 #: The recovery time limit, in election timeouts.
 _LIVENESS_TIMEOUTS = 20
 #: Extra recovery time for the longer first election timeout after startup, in virtual seconds.
@@ -150,7 +150,7 @@ def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None,
     cluster = SimulatedCluster(
         size,
         seed,
-        syncs_in_background=random.random() < 0.4,
+        syncs_in_background=random.random() < (0.5 if has_small_limits else 0.2),
         trace_kept=trace_kept,
         peer_msg_data_size=random.choice(sizes),
         index_file_capacity=random.choice(capacities),
@@ -167,6 +167,8 @@ def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None,
     violation, message = None, ""
     cluster.limits.append_size_max = random.choice(sizes)
     cluster.limits.fragment_size_min = random.choice(sizes) // 2
+    if not has_small_limits:
+        cluster.limits.uncommitted_count_max = 64
     try:
         run.execute(seconds)
         if faults is None and run.faults.undelivered:
