@@ -18,7 +18,7 @@ from support.local_cluster import SECRET, RawClient, admitted, wait_for
 from zmqraft.constants import REQUEST_UPDATE
 from zmqraft.protocol import decode_json
 from zmqraft.protocol.outgoing import State
-from zmqraft.server.config.settings import DataSettings, PeerAddress, Settings
+from zmqraft.server.config.settings import BroadcastSettings, DataSettings, PeerAddress, Settings
 from zmqraft.server.engine.peers.identities import NONCE_SIZE, Identities, routing_id
 from zmqraft.server.runtime import compaction, host
 from zmqraft.server.runtime.builder import build_peer
@@ -63,13 +63,14 @@ def _distant_deadlines(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def settings_of_last_peer(directory: Path, size: int) -> Settings:
-    """Return the settings of an admitted peer without a broadcast, because publishing needs the engine."""
+    """Return the settings of an admitted peer. Its broadcast must not interrupt the loop."""
     peers = tuple(PeerAddress(str(number), free_url()) for number in range(1, size + 1))
     settings = Settings(
         id=peers[-1].id,
         peers=peers,
         secret=SECRET,
         data=DataSettings(directory),
+        broadcast=BroadcastSettings(free_url(), broadcast_heartbeat_interval=_NEVER),
         election_timeout_min=_NEVER,
         election_timeout_max=2 * _NEVER,
     )

@@ -52,12 +52,17 @@ class Wakeup:
         """End the current or the next wait."""
         if self._callback is not None:
             self._callback()
-            return
-        with self._lock:
-            if self._bell.locked():
+        elif self._pipe is None:
+            # An application's thread gets here, so take no lock: a signal handler may wait for another thread's call.
+            with contextlib.suppress(RuntimeError):  # already set
                 self._bell.release()
-                if self._pipe is not None:
+        else:
+            with self._lock:
+                # Write first, so that a KeyboardInterrupt cannot leave the flag set and the pipe empty.
+                if self._pipe is not None and self._bell.locked():
                     os.write(self._pipe[1], b"\0")
+                    with contextlib.suppress(RuntimeError):  # set by a signal handler
+                        self._bell.release()
 
     def wait(self, timeout: float) -> None:
         """Wait for the flag for at most ``timeout`` seconds, and clear it."""

@@ -198,7 +198,7 @@ class BroadcastStateMachine(StateMachineBase):
         send_tracked(self._unread, self._socket, head, entries)
         self._heartbeat_at = time.monotonic() + self._heartbeat_interval
 
-    def _accept_subscribers(self, socket: zmq.Socket[bytes], now: float) -> None:
+    def _accept_subscribers(self, now: float) -> None:
         """Apply subscriptions that match the secret, and disconnect the senders of anything else.
 
         libzmq applies a subscription to the connection that it records as the source of the last message. In 4.3.5, a
@@ -206,7 +206,7 @@ class BroadcastStateMachine(StateMachineBase):
         could be applied to the wrong connection. During that time every sender is disconnected, and legitimate
         subscribers reconnect and resubscribe.
         """
-        if now < self._accept_at:
+        if (socket := self._socket) is None or now < self._accept_at:
             return
         self._accept_at = now + _ACCEPT_INTERVAL
         for _ in range(_SUBSCRIPTIONS_MAX):
@@ -250,6 +250,7 @@ class BroadcastStateMachine(StateMachineBase):
         self._is_leader = role == "leader"
         self._term = term
         if self._is_leader:
+            self._accept_subscribers(time.monotonic())
             self._publish(None)
 
     def tick(self, now: float) -> float | None:
@@ -261,8 +262,7 @@ class BroadcastStateMachine(StateMachineBase):
         Returns:
             The deadline for the next call, or None if no work is pending.
         """
-        if self._socket is not None:
-            self._accept_subscribers(self._socket, now)
+        self._accept_subscribers(now)
         self._check_keys()
         if self._unread.is_full and now >= self._evict_at:
             self._evict_at = now + _EVICT_INTERVAL
