@@ -331,8 +331,8 @@ class Limits:
     """Internal peer limits, which tests lower to reach them with little data."""
 
     #: Minimum unsynced bytes for a background sync. A leader syncs less data inline, because the handoff to a thread
-    #: would cost more.
-    background_size_min: float = 64 * 1024
+    #: interrupts the commit loop, which would cost more.
+    background_size_min: float = 512 * 1024
     #: Maximum number of uncommitted updates. Further updates are dropped, and their clients retry.
     uncommitted_count_max: int = 262_144
     #: Number of uncommitted updates at which per-client quotas take effect. Half of the byte limit also triggers them.
