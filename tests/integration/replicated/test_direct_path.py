@@ -167,10 +167,19 @@ def test_slow_command_is_sent_again_and_runs_once(
 ) -> None:
     set_direct_timeout(monkeypatch, 0.05)
     attach(caller, cluster, role)
-    result = caller.start("call", "gate")
-    wait_for(lambda: caller.handle._channel.session._rpcs and not caller.path.is_open, "the session to take over")
-    gate.is_open.set()
-    assert (result.result(WAIT_TIMEOUT_S), caller.apply("add")) == (1, 2)
+
+    def leaves_the_path() -> bool:
+        caller.open_path()
+        gate.is_open.clear()
+        total, result = caller.apply("add", 0), caller.start("call", "gate")
+        wait_for(lambda: caller.handle._channel.session._rpcs, "the session to take over")
+        has_left = not caller.path.is_open
+        gate.is_open.set()
+        assert (result.result(WAIT_TIMEOUT_S), caller.apply("add")) == (total + 1, total + 2)
+        return has_left
+
+    # A call does not take the path while its session has other work.
+    wait_for(leaves_the_path, "a slow call on the direct path")
 
 
 def test_call_fails_over_when_the_connection_is_lost(cluster: Cluster, caller: Caller, gate: Gate) -> None:
