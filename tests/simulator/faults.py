@@ -722,8 +722,11 @@ class Faults:
         rest = [peer.id for peer in cluster.peers.values() if peer is not victim]
         configs = cluster.invariants.configurations.values()
         is_reconfiguring = self.operator is not None and not self.operator.is_idle
+        # A client that has missed a membership change can only find the cluster through a peer that it knows.
+        is_only_contact = [peer.id for peer in victim.settings.peers] == [victim.id]
         if (
             not is_reconfiguring
+            and not is_only_contact
             and self._all_are_admitted
             and not self.delivered["peer list change"]
             and all(is_quorum(rest, configuration.voters) for configuration in configs)
