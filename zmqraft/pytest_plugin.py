@@ -2,12 +2,27 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 import pytest
 
 if TYPE_CHECKING:
     from zmqraft.testing.replicas import Replicas
+
+
+@pytest.fixture(autouse=True)
+def _zmqraft_caplog(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Let ``caplog`` see each record as soon as it is logged, although handlers run in another thread."""
+    if "caplog" not in request.fixturenames:
+        yield
+        return
+    from zmqraft._logging import LOG_QUEUE
+
+    LOG_QUEUE.flush()
+    LOG_QUEUE.is_synchronous = True
+    yield
+    LOG_QUEUE.is_synchronous = False
 
 
 @pytest.fixture

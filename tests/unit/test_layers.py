@@ -20,7 +20,7 @@ ROOT = Path(zmqraft.__file__).parent
 #: The parts of each package, from the lowest layer to the highest. Parts joined by "|" are independent of each other.
 #: "*" stands for all modules that are not listed.
 LAYERS = {
-    "zmqraft": "errors constants _msgpack _accel core protocol api storage|client common|utils server monitor "
+    "zmqraft": "errors constants _logging _msgpack _accel core protocol api storage|client common|utils server monitor "
     "replicated asyncio testing cli|pytest_plugin __main__",
     "zmqraft.client": "session arguments io *",
     "zmqraft.replicated": "store node direct calls * recipes",

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Callable
 from typing import Any
 
-logger = logging.getLogger(__name__)
+from zmqraft._logging import get_logger
+
+logger = get_logger(__name__)
 
 Callback = Callable[..., object]
 

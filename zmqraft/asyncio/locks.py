@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable
 from typing import Any, Self, TypeVar
 
+from zmqraft._logging import get_logger
 from zmqraft.errors import LeaseLostError
 from zmqraft.replicated.locks import TTL, LeaseBase, LockBase, LockingBase
 from zmqraft.replicated.store.locks import LockInfo, LockRequest
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 _T = TypeVar("_T")
 

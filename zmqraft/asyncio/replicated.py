@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import os
 import signal
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterator
@@ -12,6 +11,7 @@ from threading import current_thread, main_thread
 from types import FrameType
 from typing import Any, Final, ParamSpec, Self, TypeVar, cast
 
+from zmqraft._logging import get_logger
 from zmqraft.asyncio.direct import CallDriver
 from zmqraft.asyncio.locks import Locking
 from zmqraft.asyncio.loop_driver import LoopDriver, LoopSignal
@@ -24,7 +24,7 @@ from zmqraft.replicated.node.requests import CallSession
 from zmqraft.replicated.peer import ObserverBase, PeerBase
 from zmqraft.replicated.store.objects import BoundCommand, ClassCommand, ClassQuery, Replicated
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")

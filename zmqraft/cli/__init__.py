@@ -17,7 +17,8 @@ __all__ = ["main"]
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command and return its exit status. ``arguments`` defaults to ``sys.argv[1:]``."""
     _reserve_standard_streams()
-    if arguments is None and "run" in sys.argv[1:3] and sys.argv[1] != "lock":
+    is_server = arguments is None and "run" in sys.argv[1:3] and sys.argv[1] != "lock"
+    if is_server:
         # Importing the server can take a second, and only then does `run_peer` install its handlers.
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, lambda *_: os._exit(0))
@@ -29,7 +30,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 raise
             print("zmqraft: click is not installed; run: pip install 'zmqraft[cli]'", file=sys.stderr)
             return 2
-        return run_command(arguments)
+        from zmqraft._logging import EXIT_WAIT, LOG_QUEUE
+
+        status = run_command(arguments)
+        if not LOG_QUEUE.flush(EXIT_WAIT) and is_server:
+            # A normal exit would wait for the blocked handler, and the service would never be restarted.
+            os._exit(status)
+        return status
     except KeyboardInterrupt:
         return 128 + signal.SIGINT
 

@@ -11,12 +11,14 @@ import math
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 
 import click
 import msgpack
 
 from zmqraft._accel import EXTENSIONS, PURE_REASON
+from zmqraft._logging import LOG_QUEUE
 from zmqraft.constants import VERSION
 
 #: The standard attributes of a log record. Other attributes come from ``extra`` and become JSON fields.
@@ -185,4 +187,6 @@ def configure_logging(level: str = "warning", log_format: str = "text") -> None:
     handler = logging.StreamHandler(sys.stderr)
     text_formatter = logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s")
     handler.setFormatter(JsonFormatter() if log_format == "json" else text_formatter)
+    # This also covers what the commands and state machines of an application log.
+    handler.addFilter(partial(LOG_QUEUE.defer, handler))
     logging.basicConfig(level=level.upper(), handlers=[handler], force=True)

@@ -6,7 +6,6 @@ The only line on standard output is the peer's URL, printed once it is ready. Sc
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 import queue
 import shlex
@@ -21,6 +20,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from zmqraft._logging import get_logger
 from zmqraft.cli.options import peer_options
 from zmqraft.cli.output import notice
 from zmqraft.errors import ClosedError, CorruptionError, PeerFailedError, StorageError, ZmqRaftError
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from zmqraft.replicated import Replicated
     from zmqraft.replicated.node.node import Node
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 _POLL_INTERVAL_S = 1.0
 

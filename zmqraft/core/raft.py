@@ -41,13 +41,13 @@ at least as up-to-date as its own (§5.2, §5.4.1).
 from __future__ import annotations
 
 import enum
-import logging
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from random import Random
 from typing import Final
 
+from zmqraft._logging import get_logger
 from zmqraft.core.configuration import ClusterConfiguration, ConfigurationHistory
 from zmqraft.core.log_terms import LogTerms
 from zmqraft.core.messages import (
@@ -70,7 +70,7 @@ from zmqraft.core.progress import Progress, ProgressState
 from zmqraft.core.quorum import is_quorum, quorum_value
 from zmqraft.errors import InvariantError
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 #: Time limit for replication to a removed peer, as a multiple of the maximum election timeout.
 _REMOVAL_GRACE_FACTOR = 10

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import logging
 import time
 from collections.abc import AsyncIterator, Callable
 from functools import partial
@@ -21,6 +20,7 @@ from starlette.responses import JSONResponse, PlainTextResponse, Response, Strea
 from starlette.routing import Route
 from starlette.types import Receive, Scope, Send
 
+from zmqraft._logging import get_logger
 from zmqraft.errors import RequestError, ZmqRaftError
 from zmqraft.monitor.dashboard import INTERVAL, TIMEOUT, Dashboard
 from zmqraft.monitor.metrics import PeerCollector
@@ -30,7 +30,7 @@ from zmqraft.server.runtime.peer import PeerProperties
 
 __all__ = ["make_app", "monitor"]
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 #: Maximum number of viewers per event stream. Each holds a file descriptor of the application.
 _VIEWERS_MAX: Final = 32

@@ -33,6 +33,7 @@ _COUNTERS: Final = (
     ("leader_changes", "Number of leader changes seen.", "leaderChanges"),
     ("elections", "Number of elections started.", "elections"),
     ("reads", "Number of linearizable reads served as leader.", "reads"),
+    ("log_records_dropped", "Number of log records dropped because a log handler was blocked.", "logRecordsDropped"),
 )
 _COUNTERS_BY_REASON: Final = (
     ("updates_refused", "Number of refused updates. Clients retry most of them on another peer.", "updatesRefused"),

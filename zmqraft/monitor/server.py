@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 import uvicorn
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
+from zmqraft._logging import LOG_QUEUE, get_logger
 from zmqraft.errors import ConfigurationError
 from zmqraft.monitor.app import make_app
 from zmqraft.monitor.source import Source
@@ -21,7 +22,7 @@ from zmqraft.storage.fs.file_system import call_after_fork
 
 __all__ = ["serving"]
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 #: Grace period for open connections at shutdown, in seconds.
 _CLOSE_TIMEOUT = 1
@@ -38,14 +39,17 @@ def _close_inherited() -> None:
         listener.close()
 
 
-def _is_worth_logging(record: logging.LogRecord) -> bool:
-    return record.threadName != _THREAD_NAME or record.levelno >= logging.WARNING
+def _filter_record(record: logging.LogRecord) -> bool:
+    """Keep only the warnings of the monitor's thread, and queue them, so that logging cannot block the probes."""
+    if record.threadName != _THREAD_NAME:
+        return True
+    return record.levelno >= logging.WARNING and LOG_QUEUE.defer(logging.getLogger(record.name), record)
 
 
 call_after_fork(_close_inherited)
 # uvicorn's own options for this are global, and would also silence an application that runs in uvicorn.
-logging.getLogger("uvicorn.error").addFilter(_is_worth_logging)
-logging.getLogger("uvicorn.access").addFilter(_is_worth_logging)
+for _name in ("uvicorn.error", "uvicorn.access", "asyncio"):
+    logging.getLogger(_name).addFilter(_filter_record)
 
 
 def _limited_protocol() -> type[asyncio.Protocol]:

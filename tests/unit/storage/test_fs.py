@@ -51,7 +51,7 @@ def test_only_file_system_module_does_io() -> None:
             for name in names:
                 inward = name.split(".")[:2] in (
                     ["zmqraft", part]
-                    for part in ("errors", "constants", "_accel", "_speedups", "api", "protocol", "storage")
+                    for part in ("errors", "constants", "_logging", "_accel", "_speedups", "api", "protocol", "storage")
                 )
                 assert inward or name.split(".")[0] in ALLOWED, f"{path} imports {name}"
 

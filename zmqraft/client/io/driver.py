@@ -7,7 +7,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 import math
 import sys
 import time
@@ -17,6 +16,7 @@ from typing import Any, Protocol, TypeAlias, cast
 
 import zmq
 
+from zmqraft._logging import get_logger
 from zmqraft.client.arguments import ClientOptions
 from zmqraft.client.io.sockets import ZmqSocketBase
 from zmqraft.client.session.session import ClientSession
@@ -26,7 +26,7 @@ from zmqraft.errors import ClosedError, ConfigurationError
 from zmqraft.protocol.keys import Keys
 from zmqraft.protocol.outgoing import Failure, Watcher, set_options
 
-_log = logging.getLogger("zmqraft.client")
+_log = get_logger("zmqraft.client")
 
 #: Maximum number of messages read from one socket per iteration, so that the other sockets do not starve.
 _ITERATION_MESSAGES_MAX = 500

@@ -20,6 +20,7 @@ from typing import Any
 
 import zmq
 
+from zmqraft._logging import LOG_QUEUE
 from zmqraft.client.arguments import ClientOptions
 from zmqraft.client.io.base import PendingRequest
 from zmqraft.client.io.driver import Command, Driver
@@ -222,6 +223,7 @@ class IoThread(Driver):
         # While the interpreter shuts down, daemon threads are frozen, so joining the I/O thread would never return.
         if self.can_wait() and not sys.is_finalizing():
             self._thread.join()
+            LOG_QUEUE.flush()
 
     def _wake(self) -> bool:
         """Interrupt the thread's poll, or return False if it has stopped."""

@@ -24,12 +24,12 @@ from __future__ import annotations
 
 import enum
 import heapq
-import logging
 import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import cast
 
+from zmqraft._logging import get_logger
 from zmqraft.client.session.failure_detector import Action, FailureDetector
 from zmqraft.client.session.leader_search import LeaderSearch
 from zmqraft.client.session.requests import (
@@ -55,7 +55,7 @@ from zmqraft.errors import (
 from zmqraft.protocol.frames import encode_uint
 from zmqraft.protocol.schema import Protocols
 
-_log = logging.getLogger("zmqraft.client")
+_log = get_logger("zmqraft.client")
 
 #: Minimum size of the deadline heap at which finished requests are swept.
 _SWEEP_MIN = 64

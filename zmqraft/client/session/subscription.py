@@ -6,12 +6,12 @@ which also processes the results of the session's requests.
 
 from __future__ import annotations
 
-import logging
 import math
 from abc import ABC, abstractmethod
 from collections import deque
 from typing import Any, Protocol, TypeAlias
 
+from zmqraft._logging import get_logger
 from zmqraft.api.ready_emitter import Emitter
 from zmqraft.client.session.entries_request import ITEM_OVERHEAD, EntriesRequest, item_size
 from zmqraft.client.session.requests import BroadcastUrlRequest, LogInfo, LogInfoRequest
@@ -23,7 +23,7 @@ from zmqraft.protocol.entries_flow import EntriesFlow, EntriesItem
 from zmqraft.protocol.schema import Protocols
 from zmqraft.protocol.url import parse_url, split_key
 
-_log = logging.getLogger("zmqraft.client")
+_log = get_logger("zmqraft.client")
 
 #: Timeout of the publisher URL query, as a multiple of the idle timeout. It expires without a leader, or if the
 #: state machine does not publish. The subscriber then fetches entries once, and retries after one idle timeout.

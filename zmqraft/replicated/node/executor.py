@@ -8,7 +8,6 @@ because it may rest on speculative state. If the log refuses a proposal, the lea
 from __future__ import annotations
 
 import inspect
-import logging
 import math
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
@@ -18,6 +17,7 @@ from operator import itemgetter
 from random import Random
 from typing import Any, Final, NamedTuple
 
+from zmqraft._logging import get_logger
 from zmqraft.errors import AccessDeniedError, CommandError, DecodeError, IdempotencyKeyError, SchemaError, shown
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated.node import manifests, migration, sessions
@@ -48,7 +48,7 @@ from zmqraft.replicated.store.schema import SCHEMAS, Age, Definition, age_of, re
 from zmqraft.replicated.store.transaction import Context, Transaction
 from zmqraft.server.config.settings import ObjectLimits
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 #: An entry takes no more batches once it has this many bytes, or has taken this many seconds.
 _ENTRY_SIZE: Final = 256 * 1024

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dis
 import gc
-import logging
 import threading
 import traceback
 from collections.abc import Callable, Sequence
@@ -13,6 +12,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Final
 
+from zmqraft._logging import get_logger
 from zmqraft.errors import CommandError, DecodeError, SchemaError, shown
 from zmqraft.replicated.node.messages import RAISED, RETURNED, refusal, returned
 from zmqraft.replicated.node.worker import Aborted, Job, Steps
@@ -23,7 +23,7 @@ from zmqraft.replicated.store.transaction import Transaction
 from zmqraft.replicated.store.view import QueryView
 from zmqraft.server.config.settings import ObjectLimits
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 #: Seconds from which a command or query counts as slow.
 _SLOW_SECONDS: Final = 0.01

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import logging
 import math
 import sys
 from collections import deque
@@ -12,6 +11,7 @@ from functools import partial
 from random import Random
 from typing import Any, Final, NamedTuple, Protocol
 
+from zmqraft._logging import get_logger
 from zmqraft.api import LogBase, SnapshotBase
 from zmqraft.errors import ConfigurationError, CorruptionError, ReplicaFailedError
 from zmqraft.protocol import EntryBatch, EntryType
@@ -42,7 +42,7 @@ from zmqraft.server.config.settings import ObjectLimits
 from zmqraft.server.engine.engine import Changes
 from zmqraft.server.runtime.host import Host, HostedMachine
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 #: The limits for requests that wait for an election. Beyond them, callers are redirected at once.
 _HELD_COUNT_MAX: Final = 4096

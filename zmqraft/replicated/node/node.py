@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import enum
 import itertools
-import logging
 import math
 import threading
 from collections.abc import Callable, Mapping
@@ -18,6 +17,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Protocol
 
+from zmqraft._logging import LOG_QUEUE, get_logger
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.errors import (
     AccessDeniedError,
@@ -46,7 +46,7 @@ from zmqraft.replicated.store.records import SnapshotLoader, Store
 from zmqraft.replicated.store.schema import SCHEMAS
 from zmqraft.server.config.settings import ObjectLimits
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 #: Seconds between a standby worker's attempts to lock the data directory.
 _TAKEOVER_INTERVAL: Final = 0.5
@@ -247,6 +247,8 @@ class Node:
             self.peer.close()
 
     def _stop(self, phase: Phase, error: BaseException | None) -> None:
+        if error is not None:
+            LOG_QUEUE.flush()  # The application may exit as soon as it learns of the failure.
         with self._lock:
             if self.phase is Phase.CLOSED:
                 return

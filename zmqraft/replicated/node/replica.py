@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
+from zmqraft._logging import get_logger
 from zmqraft.errors import ReplicaFailedError
 from zmqraft.protocol import EntryBatch, EntryType
 from zmqraft.replicated.node.messages import Position
 from zmqraft.replicated.store import entries
 from zmqraft.replicated.store.records import Store
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 
 class State(NamedTuple):

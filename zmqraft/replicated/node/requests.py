@@ -7,7 +7,6 @@ batch goes to it directly.
 
 from __future__ import annotations
 
-import logging
 import math
 from collections import deque
 from collections.abc import Callable, Collection, Generator, Iterable, Sequence
@@ -15,6 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar
 
+from zmqraft._logging import get_logger
 from zmqraft.client.session.requests import ClusterInfo, Liveness, Request, RequestContext
 from zmqraft.client.session.session import ClientSession
 from zmqraft.errors import ClosedError, LeaseLostError, RemoteProtocolError
@@ -37,7 +37,7 @@ from zmqraft.replicated.node.messages import (
     encode_request,
 )
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 _T = TypeVar("_T")
 #: An operation, or a function that returns one for each attempt.

@@ -6,18 +6,18 @@ recovered. Nothing is sent while all peers have enough space.
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Sequence
 
 from zmqraft import constants
+from zmqraft._logging import get_logger
 from zmqraft.api import LogBase
 from zmqraft.core.quorum import is_quorum
 from zmqraft.core.raft import Raft
 from zmqraft.protocol import Protocols
 from zmqraft.server.config.settings import Settings
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 #: Minimum interval between disk checks, in seconds. A check never triggers an iteration of its own.
 _CHECK_INTERVAL = 0.1

@@ -16,7 +16,6 @@ is its specification: a change to what an iteration does in a steady cluster nee
 from __future__ import annotations
 
 import hmac
-import logging
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
@@ -25,6 +24,7 @@ from random import Random
 from typing import Any, NamedTuple
 
 from zmqraft import constants
+from zmqraft._logging import LOG_QUEUE, get_logger
 from zmqraft.api import LogBase, PersistenceBase, SnapshotBase, SnapshotContext
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.core.raft import Role
@@ -52,7 +52,7 @@ from zmqraft.server.engine.queues import CommandQueue
 from zmqraft.server.engine.startup import open_raft
 from zmqraft.server.engine.status import Counters, log_status, raft_status, shared_settings
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 #: Identity, message id, type and secret.
 _FRAMES_MIN = 4
@@ -277,6 +277,7 @@ class Engine:
             "updatesRefused": dict(clients.rejected),
             "reads": clients.read_count,
             "dropped": dict(self.dropped),
+            "logRecordsDropped": LOG_QUEUE.dropped,
             "compactionWaitsFor": clients.compaction_waits_for,
             "diskShortage": self._disk.shortage,
             "copies": self._identities.duplicate_ids,

@@ -15,7 +15,6 @@ timeouts. Safety is unaffected: the target needs a quorum of votes like any othe
 
 from __future__ import annotations
 
-import logging
 import math
 import threading
 from collections.abc import Collection, Iterable
@@ -23,6 +22,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 
 from zmqraft import constants
+from zmqraft._logging import get_logger
 from zmqraft.core.progress import ProgressState
 from zmqraft.core.raft import Raft
 from zmqraft.errors import ClosedError, NotLeaderError, RequestTimeoutError
@@ -31,7 +31,7 @@ from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.clients.requests import ClientRequests
 from zmqraft.server.engine.peers.outbound import LinkAction, OutboundRpcs
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 #: Delay between sending the notice and stepping down, in seconds: about the time that the notice needs to arrive.
 _STEP_DOWN_DELAY = 0.002

@@ -7,11 +7,11 @@ flowing. Its entries count toward the quorum only once that sync has completed.
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from zmqraft._logging import get_logger
 from zmqraft.api import LogBase, PersistenceBase
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.core.messages import AppendToLog, CheckpointToLog, TruncateLog
@@ -20,7 +20,7 @@ from zmqraft.protocol import EntryBatch, LogEntry
 from zmqraft.server.config.settings import Limits
 from zmqraft.server.engine.peers.polling import AdmissionRecord
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)

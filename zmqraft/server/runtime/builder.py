@@ -6,12 +6,12 @@ The data directory is locked before anything in it is opened. If a later step fa
 from __future__ import annotations
 
 import contextlib
-import logging
 from collections.abc import Callable
 from dataclasses import replace
 from random import Random
 from typing import Any
 
+from zmqraft._logging import get_logger
 from zmqraft.api import LogBase, PersistenceBase, SnapshotBase, StateMachineBase
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.errors import ConfigurationError
@@ -24,7 +24,7 @@ from zmqraft.server.runtime.repair import open_repaired
 from zmqraft.server.transport.broadcast import BroadcastStateMachine
 from zmqraft.storage import OS_FILE_SYSTEM, FileLog, FileSystem, RaftPersistence, StatePersistence, lock_directory
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 #: The name of a file that exists in the data directory until a restore is complete.
 RESTORING = "restoring"

@@ -29,6 +29,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NoReturn, Protocol, TypeVar
 
+from zmqraft._logging import get_logger
 from zmqraft.api import LogBase, PeersValue, SnapshotBase, SnapshotContext
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.errors import ClosedError, ConfigurationError, StorageError
@@ -36,7 +37,7 @@ from zmqraft.protocol import decode_json
 from zmqraft.server.engine.engine import Engine
 from zmqraft.storage import SnapshotFile
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 #: Seconds between checks for due work. A check piggybacks on another iteration, and is at most one interval late.
 _CHECK_INTERVAL = 1.0

@@ -6,7 +6,6 @@ same host. It knows one kind of state machine, `HostedMachine`; a `StateMachineB
 
 from __future__ import annotations
 
-import logging
 import math
 from abc import ABC, abstractmethod
 from collections import deque
@@ -15,6 +14,7 @@ from functools import partial
 from random import Random
 from typing import Any, Literal, NoReturn, Protocol, TypeVar
 
+from zmqraft._logging import get_logger
 from zmqraft.api import LogBase, PersistenceBase, SnapshotBase, StateMachineBase
 from zmqraft.errors import ConfigurationError, PeerFailedError, RemoteProtocolError, StorageError, ZmqRaftError, shown
 from zmqraft.protocol import EntryBatch
@@ -36,7 +36,7 @@ from zmqraft.server.runtime.compaction import CapturedState, Compactor
 from zmqraft.server.runtime.local_updates import InternalClient, LocalUpdates
 from zmqraft.storage import FileLog
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 #: Maximum bytes of entries in the applier thread. The peer then stops submitting entries, but keeps replicating.
 _APPLY_QUEUE_SIZE_MAX = 16 * 1024 * 1024

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import logging
 import math
 import os
 import threading
@@ -20,6 +19,7 @@ from random import Random
 from typing import Any, Literal, NamedTuple, TypeVar
 
 from zmqraft._accel import EXTENSIONS, EXTENSIONS_DISABLED, PURE_REASON, env_flag
+from zmqraft._logging import LOG_QUEUE, get_logger
 from zmqraft.api import LogBase, PersistenceBase, ReadyEmitter, StateMachineBase
 from zmqraft.client.arguments import Bytes, check_integer
 from zmqraft.client.io.io_thread import check_native_threads
@@ -41,7 +41,7 @@ from zmqraft.server.transport.sockets import PeerSockets
 from zmqraft.server.transport.tracking import prepare_tracking, send_tracked
 from zmqraft.storage import OS_FILE_SYSTEM
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 #: Milliseconds that a clean shutdown waits for the last replies to be sent.
 _CLOSE_LINGER_MS = 200
@@ -488,6 +488,7 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
         except Exception as error:
             if self._error is None:
                 self._fail(error)
+        LOG_QUEUE.flush()  # The application may exit as soon as it learns that the peer has stopped.
         self._stopped.set()
         self.emit("close")
 

@@ -11,13 +11,13 @@ entries, its snapshot replaces them.
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
+from zmqraft._logging import get_logger
 from zmqraft.api import LogBase, PeersValue, PersistenceBase, SnapshotContext
 from zmqraft.client.arguments import ClientOptions
 from zmqraft.constants import ENTRY_HEADER_SIZE
@@ -32,7 +32,7 @@ from zmqraft.storage import OS_FILE_SYSTEM, FileSystem, SnapshotFile, SnapshotWr
 from zmqraft.storage.fs.failure import wrap_os_errors
 from zmqraft.storage.recovery.repair import CorruptEntries, find_corrupt_entries, repair_entries, term_on_disk
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 #: Seconds between attempts while the leader has not applied the entries.
 _RETRY_DELAY: Final = 0.2

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import logging
 import math
 import stat
 import threading
@@ -20,12 +19,13 @@ from typing import Any
 import zmq
 
 from zmqraft import constants
+from zmqraft._logging import get_logger
 from zmqraft.errors import ConfigurationError, PeerFailedError
 from zmqraft.protocol.keys import Caller, KeyRole, Keys, check_private, file_version, read_authorized_keys
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.peers.inbound import InboundRpcs
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 #: Read-only message types. Any other type that a state machine handles may modify state.
 _READ_ONLY = {

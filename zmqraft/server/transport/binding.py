@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import errno
-import logging
 import socket
 import time
 from collections.abc import Callable, Iterator, Sequence
 
 import zmq
 
+from zmqraft._logging import get_logger
 from zmqraft.errors import ClosedError, ConfigurationError
 from zmqraft.protocol.endpoints import Endpoint, endpoint_of
 from zmqraft.protocol.url import is_loopback, tcp_url
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 #: Seconds that a starting peer waits for its own name to resolve. Kubernetes publishes a pod's name only after the pod
 #: has started, and caches the negative result for 30 s.

@@ -7,7 +7,6 @@ entries with RequestEntries.
 from __future__ import annotations
 
 import contextlib
-import logging
 import time
 from collections import Counter
 from collections.abc import Sequence
@@ -15,6 +14,7 @@ from typing import cast
 
 import zmq
 
+from zmqraft._logging import get_logger
 from zmqraft.api import PeerHandle, SnapshotBase, StateMachineBase
 from zmqraft.constants import BROADCAST_HEARTBEAT_INTERVAL, REQUEST_BROADCAST_URL
 from zmqraft.protocol import EntryBatch, Protocols
@@ -30,7 +30,7 @@ from zmqraft.server.transport.binding import bind
 from zmqraft.server.transport.tracking import send_tracked
 from zmqraft.storage import StatePersistence
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 #: Seconds between writes of the last applied index. After a crash some entries are published again, and subscribers
 #: ignore them.

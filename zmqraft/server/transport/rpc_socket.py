@@ -6,7 +6,6 @@ flight and retransmits them.
 
 from __future__ import annotations
 
-import logging
 import math
 import time
 from collections import deque
@@ -15,6 +14,7 @@ from typing import Any
 
 import zmq
 
+from zmqraft._logging import get_logger
 from zmqraft.protocol import EntryBatch
 from zmqraft.protocol.connections import with_descriptor
 from zmqraft.protocol.keys import Keys
@@ -22,7 +22,7 @@ from zmqraft.protocol.outgoing import Connection, Failure, State, Watcher
 from zmqraft.protocol.zmq_io import receive_messages, send_message
 from zmqraft.server.engine.peers.remote_peer import Message
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 #: Maximum frame size of a response, in bytes. Members receive only a few integers, but learners receive entries and the
 #: request ids of a snapshot.

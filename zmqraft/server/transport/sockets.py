@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
-import logging
 import math
 import os
 import time
@@ -15,6 +14,7 @@ from typing import Any, cast
 
 import zmq
 
+from zmqraft._logging import get_logger
 from zmqraft.core.raft import Role
 from zmqraft.protocol.connections import source_of
 from zmqraft.protocol.keys import ANONYMOUS, Caller, KeyRole
@@ -29,7 +29,7 @@ from zmqraft.server.transport.auth import Access, ZapAuthenticator
 from zmqraft.server.transport.binding import bind
 from zmqraft.server.transport.rpc_socket import ZmqRpcSocket
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 #: Maximum number of messages that a follower reads from the ROUTER per iteration.
 _DRAIN_MAX = 4096

@@ -6,17 +6,17 @@ Replacing a file is atomic: even after a crash, its path refers to the complete 
 from __future__ import annotations
 
 import errno
-import logging
 import re
 from datetime import UTC, datetime
 from pathlib import PurePath
 from typing import Final
 
+from zmqraft._logging import get_logger
 from zmqraft.constants import ROTATED_FILES_MAX
 from zmqraft.storage.fs.failure import describe
 from zmqraft.storage.fs.file_system import FileSystem
 
-_log = logging.getLogger(__name__)
+_log = get_logger(__name__)
 
 #: Suffix of a replacement file while it is being written.
 TEMPORARY_SUFFIX: Final = ".tmp"

@@ -15,12 +15,12 @@ snapshot that was installed meanwhile.
 from __future__ import annotations
 
 import contextlib
-import logging
 import threading
 from collections.abc import Callable, Iterable
 from pathlib import PurePath
 from typing import Final
 
+from zmqraft._logging import get_logger
 from zmqraft.api.snapshot import SnapshotBase, SnapshotContext
 from zmqraft.errors import CorruptionError
 from zmqraft.storage.fs.data_directory import ensure_directory
@@ -29,7 +29,7 @@ from zmqraft.storage.fs.rotation import TEMPORARY_SUFFIX, replace_file
 from zmqraft.storage.log.indexed_log import ReceiverBase
 from zmqraft.storage.snapshot.snapshot_file import SnapshotFile, SnapshotWriter
 
-_log = logging.getLogger(__name__)
+_log = get_logger(__name__)
 
 NEXT_SUFFIX: Final = ".next"
 _RECEIVED_SUFFIX: Final = ".received"

@@ -51,9 +51,9 @@ fdatasync makes durable:
 from __future__ import annotations
 
 import contextlib
-import logging
 from array import array
 
+from zmqraft._logging import get_logger
 from zmqraft.errors import CorruptionError
 from zmqraft.storage.checksums import count_matching, find_end
 from zmqraft.storage.fs.failure import SECTOR_SIZE, has_lost_sector
@@ -68,7 +68,7 @@ from zmqraft.storage.log.checksum_segment import (
 )
 from zmqraft.storage.log.index_file import TABLE_OFFSET, IndexFile
 
-_log = logging.getLogger(__name__)
+_log = get_logger(__name__)
 
 
 class Findings:

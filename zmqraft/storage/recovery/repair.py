@@ -11,11 +11,11 @@ File headers and entries without checksums (written by zmq-raft) cannot be repai
 from __future__ import annotations
 
 import contextlib
-import logging
 from array import array
 from pathlib import PurePath
 from typing import Final, NamedTuple
 
+from zmqraft._logging import get_logger
 from zmqraft.errors import CorruptionError
 from zmqraft.protocol import EntryBatch
 from zmqraft.storage.checksums import checksum_bytes, find_end
@@ -24,7 +24,7 @@ from zmqraft.storage.log.checksum_segment import MARK_NONE
 from zmqraft.storage.log.directory import LogDirectory
 from zmqraft.storage.log.index_file import INDEX_FILE_SUFFIX, IndexFile
 
-_log = logging.getLogger(__name__)
+_log = get_logger(__name__)
 
 #: Maximum number of consecutive entries per repair.
 _RUN_MAX: Final = 1024

@@ -11,11 +11,11 @@ rotated instead.
 from __future__ import annotations
 
 import errno
-import logging
 from collections.abc import Mapping
 from pathlib import PurePath
 from typing import Any, Final
 
+from zmqraft._logging import get_logger
 from zmqraft.constants import INTEGER_MAX
 from zmqraft.errors import ConfigurationError, CorruptionError, StorageError
 from zmqraft.storage.fs.data_directory import ensure_directory
@@ -24,7 +24,7 @@ from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM, FileSystem
 from zmqraft.storage.fs.rotation import TEMPORARY_SUFFIX, replace_file
 from zmqraft.storage.state.records import STATE_READ_SIZE_MAX, Field, TornRecord, encode_record, read_records
 
-_log = logging.getLogger(__name__)
+_log = get_logger(__name__)
 
 #: Size in bytes at which a state file is rotated. The new file starts with all current values.
 STATE_FILE_SIZE_MAX: Final = 512 * 1024

@@ -6,13 +6,13 @@ applied. See docs/protocol.md, "Updates", "RequestEntries" and "Clients".
 
 from __future__ import annotations
 
-import logging
 import math
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from functools import partial
 
 from zmqraft import constants
+from zmqraft._logging import get_logger
 from zmqraft.api import LogBase
 from zmqraft.constants import LOCAL_IDENTITY
 from zmqraft.core.raft import Raft
@@ -30,7 +30,7 @@ from zmqraft.server.engine.peers.identities import Identities
 from zmqraft.server.engine.peers.snapshot_transfer import requests_up_to
 from zmqraft.storage.fs.token_file import iso_date
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 #: Delay in seconds before an unapplied update gets a single "accepted" reply. Without that reply, clients fail over
 #: after 500 ms.

@@ -21,13 +21,13 @@ See docs/protocol.md, "Admission", and Michael et al., "Recovering Shared Object
 from __future__ import annotations
 
 import hashlib
-import logging
 import math
 from collections.abc import Iterable
 from dataclasses import replace
 from random import Random
 from typing import Any, NamedTuple
 
+from zmqraft._logging import get_logger
 from zmqraft.api import LogBase, PersistenceBase
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.core.quorum import is_quorum
@@ -39,7 +39,7 @@ from zmqraft.server.engine.peers.catch_up import DIVERGED, CatchUp
 from zmqraft.server.engine.peers.identities import Identities
 from zmqraft.server.engine.peers.polling import REPORT_TTL, AdmissionRecord, Poller, Report
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 #: Delay before a peer first logs what it is waiting for, in seconds.
 _LOG_DELAY = 3.0

@@ -12,13 +12,13 @@ See docs/protocol.md, "Joining".
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from zmqraft import constants
+from zmqraft._logging import get_logger
 from zmqraft.api import SnapshotBase
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.core.raft import Raft, Role
@@ -30,7 +30,7 @@ from zmqraft.server.engine.peers.identities import Identities
 from zmqraft.server.engine.peers.inbound import configurations_of
 from zmqraft.server.engine.peers.snapshot_transfer import Chunk, IncomingSnapshot
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 #: Response timeout before the learner tries another peer, in seconds.
 _TIMEOUT = 1.0

@@ -10,15 +10,15 @@ from __future__ import annotations
 
 import enum
 import hashlib
-import logging
 from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from zmqraft._logging import get_logger
 from zmqraft.errors import ConfigurationError, RemoteProtocolError, shown
 from zmqraft.protocol.url import parse_url
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 #: A routing id consists of this prefix, a nonce, a digest of the receiver's id, and the sender's cluster id, if any.
 _PREFIX = b"\xffzqr"

@@ -1,0 +1,133 @@
+"""A blocked log handler blocks nothing else."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import re
+import subprocess
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import zmqraft
+from support.command import WAIT_TIMEOUT_S, free_url
+from support.local_cluster import wait_for
+from support.process import PYTHON
+from zmqraft import Client, KeyValue, Peer
+from zmqraft._logging import LOG_QUEUE, get_logger
+
+logger = get_logger("zmqraft.test")
+
+
+class BlockedHandler(logging.Handler):
+    def __init__(self) -> None:
+        super().__init__()
+        self.entered, self.unblocked = threading.Event(), threading.Event()
+        self.messages: list[str] = []
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.entered.set()
+        self.unblocked.wait(2 * WAIT_TIMEOUT_S)
+        self.messages.append(record.getMessage())
+
+
+@pytest.fixture
+def handler() -> Iterator[BlockedHandler]:
+    parent = logging.getLogger("zmqraft")
+    parent.addHandler(handler := BlockedHandler())
+    parent.setLevel(logging.DEBUG)
+    logger.warning("first")
+    assert handler.entered.wait(WAIT_TIMEOUT_S)
+    yield handler
+    handler.unblocked.set()
+    wait_for(LOG_QUEUE.flush, "the queued records")
+    parent.setLevel(logging.NOTSET)
+    parent.removeHandler(handler)
+
+
+def test_blocked_handler_does_not_stop_peer(handler: BlockedHandler, tmp_path: Path) -> None:
+    peers = {"a": free_url()}
+    with Peer("a", peers, kv := KeyValue(), data_dir=tmp_path, secret="s"), Client(peers, secret="s") as client:
+        with client.lock("x"):
+            client.apply(KeyValue.put, "k", 1)
+        assert kv.get("k") == 1
+    assert not handler.messages
+    handler.unblocked.set()
+    wait_for(lambda: any("created a new, empty cluster" in each for each in handler.messages), "the peer's records")
+
+
+def test_full_queue_drops_and_counts(handler: BlockedHandler, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zmqraft._logging._QUEUE_LENGTH_MAX", 10)
+    assert not LOG_QUEUE.flush(0.1)
+    dropped, numbers = LOG_QUEUE.dropped, [0]
+    for numbers[0] in range(100):
+        logger.error("%s", numbers)
+    logger.critical("fail-stop")
+    count = LOG_QUEUE.dropped - dropped
+    assert 90 <= count < 100
+    handler.unblocked.set()
+    wait_for(LOG_QUEUE.flush, "the queued records")
+    handler.messages.remove(f"dropped {count} log records: a log handler was blocked or slow")
+    assert handler.messages == ["first", *(f"[{number}]" for number in range(100 - count)), "fail-stop"]
+
+
+def test_caplog_sees_other_threads_at_once(caplog: pytest.LogCaptureFixture) -> None:
+    seen: list[str] = []
+
+    def log() -> None:
+        logger.warning("hello")
+        seen.extend(caplog.messages)
+
+    assert LOG_QUEUE.is_synchronous
+    (thread := threading.Thread(target=log)).start()
+    thread.join()
+    assert seen == ["hello"]
+
+
+@pytest.mark.parametrize("ending", ["pass", "peer.close(); os._exit(0)"])
+def test_slow_handler_gets_last_records(tmp_path: Path, ending: str) -> None:
+    program = f"""
+import logging, os, threading, time
+from zmqraft import KeyValue, Peer, _logging
+_logging.LogQueue.flush.__defaults__ = ({WAIT_TIMEOUT_S},)
+(peer := Peer("a", dict(a={free_url()!r}), KeyValue(), data_dir={str(tmp_path)!r}, secret="s")).start()
+if {ending == "pass"}:
+    peer.close()
+logging.lastResort.addFilter(lambda record: time.sleep(0.3) or True)
+(thread := threading.Thread(target=_logging.get_logger("zmqraft.test").error, args=["last words"])).start()
+thread.join()
+{ending}
+"""
+    assert b"last words" in subprocess.run([*PYTHON, "-c", program], capture_output=True, check=True).stderr
+
+
+@pytest.mark.slow
+def test_server_runs_and_stops_with_unread_stderr(tmp_path: Path) -> None:
+    reader, writer = os.pipe()
+    os.set_blocking(writer, False)
+    with contextlib.suppress(BlockingIOError):
+        while True:
+            os.write(writer, b"x" * 4096)
+    os.set_blocking(writer, True)
+    url, config = free_url(), tmp_path / "zmqraft.toml"
+    config.write_text(f'[raft]\nsecret = "s"\ndata.path = "{tmp_path}"\n[[raft.peers]]\nid = "a"\nurl = "{url}"\n')
+    command = [*PYTHON, "-m", "zmqraft", "kv", "run", "-c", str(config), "--log-level", "debug", "a"]
+    with open(reader), open(writer, "w"), subprocess.Popen(command, stderr=writer) as server:
+        try:
+            with Client({"a": url}, secret="s", timeout=WAIT_TIMEOUT_S) as client:
+                client.apply(KeyValue.put, "k", 1)
+            server.terminate()
+            assert server.wait(WAIT_TIMEOUT_S) == 0
+        finally:
+            server.kill()
+
+
+def test_all_modules_use_the_queue() -> None:
+    sources = Path(zmqraft.__file__).parent.rglob("*.py")
+    assert [path for path in sources if re.search(r"= logging\.getLogger\(", path.read_text("utf-8"))] == [
+        Path(zmqraft._logging.__file__)
+    ]

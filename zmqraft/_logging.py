@@ -1,0 +1,130 @@
+"""Loggers whose handlers run in a separate thread, so that a blocked handler cannot stop a peer or a client.
+
+Records go through one bounded queue per process. They reach the same filters and handlers as without it, in order.
+Queuing takes no lock, so it is safe in a signal handler and in a thread that is aborted.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import contextvars
+import logging
+import math
+import os
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+#: The number of queued records at which new ones are dropped. It is doubled for critical ones, as from a fail-stop.
+_QUEUE_LENGTH_MAX: Final = 1000
+#: Seconds for which the main thread waits for its own record, to keep that in order with the rest of its output.
+_MAIN_THREAD_WAIT: Final = 0.1
+#: Seconds to wait for queued records when a peer or client stops, and when the process exits.
+_CLOSE_WAIT: Final = 1.0
+EXIT_WAIT: Final = 5.0
+
+
+class LogQueue:
+    """The records that await their handlers. Its thread exists only while there are any."""
+
+    def __init__(self) -> None:
+        #: Whether every thread waits for its records, so that a test can inspect them at once.
+        self.is_synchronous = False
+        self.reset()
+
+    def reset(self) -> None:
+        """Start empty, as a forked child must."""
+        #: The number of records that did not fit into the queue.
+        self.dropped = 0
+        self._reported = 0
+        self._jobs: deque[Callable[[], object]] = deque()
+        self._writer_lock = threading.Lock()
+        self._writer_id: int | None = None
+        self._busy_since = math.inf
+
+    def defer(self, target: logging.Logger | logging.Handler, record: logging.LogRecord) -> bool:
+        """Act as a filter of ``target``: reject a record now, and accept it when the queue's thread passes it again."""
+        if not self._can_defer():
+            return True
+        if len(self._jobs) >= _QUEUE_LENGTH_MAX * (2 if record.levelno >= logging.CRITICAL else 1):
+            self.dropped += 1
+            return False
+        if not all(isinstance(each, str | int | float | None) for each in record.args or ()):
+            # The arguments may change meanwhile. If formatting fails, the handler reports that.
+            with contextlib.suppress(Exception):
+                record.msg, record.args = record.getMessage(), ()
+        self._submit(partial(contextvars.copy_context().run, target.handle, record))
+        if self.is_synchronous:
+            self.flush(EXIT_WAIT)
+        elif threading.current_thread() is threading.main_thread() and not _runs_event_loop():
+            self.flush(_MAIN_THREAD_WAIT)
+        return False
+
+    def flush(self, timeout: float = _CLOSE_WAIT) -> bool:
+        """Return whether the queued records are handled, after waiting for that.
+
+        The time for which a handler has already been blocked counts toward ``timeout``, so it delays only one call.
+        """
+        if not self._can_defer() or not (self._jobs or self._writer_lock.locked()):
+            return True
+        if (timeout := timeout - max(time.monotonic() - self._busy_since, 0)) <= 0:
+            return False
+        (done := threading.Lock()).acquire()
+        self._submit(done.release)
+        return done.acquire(timeout=timeout)
+
+    def _can_defer(self) -> bool:
+        return threading.get_ident() != self._writer_id and not sys.is_finalizing()
+
+    def _submit(self, job: Callable[[], object]) -> None:
+        self._jobs.append(job)
+        if not self._writer_lock.locked():
+            try:
+                threading.Thread(target=self._write, name="zmqraft logging", daemon=True).start()
+            except RuntimeError:
+                self._write()  # The interpreter is exiting, or the process is out of threads.
+
+    def _write(self) -> None:
+        while self._jobs and self._writer_lock.acquire(blocking=False):
+            try:
+                self._writer_id = threading.get_ident()
+                while self._jobs:
+                    self._busy_since = time.monotonic()
+                    # An exception from a handler or filter has no caller to go to, and must not strand other records.
+                    with contextlib.suppress(Exception):
+                        self._jobs.popleft()()
+                        self._report_drops()
+            finally:
+                self._writer_id, self._busy_since = None, math.inf
+                self._writer_lock.release()
+
+    def _report_drops(self) -> None:
+        if len(self._jobs) < _QUEUE_LENGTH_MAX // 2 and (count := self.dropped - self._reported):
+            self._reported += count
+            logging.getLogger("zmqraft").warning("dropped %d log records: a log handler was blocked or slow", count)
+
+
+def _runs_event_loop() -> bool:
+    """Return whether this thread runs an event loop, which may have leases to renew."""
+    asyncio = sys.modules.get("asyncio.events")
+    return getattr(asyncio, "_get_running_loop", lambda: None)() is not None
+
+
+LOG_QUEUE: Final = LogQueue()
+atexit.register(LOG_QUEUE.flush, EXIT_WAIT)
+if hasattr(os, "register_at_fork"):  # Windows cannot fork.
+    os.register_at_fork(after_in_child=LOG_QUEUE.reset)
+
+
+def get_logger(name: str) -> logging.Logger:
+    """Return the standard logger of that name, with its records going through `LOG_QUEUE`."""
+    logger = logging.getLogger(name)
+    if not any(getattr(each, "func", None) == LOG_QUEUE.defer for each in logger.filters):
+        # As the first filter, it keeps the others from running twice.
+        logger.filters.insert(0, partial(LOG_QUEUE.defer, logger))
+    return logger
