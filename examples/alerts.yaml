@@ -28,11 +28,11 @@ groups:
           remedy: Check its logs and its disk, and restart it if it is stalled.
 
       - alert: ZmqraftFrequentElections
-        expr: increase(zmqraft_leader_changes_total[10m]) > 3
+        expr: increase(zmqraft_failovers_total[10m]) > 3
         labels: {severity: warning}
         annotations:
-          summary: Peer {{ $labels.peer }} has seen {{ printf "%.0f" $value }} leader changes in 10 minutes.
-          remedy: Check for slow syncs, overloaded hosts and packet loss, or raise electionTimeoutMin and electionTimeoutMax on all peers.
+          summary: Peer {{ $labels.peer }} has seen {{ printf "%.0f" $value }} unplanned leader changes in 10 minutes.
+          remedy: Run zmqraft doctor, which shows the reason. Check for crashes, slow syncs, overloaded hosts and packet loss.
 
       - alert: ZmqraftSlowSyncs
         expr: histogram_quantile(0.99, rate(zmqraft_sync_seconds_bucket[5m])) > 0.1
@@ -112,7 +112,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Cluster {{ $labels.job }} stores data that its code does not have, as after a rename.
-          remedy: Run zmqraft doctor. Restore the name, or move or delete the data.
+          remedy: Run zmqraft doctor. Restore the name, or move the data. Take a backup before you delete it.
 
       - alert: ZmqraftAbandonedThreads
         expr: zmqraft_abandoned_threads > 0

@@ -7,6 +7,13 @@ from __future__ import annotations
 
 import reprlib
 
+#: The remedy for a peer whose data is unusable. It never deletes, because the diagnosis may be wrong. And it requires a
+#: leader, because an empty peer whose cluster has no other data starts a new one.
+RESYNC_REMEDY = (
+    "if the other members have a leader (see zmqraft status), move the data directory away while this peer is stopped, "
+    "and restart it to copy their data. Otherwise keep the directory, which may hold the only copy"
+)
+
 
 class ZmqRaftError(Exception):
     """Base class of all zmqraft exceptions."""

@@ -1051,8 +1051,8 @@ class Raft:
         if not progress.has_lost_data:
             progress.has_lost_data = True
             logger.critical(
-                "%s: peer %r has lost entries that it had acknowledged, up to entry %d. Stop it, delete its data "
-                "directory, and start it again",
+                "%s: peer %r has lost entries that it had acknowledged, up to entry %d. Stop it, move its data "
+                "directory away, and start it again",
                 self.id,
                 peer_id,
                 progress.match,

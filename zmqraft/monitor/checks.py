@@ -18,6 +18,7 @@ from zmqraft.monitor.probe import Cluster
 from zmqraft.protocol.outgoing import Failure
 from zmqraft.protocol.url import split_key, with_key
 from zmqraft.server.engine.peers.identities import STATE_MACHINE_REMEDY, Rejection
+from zmqraft.server.engine.status import is_planned
 from zmqraft.utils import PeerResponse
 
 _CLOCK_SKEW_MAX_S: Final = 5.0
@@ -30,6 +31,8 @@ _LAG_MAX: Final = 10_000
 _DISK_FREE_MIN: Final = 10**9
 _LEADER_CHANGES_MAX, _LEADER_CHANGES_WINDOW_S = 3, 600.0
 _IDEMPOTENCY_USAGE_MAX: Final = 0.8
+#: The beginnings of the reasons for leader changes that a slow host, disk or network causes.
+_TIMEOUT_REASONS: Final = ("no heartbeat", "no quorum responded", "fsync on")
 #: Seconds for which a slow, aborted or buggy call is reported.
 _INCIDENT_WINDOW_S: Final = 600.0
 #: A method that is slow for an unknown cause is reported from this many slow calls, if they are most of its calls.
@@ -51,6 +54,8 @@ _OTHER_CLUSTER_REMEDY: Final = (
     "to keep or abandon the restore. Then stop ALL peers of the cluster that you give up, move their data directories "
     "away, and restart them with the full list of peers"
 )
+#: Recovering while the missing members are merely unreachable would split the cluster.
+_LAST_RESORT: Final = "Only if that data is permanently lost, see: zmqraft data recover --help"
 _RESOLVE_SPLIT: Final = "First resolve the peers that belong to another cluster."
 #: libzmq does not distinguish a refused connection from a missing route.
 _NOT_RUNNING: Final = (
@@ -180,7 +185,7 @@ def _quorum(cluster: Cluster) -> Iterator[Finding]:
             "no quorum",
             tuple(missing),
             f"The cluster cannot accept writes: {up} of {count} members available, {cluster.quorum} required.",
-            f"Restart {names(missing)} with the existing data. As a last resort, see: zmqraft data recover --help",
+            _RESOLVE_SPLIT if is_split else f"Restart {names(missing)} with the existing data. {_LAST_RESORT}",
             blocks_writes=True,
         )
     elif missing and up == cluster.quorum:
@@ -215,14 +220,16 @@ def _restore(cluster: Cluster) -> Iterator[Finding]:
 
 def _admission(cluster: Cluster) -> Iterator[Finding]:
     empty = [peer.id for peer in cluster.unadmitted]
-    logs = [(peer.log.last_index, peer.id) for peer in cluster.up if peer.log and peer.id not in empty]
-    has_data = any(index for index, _ in logs)
+    has_data = any(peer.log and peer.log.last_index for peer in cluster.up if peer.id not in empty)
     if has_data and len(cluster.members) - len(empty) < cluster.quorum:
+        # The longest log need not be the newest, and a member that is down may have a newer one.
+        survivors = cluster.members.keys() - empty
+        best = names(survivors) if len(survivors) == 1 else f"the one of {names(survivors)} with the newest log"
         yield Finding(
             "quorum without data",
             tuple(empty),
             f"No leader can be elected: the data of {names(empty)} is missing, and the rest are not a quorum.",
-            f"If a disk is just unmounted, mount it and restart. Otherwise stop {max(logs)[1]}, make it the only "
+            f"If a disk is just unmounted, mount it and restart. Otherwise stop {best}, make it the only "
             "member (see zmqraft data recover --help), and restart it. Its empty peers then rejoin automatically.",
             blocks_writes=True,
             transient=True,
@@ -249,10 +256,11 @@ def _admission(cluster: Cluster) -> Iterator[Finding]:
             remedy = f"Start {names(down)}. Only if those peers have no data, run: zmqraft bootstrap {cluster.option}"
         elif cluster.leader is not None:
             remedy = (
-                f"Start {names(down)}, or remove it: zmqraft member remove {cluster.option} {' '.join(sorted(down))}"
+                f"Start {names(down)}. Only if that is permanently impossible, run: "
+                f"zmqraft member remove {cluster.option} {' '.join(sorted(down))}"
             )
         else:
-            remedy = f"Start {names(down)} with the existing data. As a last resort, see: zmqraft data recover --help"
+            remedy = f"Start {names(down)} with the existing data. {_LAST_RESORT}"
         blocks_writes = len(cluster.up) - len(empty) < cluster.quorum
         yield Finding(
             "not admitted", (peer.id,), f"{admission['message']}.", remedy, blocks_writes=blocks_writes, transient=True
@@ -407,7 +415,8 @@ def _multiple_leaders(cluster: Cluster) -> Iterator[Finding]:
             tuple(leaders),
             f"{names(leaders)} are all leaders, so clients may use any of them. Former members may have restarted "
             "after zmqraft data recover.",
-            "Stop the former members immediately, and delete their data. Their writes since the recovery are lost.",
+            "If so, stop the former members immediately, and move their data directories away. Delete nothing: they "
+            "may have writes that the recovered cluster lacks.",
             transient=True,
         )
 
@@ -560,7 +569,7 @@ def _lost_data(cluster: Cluster) -> Iterator[Finding]:
                 "lost data",
                 (peer_id,),
                 f"{peer_id} has lost entries that it had acknowledged, so it no longer counts toward the quorum.",
-                f"Its disk may have been rolled back. Stop {peer_id}, delete its data directory, and restart it.",
+                f"Its disk may have been rolled back. Stop {peer_id}, move its data directory away, and restart it.",
             )
 
 
@@ -574,7 +583,9 @@ def _log_size(cluster: Cluster) -> Iterator[Finding]:
             "large log",
             tuple(peer.id for peer in large),
             f"The log has grown to {size / 1e9:.1f} GB, so restarts are slow.{waiting}",
-            "Enable snapshots: set data.compact.afterEntries, and restart the peers one at a time.",
+            "Snapshots are enabled. Check the peers' logs for what delays them, or for one that has failed."
+            if reasons or cluster.objects
+            else "Enable snapshots: set data.compact.afterEntries, and restart the peers one at a time.",
         )
 
 
@@ -607,7 +618,7 @@ def _replicas(cluster: Cluster) -> Iterator[Finding]:
             (peer_id,),
             f"The replica of {peer_id} has failed{cluster.quote(failure)}.",
             "No member has a healthy replica to copy. Check the disks with zmqraft data verify, and restart the "
-            "peers. If the failure returns, restore a backup."
+            "peers. If the failure returns, restore a backup, and keep the old data directories."
             if is_total
             else f"{peer_id} repairs it with a copy from a healthy leader. Check its log, its memory and its disk.",
             blocks_writes=is_total,
@@ -736,9 +747,12 @@ def _orphans(cluster: Cluster) -> Iterator[Finding]:
                 "orphaned data",
                 (),
                 f"No member's code has the stored {orphan}. Its data is kept, but unused.",
-                "If it was renamed, restore the name. To delete it, call peer.drop(name)."
-                if orphan.startswith("object ")
-                else "If it was renamed, restore the name. Or raise version, and move or delete it in upgrade().",
+                "After a rollback, leave it for the newer code. If it was renamed, restore the name. "
+                + (
+                    "To delete it permanently, take a backup, and call peer.drop(name)."
+                    if orphan.startswith("object ")
+                    else "Or take a backup, raise version, and move or delete it in upgrade()."
+                ),
             )
 
 
@@ -752,14 +766,18 @@ def _elections(cluster: Cluster) -> Iterator[Finding]:
         {term: reason for leader, term, at, reason in peer.status["leaders"] if leader is not None and at > cutoff}
         for peer in cluster.zmqraft_peers
     ]
-    reasons = [*max(elections, key=len, default={}).values()]
+    # A peer that was restarting has missed the reason, but another one knows it.
+    planned = {term for each in elections for term, reason in each.items() if is_planned(reason)}
+    reasons = max(([each[term] for term in each if term not in planned] for each in elections), key=len, default=[])
     if len(reasons) > _LEADER_CHANGES_MAX:
         yield Finding(
             "many elections",
             (),
-            f"There were {len(reasons)} leader changes in the last ten minutes. Last reason: {reasons[-1]}.",
+            f"There were {len(reasons)} unplanned leader changes in the last ten minutes. Last reason: {reasons[-1]}.",
             "Check for slow disks, overloaded hosts and packet loss, or raise electionTimeoutMin and "
-            "electionTimeoutMax on all peers.",
+            "electionTimeoutMax on all peers."
+            if reasons[-1].startswith(_TIMEOUT_REASONS)
+            else "Check the logs of the former leaders. Stop peers with SIGTERM, so that they transfer leadership.",
         )
 
 

@@ -31,6 +31,7 @@ _GAUGES: Final = (
 )
 _COUNTERS: Final = (
     ("leader_changes", "Number of leader changes seen.", "leaderChanges"),
+    ("failovers", "Number of unplanned leader changes seen.", "failovers"),
     ("elections", "Number of elections started.", "elections"),
     ("reads", "Number of linearizable reads served as leader.", "reads"),
     ("log_records_dropped", "Number of log records dropped because a log handler was blocked.", "logRecordsDropped"),

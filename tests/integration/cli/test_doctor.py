@@ -157,8 +157,8 @@ def findings(cluster: Cluster, peer_id: str, **changes: Any) -> list[Finding]:
     return run_checks(replace(cluster, peers=[changed if each is peer else each for each in cluster.peers]))
 
 
-def elections(*terms: int) -> list[tuple[str, int, float, str]]:
-    return [("leader", term, time.time() + 24 * 3600, "no heartbeat") for term in terms]
+def elections(*terms: int, reason: str = "no heartbeat") -> list[tuple[str, int, float, str]]:
+    return [("leader", term, time.time() + 24 * 3600, reason) for term in terms]
 
 
 CASES: list[tuple[str | None, list[str], str, dict[str, Any]]] = [
@@ -195,6 +195,16 @@ def test_remedies(healthy: Cluster) -> None:
     lost = {"state": "bootstrapping", "waitingFor": ["former"], "message": "waiting for former"}
     (outdated,) = findings(healthy, "a", admission=lost)
     assert "current members as its peers" in outdated.remedy
+
+
+def test_deploy_is_not_blamed_on_slow_disks(healthy: Cluster) -> None:
+    leader, *others = healthy.peers
+    planned = elections(1, 2, reason="a is shutting down") + elections(3, 4, reason="the code of b cannot run a call")
+    deployed = replace(healthy, peers=[replace(leader, status={**leader.status, "leaders": planned}), *others])
+    assert not findings(deployed, "a", leaders=elections(1, 2, 3, 4, reason="reason unknown to a"))
+    (killed,) = findings(healthy, "a", leaders=elections(1, 2, 3, 4, reason="b closed its connection"))
+    (slow,) = findings(healthy, "a", leaders=elections(1, 2, 3, 4))
+    assert ("slow disks" in killed.remedy, "slow disks" in slow.remedy) == (False, True)
 
 
 def test_hung_peers_and_non_members(healthy: Cluster) -> None:

@@ -28,7 +28,7 @@ def test_majority_with_deleted_data_stops_acknowledging(tmp_path: Path) -> None:
         cluster.begin("1")
         peer = cluster.running.pop("1")
         assert peer.finish() != 0
-        assert peer.has_logged("delete the whole data directory"), peer
+        assert peer.has_logged("if the other members have a leader"), peer
         shutil.rmtree(tmp_path / "data/1")
         cluster.start("1", "2")
         for peer_id in "12":

@@ -12,7 +12,7 @@ tests:
       - {series: 'zmqraft_has_leader{job="gone", instance="a:80", peer="a"}', values: "1x30 stale"}
       - {series: 'zmqraft_follower_contact_age_seconds{instance="a:80", peer="a", follower="b"}', values: "0.05x30 20x500"}
       - {series: 'zmqraft_follower_contact_age_seconds{instance="a:80", peer="a", follower="c"}', values: "0.05x530"}
-      - {series: 'zmqraft_leader_changes_total{instance="a:80", peer="a"}', values: "1x30 1+1x500"}
+      - {series: 'zmqraft_failovers_total{instance="a:80", peer="a"}', values: "1x30 1+1x500"}
       - {series: 'zmqraft_sync_seconds_bucket{instance="a:80", peer="a", le="0.1"}', values: "0+90x530"}
       - {series: 'zmqraft_sync_seconds_bucket{instance="a:80", peer="a", le="0.25"}', values: "0+100x530"}
       - {series: 'zmqraft_sync_seconds_bucket{instance="a:80", peer="a", le="+Inf"}', values: "0+100x530"}

@@ -430,7 +430,7 @@ def test_rejects_partial_data_loss(settings: Settings, lost: str, message: str) 
     path = settings.data.directory / lost
     kept = path.rename(path.with_name("kept"))
     for _ in range(2):  # The first attempt must leave nothing behind that lets the second one succeed.
-        with pytest.raises(ConfigurationError, match=f"{message}.*delete the whole data directory"):
+        with pytest.raises(ConfigurationError, match=f"{message}.*if the other members have a leader"):
             build_peer(settings)
     path.unlink(missing_ok=True)
     kept.rename(path)

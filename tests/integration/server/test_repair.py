@@ -65,6 +65,8 @@ def test_fetches_corrupt_entries_from_peers(tmp_path: Path) -> None:
         process.wait_logged("entries 499 to 499")
         assert process.has_logged("cannot vote or lead until")
         assert process.has_logged("entries 5 to 7 of ")
+        assert process.has_logged("repairing it automatically")
+        assert not process.has_logged("data directory")
         cluster.client().request_update(None, b"after that")
         cluster.stop()
         for peer_id in cluster.ids:

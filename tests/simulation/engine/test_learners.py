@@ -38,7 +38,7 @@ def test_joins_after_recover_only_if_log_matches(lost: int, compacts: bool) -> N
     cluster.run(10.0)
     if lost:
         assert (learner.role, survivor.members) == ("client", survivor.id)
-        assert "delete its data directory" in learner.running.status(cluster.now)["admission"]["message"]
+        assert "move the data directory away" in learner.running.status(cluster.now)["admission"]["message"]
         replace_disk(learner)
     assert (learner.role, learner.applied) == ("follower", survivor.applied)
 

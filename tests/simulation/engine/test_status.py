@@ -59,6 +59,18 @@ def test_all_peers_count_leader_change(cluster: VirtualCluster) -> None:
         assert report["contactSeconds"] < 0.1  # type: ignore[operator]
 
 
+def test_only_unplanned_leader_change_is_a_failover(cluster: VirtualCluster) -> None:
+    old = cluster.leader()
+    old.running.transfer.begin(None, old.now(), f"{old.id} is shutting down", force=False)
+    cluster.run(1.0)
+    assert cluster.leader() is not old
+    assert status(cluster, old.id)["failovers"] == 0
+    new = cluster.leader().id
+    cluster.partition([new], {*cluster.ids} - {new})
+    cluster.run(2.0)
+    assert status(cluster, old.id)["failovers"] == 1
+
+
 def test_reports_time_since_last_contact(cluster: VirtualCluster) -> None:
     follower = next(peer_id for peer_id in cluster.ids if peer_id != cluster.leader().id)
     cluster.partition()

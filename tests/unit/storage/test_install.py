@@ -11,9 +11,8 @@ from simulator.disk import SimulatedDisk
 from support.file_systems import ProbeFileSystem
 from support.logs import batch_of, fill, make_entry, open_log, read_all, request_id_at
 from zmqraft.api import SnapshotBase, SnapshotContext
-from zmqraft.errors import RemoteProtocolError, StorageError, StorageFailedError
+from zmqraft.errors import RESYNC_REMEDY, RemoteProtocolError, StorageError, StorageFailedError
 from zmqraft.storage import FileLog, SnapshotFile, SnapshotWriter
-from zmqraft.storage.fs.token_file import REMEDY
 from zmqraft.storage.snapshot.context import encode_context, parse_context
 
 PEERS = [("1", "tcp://127.0.0.1:8047"), ("2", "tcp://127.0.0.1:8147")]
@@ -188,4 +187,4 @@ def test_malformed_context() -> None:
         except RemoteProtocolError as error:
             errors.append(str(error))
     assert len(errors) > 50
-    assert not [error for error in errors if REMEDY in error]
+    assert not [error for error in errors if RESYNC_REMEDY in error]

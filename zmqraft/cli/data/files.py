@@ -14,8 +14,8 @@ import click
 
 from zmqraft.cli.options import json_option
 from zmqraft.cli.output import Output, notice, to_json_value
+from zmqraft.errors import RESYNC_REMEDY
 from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM
-from zmqraft.storage.fs.token_file import REMEDY
 from zmqraft.storage.recovery.data_files import FileInfo, Kind, corruption_detail, data_files, detect_kind, inspect_file
 from zmqraft.storage.recovery.verification import FileReport, Finding, Severity
 from zmqraft.storage.recovery.verification import verify as verify_files
@@ -149,7 +149,10 @@ def verify(path: str, as_json: bool) -> int:
             output.line(f"{report.path}: ok: {report.kind.value}{values}")
     corrupt = [report.path for report in reports if report.severity is Severity.BAD]
     if corrupt:
-        notice(f"corrupt: {', '.join(corrupt)}; {REMEDY}")
+        notice(
+            f"corrupt: {', '.join(corrupt)}; restart the peer, which repairs corrupt entries from the other members. "
+            f"If it refuses to start: {RESYNC_REMEDY}"
+        )
     if os.path.isdir(path) and os.stat(path).st_mode & stat.S_IROTH:
         notice(f"{path} is world-readable; run: chmod go-rwx {path}")
     return 1 if corrupt else 0

@@ -72,8 +72,8 @@ class MemberChange:
         for peer_id, url in self.added:
             if problems[peer_id] == LEADS_OTHER_CLUSTER:
                 return (
-                    f"{peer_id!r} at {url} {LEADS_OTHER_CLUSTER}; restart it with an empty data directory and the "
-                    "current members as its peers"
+                    f"{peer_id!r} at {url} {LEADS_OTHER_CLUSTER}; check the address. If you no longer need that "
+                    "cluster, restart the peer with an empty data directory and the current members as its peers"
                 )
         if error := quorum_error([*dict(self.after)], problems):
             return f"after the change, {error}"

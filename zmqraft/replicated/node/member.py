@@ -367,7 +367,9 @@ class Member(HostedMachine):
     def _reject(self, request: Request, status: Status) -> None:
         raft, failure = self._peer.engine.raft, self.replica.failure
         if status is Status.NOT_LEADER and raft.is_leader and failure is not None and len(raft.configuration.urls) == 1:
-            error = ReplicaFailedError(f"the only member has failed: {failure}. Restart it, or restore a backup")
+            error = ReplicaFailedError(
+                f"the only member has failed: {failure}. Restart it. If it fails again, restore a backup"
+            )
             request.reply(Response(Status.REFUSED, refusal(error)).encode())
         elif status is Status.NOT_LEADER and self.restore_wait is not None:
             # The session of a batch is from the old cluster, which may have run it, so it must not be submitted again.

@@ -22,6 +22,15 @@ SECONDS: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.
 #: Bucket upper bounds for histograms of entry counts.
 ENTRIES: Final = (1, 4, 16, 64, 256, 1024, 4096, 16384)
 
+#: The endings of the reasons for leader changes that an operator or a deploy has caused.
+_PLANNED_REASONS: Final = (
+    " is shutting down",
+    " received a transfer request",
+    " was removed from the cluster",
+    " is no longer a member",
+    " cannot run a call",
+)
+
 _SHARED_SETTINGS: Final = (
     "election_timeout_min",
     "election_timeout_max",
@@ -38,6 +47,11 @@ _LEADERS_MAX: Final = 20
 _WRONG_SECRETS_MAX: Final = 16
 #: Interval between warnings about the same sender, in seconds.
 _WARNING_INTERVAL: Final = 3600.0
+
+
+def is_planned(reason: str) -> bool:
+    """Return whether the reason for a leader change is a restart, a deploy or an operator's request."""
+    return reason.endswith(_PLANNED_REASONS)
 
 
 class Histogram:
@@ -74,6 +88,8 @@ class Counters:
         self.batch_entries = Histogram(ENTRIES)
         #: Counts of the elections that this peer has started, and of the new leaders that it has seen.
         self.elections = self.leader_changes = 0
+        #: The number of leader changes that were not planned. The first leader after the start does not count.
+        self.failovers = 0
         #: Time of the last leader change.
         self.leader_since = now
         #: Recent leader changes, oldest first: (id or None, term, Unix time, reason).
@@ -105,7 +121,9 @@ class Counters:
     ) -> None:
         """Record a new leader, or the loss of the leader if ``leader_id`` is None."""
         self.leader_since = now
-        self.leader_changes += leader_id is not None
+        if leader_id is not None:
+            self.failovers += self.leader_changes > 0 and not is_planned(reason)
+            self.leader_changes += 1
         self.leaders.append((leader_id, term, wall_seconds, reason))
 
     def record_wrong_secret(self, sender: str, now: float) -> bool:
@@ -123,6 +141,7 @@ class Counters:
         return {
             "leaderSeconds": now - self.leader_since,
             "leaderChanges": self.leader_changes,
+            "failovers": self.failovers,
             "leaders": [list(leader) for leader in self.leaders],
             "elections": self.elections,
             "wrongSecrets": {sender: now - seen_at for sender, seen_at in self._wrong_secret_at.items()},

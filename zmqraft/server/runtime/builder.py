@@ -14,7 +14,7 @@ from typing import Any
 from zmqraft._logging import get_logger
 from zmqraft.api import LogBase, PersistenceBase, SnapshotBase, StateMachineBase
 from zmqraft.core.configuration import ClusterConfiguration
-from zmqraft.errors import ConfigurationError
+from zmqraft.errors import RESYNC_REMEDY, ConfigurationError
 from zmqraft.protocol import EntryBatch
 from zmqraft.protocol.url import split_key
 from zmqraft.server.config.settings import Settings
@@ -120,8 +120,8 @@ def open_parts(
         stack.callback(lock_directory(settings.data.directory).close)
         if (settings.data.directory / RESTORING).exists():
             raise ConfigurationError(
-                f"a restore to {settings.data.directory} was interrupted; run zmqraft restore again, or delete that "
-                "directory to start without data"
+                f"a restore to {settings.data.directory} was interrupted; run zmqraft restore again, or move that "
+                "directory away to start without data"
             )
         if while_locked is not None:
             stack.enter_context(while_locked)
@@ -133,7 +133,7 @@ def open_parts(
         if entries.last_index > 0 and state.current_term == 0:
             raise ConfigurationError(
                 f"{settings.data.raft_path} has no term, although the log has entries up to {entries.last_index}; "
-                "restore the file or, if it is lost, delete the whole data directory to resync from the other peers"
+                f"check that its disk is mounted, and never use an older copy. If it is lost: {RESYNC_REMEDY}"
             )
         machine = state_machine(settings)
         if not isinstance(machine, (StateMachineBase, HostedMachine)):

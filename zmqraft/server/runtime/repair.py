@@ -30,6 +30,7 @@ from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.server.runtime.local_updates import InternalClient
 from zmqraft.storage import OS_FILE_SYSTEM, FileSystem, SnapshotFile, SnapshotWriter
 from zmqraft.storage.fs.failure import wrap_os_errors
+from zmqraft.storage.recovery.data_files import corruption_detail
 from zmqraft.storage.recovery.repair import CorruptEntries, find_corrupt_entries, repair_entries, term_on_disk
 
 logger = get_logger(__name__)
@@ -73,7 +74,10 @@ def open_repaired(
                 corrupt = find_corrupt_entries(error)
                 if corrupt is None or not peer_urls:
                     raise
-                logger.error("%s: %s", settings.id, error)
+                # The error's own remedy is for corruption that cannot be repaired.
+                logger.error(
+                    "%s: %s: %s; repairing it automatically", settings.id, error.path, corruption_detail(error)
+                )
                 _Repair(settings, state, peer_urls, corrupt, error).run(stopped)
 
 

@@ -14,15 +14,8 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from zmqraft.errors import CorruptionError
+from zmqraft.errors import RESYNC_REMEDY, CorruptionError
 from zmqraft.storage.fs.file_system import FileSystem
-
-#: Advice appended to corruption errors. Restoring a backup is unsafe while other peers run: the restored peer has lost
-#: votes and cannot detect that.
-REMEDY: Final = (
-    "move the data directory away and restart the peer, which then copies the log from the others. Restore a backup "
-    "only if no other peer has the data"
-)
 
 _HEAD: Final = struct.Struct("<4sI")
 #: Maximum number of segments in a valid header. This bounds the time spent parsing garbage.
@@ -44,7 +37,7 @@ def corruption_error(
     kind: type[CorruptionError] = CorruptionError,
 ) -> CorruptionError:
     """Build the error for a corrupt file. ``offset`` (in bytes) and ``index`` locate the problem."""
-    return kind(f"{path}: {problem}; {REMEDY}", path=path, offset=offset, index=index)
+    return kind(f"{path}: {problem}; {RESYNC_REMEDY}", path=path, offset=offset, index=index)
 
 
 class Segment(NamedTuple):

@@ -10,11 +10,10 @@ from collections.abc import Iterator
 from pathlib import PurePath
 from typing import Final
 
-from zmqraft.errors import ConfigurationError, CorruptionError
+from zmqraft.errors import RESYNC_REMEDY, ConfigurationError, CorruptionError
 from zmqraft.storage.fs.data_directory import ensure_directory
 from zmqraft.storage.fs.file_system import FileSystem
 from zmqraft.storage.fs.rotation import rotate_directory
-from zmqraft.storage.fs.token_file import REMEDY
 from zmqraft.storage.log.index_file import INDEX_FILE_SUFFIX, IndexFile, index_file_name
 
 _DIRECTORY_PATTERNS: Final = (re.compile(r"[0-9a-f]{5}", re.I), re.compile(r"[0-9a-f]{2}", re.I))
@@ -52,8 +51,8 @@ class LogDirectory:
         """Raise ConfigurationError if no index file exists, unless a snapshot was replacing the log."""
         if not self.index_files() and self.fs.kind(self._replaced_path) is None:
             raise ConfigurationError(
-                f"the log {self.path} is missing, although this peer has been a cluster member; mount or restore "
-                "it or, if it is lost, delete the whole data directory to resync from the other peers"
+                f"the log {self.path} is missing, although this peer has been a cluster member; check that its "
+                f"disk is mounted, and never use an older copy. If it is lost: {RESYNC_REMEDY}"
             )
 
     def archive(self) -> None:
@@ -75,7 +74,7 @@ class LogDirectory:
     def _index_of(self, digits: str, directory: str, name: str) -> int:
         if not name.lower().startswith(digits.lower()):
             raise CorruptionError(
-                f"{directory}/{name}: the file does not belong in this directory; move it back, or {REMEDY}",
+                f"{directory}/{name}: the file does not belong in this directory; move it back, or {RESYNC_REMEDY}",
                 path=f"{directory}/{name}",
             )
         return int(name[: -len(INDEX_FILE_SUFFIX)], 16)

@@ -17,10 +17,10 @@ from typing import Final
 
 from zmqraft.api.snapshot import SnapshotBase
 from zmqraft.constants import ENTRY_HEADER_SIZE, INDEX_FILE_CAPACITY_MAX, REQUEST_ID_SIZE
-from zmqraft.errors import CorruptionError
+from zmqraft.errors import RESYNC_REMEDY, CorruptionError
 from zmqraft.protocol.request_id import request_id_seconds
 from zmqraft.storage.checksums import checksum_bytes
-from zmqraft.storage.fs.token_file import REMEDY, IncompleteHeaderError, corruption_error
+from zmqraft.storage.fs.token_file import IncompleteHeaderError, corruption_error
 from zmqraft.storage.log.checksum_segment import MARK_NONE
 from zmqraft.storage.log.directory import LogDirectory
 from zmqraft.storage.log.index_file import TABLE_OFFSET, IndexFile, Part
@@ -313,7 +313,7 @@ def _add_requests(contents: LogContents, snapshot: SnapshotBase, last_index: int
     try:
         contents.requests.add_packed(context.request_ids, last_index)
     except ValueError as error:
-        raise CorruptionError(f"the snapshot of index {snapshot.index}: {error}; {REMEDY}") from None
+        raise CorruptionError(f"the snapshot of index {snapshot.index}: {error}; {RESYNC_REMEDY}") from None
 
 
 def _expire_unreadable(requests: RequestIndex, snapshot: SnapshotBase, corrupt: set[int]) -> None:

@@ -12,11 +12,11 @@ from enum import Enum
 from pathlib import PurePath
 from typing import Any, Final, NamedTuple
 
-from zmqraft.errors import CorruptionError, StorageError
+from zmqraft.errors import RESYNC_REMEDY, CorruptionError, StorageError
 from zmqraft.protocol.request_id import request_id_to_base64
 from zmqraft.storage.fs.failure import wrap_os_errors
 from zmqraft.storage.fs.file_system import FileSystem
-from zmqraft.storage.fs.token_file import REMEDY, read_segments
+from zmqraft.storage.fs.token_file import read_segments
 from zmqraft.storage.log.directory import LogDirectory
 from zmqraft.storage.log.index_file import INDEX_FILE_SUFFIX, IndexFile
 from zmqraft.storage.snapshot.snapshot_file import SnapshotFile
@@ -127,7 +127,7 @@ def _index_files(fs: FileSystem, path: str) -> Iterator[DataFile]:
 
 def corruption_detail(error: CorruptionError) -> str:
     """Return an error's message without the path and the advice."""
-    return str(error).removeprefix(f"{error.path}: ").removesuffix(f"; {REMEDY}")
+    return str(error).removeprefix(f"{error.path}: ").removesuffix(f"; {RESYNC_REMEDY}")
 
 
 def inspect_file(fs: FileSystem, file: DataFile) -> FileInfo:

@@ -22,9 +22,9 @@ from typing import Final
 
 from zmqraft.api.snapshot import SnapshotBase, SnapshotContext
 from zmqraft.constants import INTEGER_MAX
-from zmqraft.errors import CorruptionError, RemoteProtocolError, shown
+from zmqraft.errors import RESYNC_REMEDY, CorruptionError, RemoteProtocolError, shown
 from zmqraft.protocol import decode_json, encode_json
-from zmqraft.storage.fs.token_file import REMEDY, Segment, corruption_error, encode_segment
+from zmqraft.storage.fs.token_file import Segment, corruption_error, encode_segment
 from zmqraft.storage.request_index import RequestIndex
 from zmqraft.storage.state.raft_persistence import check_peers
 
@@ -86,7 +86,7 @@ def parse_context(data: bytes) -> SnapshotContext:
     try:
         return decode_context("the context", segments, lambda size, start: data[start : start + size])
     except CorruptionError as error:
-        raise RemoteProtocolError(str(error).removesuffix(f"; {REMEDY}")) from None
+        raise RemoteProtocolError(str(error).removesuffix(f"; {RESYNC_REMEDY}")) from None
 
 
 def decode_context(path: str, segments: Mapping[bytes, Segment], read: Callable[[int, int], bytes]) -> SnapshotContext:

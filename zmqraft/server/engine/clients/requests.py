@@ -344,7 +344,7 @@ class ClientRequests:
         if max(seconds, self._clock.latest) <= index.expired_until:
             reason = (
                 f"Ids up to {iso_date(index.expired_until)} may have been evicted, and that time is in the future. "
-                "Correct the clocks and restart the peers, or see `zmqraft data recover --help`."
+                "Correct the clocks and restart the peers. As a last resort, see `zmqraft data recover --help`."
             )
         elif seconds <= index.expired_until:
             reason = (

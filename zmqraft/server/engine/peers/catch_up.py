@@ -22,7 +22,7 @@ from zmqraft._logging import get_logger
 from zmqraft.api import SnapshotBase
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.core.raft import Raft, Role
-from zmqraft.errors import OutOfOrderError, RemoteProtocolError
+from zmqraft.errors import RESYNC_REMEDY, OutOfOrderError, RemoteProtocolError
 from zmqraft.protocol import EntryBatch, Protocols
 from zmqraft.protocol.entries_flow import EntriesFlow, Position, SnapshotChunk, encode_position
 from zmqraft.server.config.settings import Settings
@@ -51,7 +51,7 @@ _PROBE_TAG = 0xF4
 _ID_SIZE = 4
 DIVERGED = (
     "this peer has committed entries that the leader lacks (possibly after zmqraft data recover). If this persists, "
-    "stop it, delete its data directory, and restart it"
+    f"check that the leader has the data that you want to keep. Then, {RESYNC_REMEDY}"
 )
 
 

@@ -48,7 +48,7 @@ class Rejection(enum.StrEnum):
 #: The remedy for `Rejection.WRONG_STATE_MACHINE`.
 STATE_MACHINE_REMEDY = (
     "Either all members serve replicated objects (zmqraft run --object) or none does, and zmq-raft cannot. Restart "
-    "the peer that differs like the others, and delete its data directory if it then refuses to start"
+    "the peer that differs like the others, and move its data directory away if it then refuses to start"
 )
 
 
