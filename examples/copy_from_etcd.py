@@ -1,4 +1,4 @@
-"""Copy all keys from etcd to a key-value store: `etcdctl get "" --prefix -w json | python copy_from_etcd.py`."""
+"""Copy the keys of etcd to a key-value store: `etcdctl get "" --prefix -w json | python copy_from_etcd.py`."""
 
 import base64
 import json
@@ -8,9 +8,27 @@ from zmqraft import Client, KeyValue
 
 PEERS = {"a": "127.0.0.1:8047", "b": "127.0.0.1:8147", "c": "127.0.0.1:8247"}
 
+
+def text_or_bytes(data: bytes) -> str | bytes:
+    try:
+        return data.decode()
+    except UnicodeDecodeError:
+        return data
+
+
+items = {}
+for pair in json.load(sys.stdin).get("kvs", []):
+    key = text_or_bytes(base64.b64decode(pair["key"]))
+    value = base64.b64decode(pair.get("value", ""))  # etcdctl omits empty values.
+    if pair.get("lease"):
+        # Its owner renews the lease only in etcd, so a copy would outlive the owner.
+        print(f"skipped {key!r}, which has a lease", file=sys.stderr)
+    elif isinstance(key, bytes):
+        sys.exit(f"nothing was copied: the key {key!r} is not UTF-8; rename it, or export another prefix")
+    else:
+        items[key] = value if "--bytes" in sys.argv else text_or_bytes(value)
+
 with Client(PEERS, secret="name of the cluster") as client:
-    for pair in json.load(sys.stdin).get("kvs", []):
-        # etcdctl omits empty values.
-        key, value = (base64.b64decode(pair.get(name, "")).decode() for name in ("key", "value"))
-        client.apply(KeyValue.put, key, value)
-        print(key)
+    for name, item in items.items():
+        client.apply(KeyValue.put, name, item)
+        print(name)

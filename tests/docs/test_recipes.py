@@ -237,7 +237,7 @@ def test_counters_share_one_count(cluster: ScriptCluster, name: str) -> None:
 
 
 def test_copy_from_etcd(cluster: ScriptCluster) -> None:
-    """The input is what etcdctl 3.5 prints after `put color red` and `put empty ""`."""
+    """The input is what etcdctl 3.5 prints after `put color red` and `put empty ""`, plus a binary and a leased key."""
     write(cluster, "copy_from_etcd.py", ("name of the cluster", "secret"))
     with contextlib.ExitStack() as stack:
         stores = [KeyValue() for _ in cluster.peers]
@@ -251,10 +251,11 @@ def test_copy_from_etcd(cluster: ScriptCluster) -> None:
         process.send(
             '{"header":{"cluster_id":1,"member_id":1,"revision":3,"raft_term":2},"kvs":[{"key":"Y29sb3I=",'
             '"create_revision":2,"mod_revision":2,"version":1,"value":"cmVk"},{"key":"ZW1wdHk=","create_revision":3,'
-            '"mod_revision":3,"version":1}],"count":2}'
+            '"mod_revision":3,"version":1},{"key":"Ymlu","value":"CP8B"},'
+            '{"key":"YXBp","value":"cmVk","lease":7587861231285799685}],"count":4}'
         )
         process.stdin.close()
         process.finish()
-        assert cluster.lines("copy") == ["color", "empty"]
+        assert sorted(cluster.lines("copy")) == ["bin", "color", "empty", "skipped 'api', which has a lease"]
         peers[0].refresh()
-        assert stores[0].items() == {"color": "red", "empty": ""}
+        assert stores[0].items() == {"color": "red", "empty": "", "bin": b"\x08\xff\x01"}
