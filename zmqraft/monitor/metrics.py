@@ -69,6 +69,10 @@ _OBJECT_GAUGES: Final = (
     ("idempotency_limit_bytes", "Quota for idempotency keys and their results.", "idempotencySizeMax"),
     ("abandoned_threads", "Number of threads that still run an aborted command or query.", "abandonedThreads"),
 )
+_TABLE_GAUGES: Final = (
+    ("table_items", "Number of items in a table or queue.", "items"),
+    ("table_bytes", "Encoded size of the keys and values in a table or queue.", "size"),
+)
 _COMMAND_COUNTERS: Final = (
     ("command_seconds", "Time spent in commands and queries as leader.", "seconds"),
     ("slow_commands", "Number of slow commands and queries run as leader.", "slow"),
@@ -158,6 +162,9 @@ class _Families:
         yield self._family(CounterMetricFamily, "timers_evicted", text, {(): objects["evictedTimers"]})
         for name, text, key in _OBJECT_GAUGES:
             yield self.gauge(name, text, objects[key] if isinstance(objects[key], int | float) else len(objects[key]))
+        for name, text, key in _TABLE_GAUGES:
+            sizes = {(path,): table[key] for path, table in objects["tables"].items()}
+            yield self._family(GaugeMetricFamily, name, text, sizes, "table")
         samples: dict[tuple[str, str], int] = {}
         for command, counts in objects["commands"].items():
             samples[command, "result"] = counts["calls"] - counts["failed"] - counts["aborted"]

@@ -136,6 +136,37 @@ def test_commands_counted_by_name_and_outcome(tmp_path: Path) -> None:
     }
 
 
+class Shop(Replicated):
+    def __init__(self) -> None:
+        self.purse = Purse()
+        self.stock: zmqraft.Table[int, bytes] = zmqraft.Table()
+        self.orders: zmqraft.Queue[int] = zmqraft.Queue()
+
+    @command
+    def add(self, number: int) -> None:
+        self.stock[number] = bytes(1000)
+
+
+def test_table_sizes_and_command_rates(tmp_path: Path) -> None:
+    peers = {"a": f"127.0.0.1:{free_ports(1)[0]}"}
+    with (
+        zmqraft.Peer("a", peers, Shop(), data_dir=tmp_path, secret="") as peer,
+        zmqraft.Client(peers, secret="") as client,
+    ):
+        for number in range(20):
+            client.apply(Shop.add, number)
+        peer.refresh()
+        samples = [sample for family in PeerCollector(peer).collect() for sample in family.samples]
+    items, sizes = (
+        {each.labels["table"]: each.value for each in samples if each.name == f"zmqraft_table_{unit}"}
+        for unit in ("items", "bytes")
+    )
+    assert items == {"Shop.stock": 20, "Shop.orders": 0, "_locks.queues": 0, "_locks.requests": 0}
+    assert 20_000 < sizes["Shop.stock"] < 21_000
+    calls = {each.labels["command"]: each.value for each in samples if each.labels.get("outcome") == "result"}
+    assert calls == {"Shop.add": 20}
+
+
 def test_abandoned_threads_fail_liveness(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hosting, "_ABANDONED_THREADS_MAX", 2)
     purse, limits = Purse(), zmqraft.ObjectLimits(command_timeout=1)

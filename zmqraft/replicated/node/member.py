@@ -36,7 +36,7 @@ from zmqraft.replicated.node.restore import RESTORED, explain_split, explain_wai
 from zmqraft.replicated.node.worker import Steps, Worker
 from zmqraft.replicated.store import entries, timers
 from zmqraft.replicated.store.catalog import Catalog
-from zmqraft.replicated.store.records import SNAPSHOT_MAGIC, SnapshotLoader, Store
+from zmqraft.replicated.store.records import QUEUE, SNAPSHOT_MAGIC, TABLE, SnapshotLoader, Store
 from zmqraft.replicated.store.schema import Age, age_of, read_schema
 from zmqraft.server.config.settings import ObjectLimits
 from zmqraft.server.engine.engine import Changes
@@ -414,6 +414,7 @@ class Member(HostedMachine):
                 "restoreWaitsFor": self.restore_wait,
                 "revision": store.revision,
                 "size": store.size,
+                "tables": _table_sizes(store, [path for each in definitions.values() for path in each.attributes]),
                 "versions": {
                     path: {"code": version, "data": None if schema is None else schema.versions.get(path)}
                     for name, schema in schemas.items()
@@ -446,6 +447,16 @@ class Member(HostedMachine):
                 "idempotencySizeMax": self._limits.idempotency_size,
             }
         }
+
+
+def _table_sizes(store: Store, paths: list[str]) -> dict[str, dict[str, int]]:
+    """Return the sizes of the attributes that are a `Table` or `Queue`. The paths come from the code, so are few."""
+    sizes = {}
+    for path in paths:
+        owner, _, name = path.rpartition(".")
+        if store.space(owner).get(name.encode()) in (TABLE, QUEUE):
+            sizes[path] = {"items": store.space(path).length, "size": store.space(path).size}
+    return sizes
 
 
 def _load(snapshot: SnapshotBase) -> State:
