@@ -74,6 +74,8 @@ FRAGMENT: Final = b"zmqraft.fragment"
 REJECTED: Final = b"zmqraft.rejected"
 #: Extension: an operator forces a peer to bootstrap without waiting for the other initial members.
 BOOTSTRAP: Final = b"zmqraft.bootstrap"
+#: Extension: an operator asks the leader to transfer leadership.
+REQUEST_TRANSFER: Final = b"zmqraft.resign"
 #: Extension, after CAPABILITIES: a leadership transfer to the named peer. No response.
 TRANSFER_NOTICE: Final = b"zmqraft.transfer"
 

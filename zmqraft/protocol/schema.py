@@ -332,6 +332,14 @@ class Protocols:
         "",
         "ok:bool reason:string?",
     )
+    #: Extension: ask the leader to transfer leadership to ``target_id``, or to any member if it is empty. The response
+    #: only says whether the transfer has begun.
+    REQUEST_TRANSFER: Final = FramesProtocol(
+        "RequestTransfer",
+        constants.REQUEST_TRANSFER,
+        "target_id:string",
+        "ok:bool reason:string?",
+    )
     #: Extension: the leader transfers leadership to ``target_id``, whose log is up to date. Other peers may vote for it
     #: despite recent leader contact. ``reason`` is shown to operators. No response.
     TRANSFER_NOTICE: Final = FramesProtocol(

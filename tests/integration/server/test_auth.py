@@ -106,7 +106,7 @@ def test_required_role_per_message_type() -> None:
             b"zmqraft.status",
         },
         KeyRole.WRITER: {b"=", b"zmqraft.updates"},
-        KeyRole.ADMIN: {b"&", b"zmqraft.bootstrap"},
+        KeyRole.ADMIN: {b"&", b"zmqraft.bootstrap", b"zmqraft.resign"},
         KeyRole.PEER: {
             b"?",
             b"+",

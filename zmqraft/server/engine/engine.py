@@ -451,6 +451,8 @@ class Engine:
             reason = self.admission.override(now)
             response = Protocols.BOOTSTRAP.encode_response(reason is None, reason)
             self.clients.replies.append([identity, message_id, *response])
+        elif message_type == constants.REQUEST_TRANSFER:
+            self.clients.replies.append([identity, message_id, *self.transfer.handle_request(frames[2:], now)])
         elif message_type == constants.DISK_NOTICE:
             self._disk.receive_notice(frames[2:], now)
         elif InboundRpcs.is_peer_type(message_type):

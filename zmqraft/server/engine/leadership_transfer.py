@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 
@@ -25,7 +25,7 @@ from zmqraft import constants
 from zmqraft._logging import get_logger
 from zmqraft.core.progress import ProgressState
 from zmqraft.core.raft import Raft
-from zmqraft.errors import ClosedError, NotLeaderError, RequestTimeoutError
+from zmqraft.errors import ClosedError, NotLeaderError, RequestTimeoutError, shown
 from zmqraft.protocol import Protocols
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.clients.requests import ClientRequests
@@ -91,9 +91,29 @@ class LeadershipTransfer:
             return
         candidates = [peer_id for peer_id, _ in raft.configuration.peers if peer_id != raft.id]
         if target_id is not None and target_id not in candidates:
-            raise ValueError(f"invalid transfer target {target_id!r}; expected one of {candidates}")
+            raise ValueError(f"invalid transfer target {shown(target_id)}; expected one of {candidates}")
         self.attempt = _Attempt(raft.current_term, candidates if target_id is None else [target_id], reason, force)
         self._deadline = now + self._timeout
+
+    def request(self, target_id: str | None, now: float) -> None:
+        """Begin a transfer that an operator or the application has asked for.
+
+        Raises:
+            NotLeaderError: This peer is not the leader.
+            ValueError: The target is not another member.
+        """
+        if not self._raft.is_leader:
+            raise NotLeaderError(self._raft.leader_id)
+        self.begin(target_id, now, f"{self._raft.id} received a transfer request", force=False)
+
+    def handle_request(self, frames: Sequence[bytes], now: float) -> Sequence[bytes]:
+        """Handle a RequestTransfer message, and return the response."""
+        _, _, target_id = Protocols.REQUEST_TRANSFER.decode_request(frames)
+        try:
+            self.request(target_id or None, now)
+        except (NotLeaderError, ValueError) as error:
+            return Protocols.REQUEST_TRANSFER.encode_response(False, str(error))
+        return Protocols.REQUEST_TRANSFER.encode_response(True)
 
     def transfer_on_low_disk(self, peer_ids: Iterable[str], now: float) -> bool:
         """Transfer leadership to the most up-to-date peer in ``peer_ids``, which must all have free disk space.
@@ -223,9 +243,7 @@ class TransferRequests:
             queued, self._queued = self._queued, []
         for target_id, future in queued:
             try:
-                if not raft.is_leader:
-                    raise NotLeaderError(raft.leader_id)
-                self._transfer.begin(target_id, now, f"{raft.id} received a transfer request", force=False)
+                self._transfer.request(target_id, now)
             except (NotLeaderError, ValueError) as error:
                 future.set_exception(error)
             else:

@@ -62,7 +62,7 @@ def role_for(message_type: bytes, frame_count: int) -> KeyRole:
         return KeyRole.PEER
     if message_type in _READ_ONLY:
         return KeyRole.READER
-    if message_type in (constants.CONFIG_UPDATE, constants.BOOTSTRAP):
+    if message_type in (constants.CONFIG_UPDATE, constants.BOOTSTRAP, constants.REQUEST_TRANSFER):
         return KeyRole.ADMIN
     if message_type in (constants.OBJECT_CALL, constants.UPDATES):
         return KeyRole.WRITER
