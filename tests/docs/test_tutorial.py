@@ -50,7 +50,8 @@ def run(shell: Process, command: str) -> tuple[int, str]:
     while "exit status" not in (line := shell.readline(3 * WAIT_TIMEOUT_S)):
         lines.append(line)
     last, _, status = line.rpartition("exit status")
-    return int(status), "\n".join([*lines, last])
+    # Readers do not run the tutorial as root, but CI may.
+    return int(status), "\n".join(line for line in [*lines, last] if "the data belongs to root" not in line)
 
 
 def check(shell: Process, command: str, expected: str) -> None:

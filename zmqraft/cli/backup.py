@@ -14,6 +14,7 @@ from zmqraft.cli.options import ClusterAddress, cluster_options
 from zmqraft.cli.output import notice
 from zmqraft.storage import OS_FILE_SYSTEM
 from zmqraft.storage.fs.failure import wrap_os_errors
+from zmqraft.storage.fs.file_system import inherit_owner
 
 
 @click.command()
@@ -34,6 +35,7 @@ def backup(cluster: ClusterAddress, file: Path) -> None:
         handle, name = tempfile.mkstemp(".partial", f".{file.name}.", file.parent)
         try:
             with open(handle, "w+b") as partial:
+                inherit_owner(name)
                 download(cluster, partial)
                 os.fsync(handle)
             _check_absent(file)

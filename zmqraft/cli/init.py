@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from zmqraft.cli.keys import create_file, create_key
+from zmqraft.cli.keys import create_directory, create_file, create_key
 from zmqraft.cli.options import INIT_FILE_NAME
 from zmqraft.cli.output import notice
 from zmqraft.errors import ConfigurationError
@@ -62,7 +62,7 @@ def init(directory: Path, addresses: tuple[str, ...], spares: tuple[str, ...], d
         for value in values:
             if values.count(value) > 1:
                 raise ConfigurationError(f"{value} is listed twice; each peer needs its own {kind}")
-    directory.mkdir(parents=True, exist_ok=True)
+    create_directory(directory, 0o755)
     config, keys = directory / INIT_FILE_NAME, directory / "keys"
     if config.exists():
         raise ConfigurationError(f"{config} already exists; choose another directory")

@@ -10,6 +10,7 @@ import click
 from zmqraft.cli.output import Output, notice
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol.keys import AUTHORIZED_NAME, KeyRole, Keys, new_secret_key, public_key_of
+from zmqraft.storage.fs.file_system import inherit_owner
 
 _ROLES = [role.name.lower() for role in KeyRole]
 _AUTHORIZED_HEADER = """\
@@ -52,20 +53,34 @@ def public(path: Path) -> None:
 
 def create_key(path: Path, role: str) -> str:
     """Create a key file and return its public key. Client keys are also added to ``authorized_keys``."""
-    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    create_directory(path.parent, 0o700)
     secret = new_secret_key()
     public = public_key_of(secret)
     create_file(path, f"# A key with the role {role}. Keep this file secret.\nsecret {secret}\n", 0o600)
+    inherit_owner(str(path))
     if role != "peer":
         authorized = path.with_name(AUTHORIZED_NAME)
         if not authorized.exists():
             create_file(authorized, _AUTHORIZED_HEADER, 0o644)
+            inherit_owner(str(authorized))
         with authorized.open("a+", encoding="utf-8") as file:
             file.seek(0)
             # Some editors omit the final newline.
             file.write("" if file.read().endswith("\n") else "\n")
             file.write(f"{role} {public} {path.name}\n")
     return public
+
+
+def create_directory(path: Path, mode: int) -> None:
+    """Create a directory and its parents, unless it exists. A strict umask does not lock the service out."""
+    if not path.is_dir():
+        create_directory(path.parent, 0o755)
+        umask = os.umask(0)
+        try:
+            path.mkdir(mode, exist_ok=True)
+        finally:
+            os.umask(umask)
+        inherit_owner(str(path))
 
 
 def create_file(path: Path, content: str, mode: int) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import os
 import secrets
 import socket
 from collections.abc import Iterable, Mapping, Sequence
@@ -66,6 +67,8 @@ def restore(settings: Settings, file: str, before: int | None, is_copy: bool) ->
         f"restored revision {store.revision} to {settings.data.directory}. Start {settings.id}, and the other peers "
         "with empty data directories"
     )
+    if hasattr(os, "geteuid") and (directory := settings.data.directory).stat().st_uid == 0:
+        notice(f"the data belongs to root. If the peer runs as another user, first run: chown -R USER: {directory}")
 
 
 def _check_stopped(members: Mapping[str, str], settings: Settings) -> None:

@@ -127,5 +127,7 @@ def is_disk_full(error: BaseException | None) -> bool:
 def describe(error: BaseException) -> str:
     """Return a one-line description of an error, omitting the errno of an OSError."""
     if isinstance(error, OSError) and error.strerror:
+        if error.filename and error.errno == errno.EACCES:
+            return f"{error.strerror}: {error.filename} (check that it and its directory belong to this process's user)"
         return f"{error.strerror}: {error.filename}" if error.filename else error.strerror
     return str(error) or type(error).__name__

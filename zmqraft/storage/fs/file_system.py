@@ -187,6 +187,27 @@ def _open(path: str, flags: int) -> int:
     return with_descriptor(lambda: os.open(path, flags, 0o666))
 
 
+def inherit_owner(path: str) -> None:
+    """If this process is root, give a new file or directory to the owner of its parent directory, if possible.
+
+    Otherwise, a command that an operator runs with sudo would leave files that the service cannot open.
+    """
+    if not hasattr(os, "geteuid") or os.geteuid() != 0:
+        return
+    parent_path, name = os.path.split(os.path.abspath(path))
+    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+        stack.callback(os.close, parent := _open(parent_path, os.O_RDONLY | _DIRECTORY))
+        owner = os.fstat(parent)
+        # Anyone may use a world-writable directory, so its owner says nothing about the service.
+        if owner.st_uid == 0 or owner.st_mode & stat.S_IWOTH:
+            return
+        # That user could replace the name with a link to someone else's file.
+        stack.callback(os.close, handle := os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=parent))
+        status = os.fstat(handle)
+        if status.st_nlink == 1 or stat.S_ISDIR(status.st_mode):
+            os.fchown(handle, owner.st_uid, owner.st_gid)
+
+
 class OsFileSystem(FileSystem):
     """The `FileSystem` of the operating system."""
 
@@ -200,7 +221,10 @@ class OsFileSystem(FileSystem):
             flags |= os.O_CREAT | os.O_EXCL
         if truncate:
             flags |= os.O_CREAT | os.O_TRUNC
-        return _open(path, flags)
+        handle = _open(path, flags)
+        if flags & os.O_CREAT:
+            inherit_owner(path)
+        return handle
 
     def close(self, handle: int) -> None:
         self._locks.discard(handle)
@@ -281,6 +305,7 @@ class OsFileSystem(FileSystem):
 
     def mkdir(self, path: str) -> None:
         os.mkdir(path, 0o700)
+        inherit_owner(path)
 
     def rename(self, source: str, target: str) -> None:
         os.replace(source, target)
