@@ -4,42 +4,58 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, Self, TypeVar
+from typing import Any, Final, Self, TypeVar
 
 from zmqraft._logging import get_logger
 from zmqraft.errors import LeaseLostError
-from zmqraft.replicated.locks import TTL, LeaseBase, LockBase, LockingBase
+from zmqraft.replicated.locks import TTL, LeaseBase, LockBase, LockingBase, exit_method
 from zmqraft.replicated.store.locks import LockInfo, LockRequest
 
 logger = get_logger(__name__)
 
 _T = TypeVar("_T")
 
+#: The longest time between two cancellations of a block, as a fraction of the ttl, and the shortest, in seconds.
+_CLEANUP_FRACTION: Final = 0.1
+_CLEANUP_MIN: Final = 0.1
+#: The number of cancellations after which a block that is still running is reported.
+_CANCELLATIONS_REPORTED: Final = 10
+
 
 class Lease(LeaseBase):
     """A lease that is renewed in the background during an ``async with`` block. `Peer.lease` returns it.
 
     It is held until the cluster reports that it has expired, or the peer or client stops. Then the block is cancelled,
-    and raises `~zmqraft.errors.LeaseLostError`.
+    repeatedly until it ends, and raises `~zmqraft.errors.LeaseLostError`.
     """
 
     async def __aenter__(self) -> Self:
         task = asyncio.current_task()
         assert task is not None
         await self._enter()
-        self._task, self._cancelling, self._has_cancelled = task, task.cancelling(), False
+        self._task, self._cancelling, self._cancellations = task, task.cancelling(), 0
         self._guard = asyncio.create_task(self._cancel_when_lost(task), name="zmqraft lease")
         return self
 
+    @exit_method
     async def __aexit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         self._guard.cancel()
+        for _ in range(self._cancellations):
+            self._task.uncancel()
         # As with `asyncio.timeout`, a cancellation from elsewhere must still propagate.
-        is_only_cause = self._has_cancelled and self._task.uncancel() <= self._cancelling
+        is_only_cause = self._cancellations > 0 and self._task.cancelling() <= self._cancelling
         await self._exit(None if is_only_cause and isinstance(error, asyncio.CancelledError) else error)
 
     async def _cancel_when_lost(self, task: asyncio.Task[Any]) -> None:
-        await self._acquired().wait_lost()
-        self._has_cancelled = task.cancel()
+        keeper = self._acquired()
+        await keeper.wait_lost()
+        # A cancellation can be swallowed, even by `asyncio.wait_for` before Python 3.12.
+        while not keeper.is_abandoned and task.cancel():
+            self._cancellations += 1
+            if self._cancellations == _CANCELLATIONS_REPORTED:
+                logger.error("the block is still running, although it was cancelled: %r; %s", task, keeper.loss())
+            # Leave time to clean up, but try again before anyone else can get the lock.
+            await asyncio.sleep(max(min(_CLEANUP_FRACTION * keeper.terms.ttl, keeper.expires_in / 2), _CLEANUP_MIN))
 
 
 class Lock(LockBase, Lease):

@@ -67,13 +67,18 @@ class Terms(NamedTuple):
     timeout: float = 0.0
 
 
-async def acquire(channel: Channel, new_signal: Callable[[], Signal], terms: Terms) -> LeaseKeeper:
-    """Return the keeper of a lease that is held. After any exception, the attempt is withdrawn."""
+async def acquire(
+    channel: Channel, new_signal: Callable[[], Signal], terms: Terms, holder: Callable[[], object]
+) -> LeaseKeeper:
+    """Return the keeper of a lease that is held. After any exception, the attempt is withdrawn.
+
+    ``holder`` is a weak reference. Once it is dead, the lease is released instead of renewed.
+    """
     channel.check()
     # A single attempt normally ends with the error of its call, which says more.
     deadline = channel.driver.now() + (terms.timeout or terms.call_timeout + _ABORT_WAIT)
     while True:
-        keeper = LeaseKeeper(channel, new_signal, terms)
+        keeper = LeaseKeeper(channel, new_signal, terms, holder)
         try:
             await keeper.enter(deadline)
         except LeaseLostError:
@@ -89,7 +94,9 @@ async def acquire(channel: Channel, new_signal: Callable[[], Signal], terms: Ter
 class LeaseKeeper:
     """One lease, from the request for it to its release. The public methods are thread-safe."""
 
-    def __init__(self, channel: Channel, new_signal: Callable[[], Signal], terms: Terms) -> None:
+    def __init__(
+        self, channel: Channel, new_signal: Callable[[], Signal], terms: Terms, holder: Callable[[], object]
+    ) -> None:
         self.id = channel.random.randrange(1, LEASE_ID_LIMIT)
         self.terms = terms
         #: What the cluster has last reported about the request for the lock.
@@ -97,6 +104,7 @@ class LeaseKeeper:
         self._session, self._driver = channel.session, channel.driver
         self._process_id = os.getpid()
         self._new_signal = new_signal
+        self._holder = holder
         self._signals: dict[Signal, None] = {}
         # Why the lease cannot be used. It is never reset, so that a late renewal cannot revive a lock.
         self._error: BaseException | None = None
@@ -113,6 +121,11 @@ class LeaseKeeper:
     def expires_in(self) -> float:
         """The seconds for which the cluster will at least keep the lease, unless it is released."""
         return self._renewed_at + self.terms.ttl - self._driver.boot_time()
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether the holder is gone, so that nobody will release the lease."""
+        return self._holder() is None
 
     def loss(self) -> LeaseLostError | None:
         """Return why an acquired lease is no longer held, or None if it is."""
@@ -288,6 +301,8 @@ class LeaseKeeper:
         driver, ttl = self._driver, self.terms.ttl
         while True:
             yield driver.now() + max(self.expires_in - (1 - _RENEW_AT) * ttl, 0)
+            if self.is_abandoned and not self._is_stopped:
+                self.stop()
             if self.loss() is not None:
                 return
             sent_at = driver.boot_time()

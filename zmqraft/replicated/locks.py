@@ -5,9 +5,10 @@ from __future__ import annotations
 import math
 import os
 import socket
+import weakref
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, Final, Self, TypeAlias, cast
+from typing import Any, Final, Self, TypeAlias, TypeVar, cast
 
 from zmqraft.client.io.waiting import run
 from zmqraft.errors import shown
@@ -20,7 +21,32 @@ from zmqraft.replicated.store.locks import LEASE_ID_LIMIT, LOCKS, LockInfo, Lock
 #: The default duration of a lease, in seconds.
 TTL: Final = 10.0
 
-Acquire: TypeAlias = Callable[[], Coroutine[Any, Any, LeaseKeeper]]
+Acquire: TypeAlias = Callable[[Callable[[], object]], Coroutine[Any, Any, LeaseKeeper]]
+
+_F = TypeVar("_F", bound=Callable[..., object])
+
+
+class _ExitMethod:
+    def __init__(self, function: Callable[..., object]) -> None:
+        self._function = function
+
+    def __get__(self, lease: LeaseBase | None, _owner: object = None) -> Callable[..., object]:
+        if lease is None:
+            return self._function
+        # Unlike a bound method, a partial object stays alive while it is called.
+        method = partial(self._function, lease)
+        lease._exit_method = weakref.ref(method)
+        return method
+
+
+def exit_method(function: _F) -> _F:
+    """Return an ``__exit__`` or ``__aexit__`` method through which a lease notices the end of its ``with`` statement.
+
+    A signal handler can raise between the acquisition and the block, or on the first line of the exit method, where no
+    ``try`` can catch it. The lease object may live on, in a variable or a traceback. But only the statement refers to
+    the exit method that it has looked up, and drops it however it ends.
+    """
+    return cast(_F, _ExitMethod(function))
 
 
 class LeaseBase:
@@ -30,6 +56,7 @@ class LeaseBase:
         self._acquire: Acquire | None = acquire
         self._keeper: LeaseKeeper | None = None
         self._was_lost = False
+        self._exit_method: Callable[[], object] = lambda: None
 
     @property
     def id(self) -> int:
@@ -61,7 +88,8 @@ class LeaseBase:
         if acquire is None:
             name = type(self).__name__
             raise RuntimeError(f"a {name} can only be used once; call {name.lower()}() again for each block")
-        self._keeper = await acquire()
+        # Without a `with` statement, as in an ExitStack, whoever refers to this object is the holder.
+        self._keeper = await acquire(weakref.ref(self) if self._exit_method() is None else self._exit_method)
 
     async def _exit(self, error: BaseException | None) -> None:
         keeper = self._acquired()
@@ -97,6 +125,7 @@ class Lease(LeaseBase):
         run(self._enter())
         return self
 
+    @exit_method
     def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         run(self._exit(error))
 

@@ -34,6 +34,7 @@ from zmqraft import (
     command,
 )
 from zmqraft.cli.keys import create_key
+from zmqraft.replicated.locks import LeaseBase
 from zmqraft.replicated.store.locks import LOCKS, Locks
 
 TTL = 10 * WAIT_TIMEOUT_S
@@ -259,6 +260,82 @@ def test_loss_cancels_block(peers: Peers, name: str) -> None:
             assert not task.cancelling()
 
     asyncio.run(main())
+
+
+def test_swallowed_cancellation_is_repeated(
+    peers: Peers, name: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("zmqraft.asyncio.locks._CLEANUP_FRACTION", 0)
+    monkeypatch.setattr("zmqraft.asyncio.locks._CANCELLATIONS_REPORTED", 2)
+
+    async def hold(client: zmqraft.asyncio.Client) -> int:
+        with pytest.raises(LeaseLostError, match="closed"):  # noqa: PT012
+            async with client.lock(name, ttl=TTL):
+                await client.close()
+                with contextlib.suppress(asyncio.CancelledError):
+                    await asyncio.Future()
+                with contextlib.suppress(asyncio.CancelledError):
+                    await asyncio.Future()
+                await asyncio.Future()
+        return task.cancelling()
+
+    async def main() -> None:
+        nonlocal task
+        async with async_client(peers) as client:
+            await asyncio.wait([task := asyncio.create_task(hold(client))])
+            assert task.result() == 0
+
+    task: asyncio.Task[int]
+    asyncio.run(main())
+    assert caplog.text.count("the block is still running") == 1
+
+
+class InterruptError(Exception):
+    """What a signal handler raises."""
+
+
+@pytest.fixture(params=["_enter", "_exit"])
+def interrupt(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Raise right after a lock is acquired, or right before it is released."""
+    enter = LeaseBase._enter
+
+    async def interrupted(lease: LeaseBase, *_: object) -> None:
+        if request.param == "_enter":
+            await enter(lease)
+        raise InterruptError
+
+    monkeypatch.setattr(LeaseBase, request.param, interrupted)
+
+
+@pytest.mark.usefixtures("interrupt")
+def test_interrupted_lock_is_released(peer: Peer, name: str) -> None:
+    lock = peer.lock(name, ttl=SHORT_TTL)
+    # As in a notebook, both the lock and the traceback stay alive.
+    with pytest.raises(InterruptError) as _raised, lock:
+        pass
+    wait_for(lambda: not peer.locks(name), "the release")
+    assert not lock.is_held
+
+
+@pytest.mark.usefixtures("interrupt")
+def test_interrupted_asyncio_lock_is_released(peers: Peers, name: str) -> None:
+    async def main() -> None:
+        async with async_client(peers) as client:
+            lock = client.lock(name, ttl=SHORT_TTL)
+            with pytest.raises(InterruptError) as _raised:
+                async with lock:
+                    pass
+            while await client.locks(name):
+                await asyncio.sleep(0.01)
+
+    asyncio.run(main())
+
+
+def test_lock_has_holder_until_it_is_left(peer: Peer, name: str) -> None:
+    with peer.lock(name, ttl=TTL) as first, contextlib.ExitStack() as stack:
+        second = stack.enter_context(peer.lease(ttl=TTL))._acquired()
+        assert callable(first.__exit__)
+        assert (first._acquired().is_abandoned, second.is_abandoned) == (False, False)
 
 
 def test_loss_does_not_swallow_other_cancellation(peers: Peers, name: str) -> None:

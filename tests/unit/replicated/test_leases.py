@@ -149,7 +149,7 @@ class Process:
         self.step()
 
     async def _acquire(self, channel: Channel, terms: Terms) -> None:
-        self.keeper = await acquire(channel, Polled, terms)  # type: ignore[arg-type]
+        self.keeper = await acquire(channel, Polled, terms, lambda: self)  # type: ignore[arg-type]
 
     @property
     def is_held(self) -> bool:
