@@ -151,7 +151,8 @@ class Peer(PeerBase, _AsyncCaller):
         """Start the peer and, unless ``wait=False``, wait until it is `ready`. ``async with`` calls this.
 
         Raises:
-            ConfigurationError: An address or the data directory cannot be used.
+            ConfigurationError: An address or the data directory cannot be used, or this process already runs the peer
+                with an earlier definition of a class.
             StorageError: The stored data cannot be used.
             ClosedError: The peer was already started or closed.
         """

@@ -14,6 +14,7 @@ from typing import Any, Final, cast
 from zmqraft.client.arguments import ClientOptions
 from zmqraft.client.io.io_thread import IoThread
 from zmqraft.constants import PEER_STATUS
+from zmqraft.errors import ConfigurationError
 from zmqraft.monitor import web_monitor
 from zmqraft.monitor.source import NO_LEADER, Source, see_log
 from zmqraft.protocol import Protocols
@@ -25,6 +26,7 @@ from zmqraft.replicated.node.member import Member
 from zmqraft.replicated.node.node import Node, NodeConfig, Phase, SessionDriver
 from zmqraft.replicated.node.requests import CallSession
 from zmqraft.replicated.node.worker import ThreadWorker
+from zmqraft.replicated.owner import Candidate
 from zmqraft.replicated.store.catalog import Catalog, Objects, named
 from zmqraft.replicated.store.locks import LOCKS, Locks
 from zmqraft.server.config.settings import (
@@ -147,8 +149,15 @@ def member_node(settings: Settings, catalog: Catalog, limits: ObjectLimits | Non
     def open_peer(member: Member, stopped: Callable[[], bool]) -> ZmqRaft:
         log = partial(open_log, data_size_max=max(_LOG_FILE_SIZE, 2 * settings.max_log_entry_data_size))
         # Of several workers, the one that holds the data directory also holds the monitor's port.
-        return build_peer(settings, state_machine=lambda _: member, log=log, stopped=stopped, while_locked=monitor())
+        owning = candidate.owning(monitor())
+        try:
+            return build_peer(settings, state_machine=lambda _: member, log=log, stopped=stopped, while_locked=owning)
+        except ConfigurationError as error:
+            if isinstance(error.__cause__, BlockingIOError):
+                candidate.check_owner()
+            raise
 
+    candidate = Candidate(settings.id, settings.data.directory, catalog)
     monitor()  # Report a missing package now, and in every worker.
     urls = settings.link_urls(dict(settings.peer_urls))
     # A spare is not in that list, but its standby workers can always find the cluster through it.

@@ -424,7 +424,8 @@ class Peer(PeerBase, Locking):
         `~zmqraft.errors.ClosedError`.
 
         Raises:
-            ConfigurationError: An address or the data directory cannot be used, or gevent or eventlet is active.
+            ConfigurationError: An address or the data directory cannot be used, gevent or eventlet is active, or this
+                process already runs the peer with an earlier definition of a class.
             StorageError: The stored data cannot be used.
             SchemaError: The code cannot read the stored data without a migration.
             ClosedError: The peer was already started or closed.

@@ -1,0 +1,161 @@
+"""Detects that a standby worker has other code than the process that owns the data directory and runs the commands.
+
+The owner describes itself in a file, because both are on one host, and a copy in the cluster would lag behind a restart.
+The file only serves this diagnosis, so errors in reading or writing it are ignored.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import inspect
+import json
+import math
+import os
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from types import CodeType, FunctionType, ModuleType
+from typing import Any, Final
+
+from zmqraft._logging import get_logger
+from zmqraft.errors import ConfigurationError
+from zmqraft.replicated.store.catalog import Catalog
+from zmqraft.storage.fs.file_system import call_after_fork
+
+logger = get_logger(__name__)
+
+_FILE_NAME: Final = "owner.json"
+#: Seconds between warnings about the same owner.
+_WARNING_INTERVAL: Final = 60.0
+#: Seconds for a new owner to replace the file of one that was killed.
+_REPLACE_DELAY: Final = 0.1
+_SCALARS: Final = (type(None), bool, int, float, str, bytes)
+
+#: The classes by object path of each owner in this process, by the real path of its file.
+_local_owners: dict[str, dict[str, type]] = {}
+call_after_fork(_local_owners.clear)
+
+
+class Candidate:
+    """A peer object that owns a data directory, or stands by for it."""
+
+    def __init__(self, peer_id: str, directory: Path, catalog: Catalog) -> None:
+        self._peer_id = peer_id
+        self._path = Path(os.path.realpath(directory), _FILE_NAME)
+        self._classes: dict[str, type] = {path: type(each) for path, each in catalog.instances.items()}
+        self._digests = {path: code_digest(cls) for path, cls in self._classes.items()}
+        self._created_at = time.time()
+        self._warning, self._warned_at = "", -math.inf
+
+    @contextlib.contextmanager
+    def owning(self, inner: contextlib.AbstractContextManager[object] | None) -> Iterator[None]:
+        """Describe this process as the owner, and enter ``inner``. The directory must be locked meanwhile."""
+        _local_owners[str(self._path)] = self._classes
+        with contextlib.suppress(OSError):
+            self._path.unlink(missing_ok=True)
+            self._path.write_text(json.dumps({"pid": os.getpid(), "created": self._created_at, "code": self._digests}))
+        try:
+            with inner or contextlib.nullcontext():
+                yield
+        finally:
+            # A forked child has no entry, and must leave the file of its parent.
+            if _local_owners.pop(str(self._path), None) is not None:
+                with contextlib.suppress(OSError):
+                    self._path.unlink()
+
+    def check_owner(self) -> None:
+        """Warn if the owner has other code. It is not an error, since a graceful reload starts the new workers first.
+
+        Raises:
+            ConfigurationError: The owner is in this process, so it would never end, and a class was redefined since.
+        """
+        classes = _local_owners.get(str(self._path), {})
+        if paths := [path for path, cls in classes.items() if self._classes.get(path, cls) is not cls]:
+            raise ConfigurationError(
+                f"this process already runs the peer {self._peer_id!r} in {self._path.parent}, with another definition "
+                f"of {', '.join(paths)}, whose commands would keep running. Call close() on the earlier peer first, or "
+                "restart the process (in a notebook, the kernel)"
+            ) from None
+        warning = self._describe_difference()
+        if warning and (warning != self._warning or time.monotonic() >= self._warned_at + _WARNING_INTERVAL):
+            time.sleep(_REPLACE_DELAY)
+            if warning == self._describe_difference():
+                self._warning, self._warned_at = warning, time.monotonic()
+                logger.warning("%s: %s", self._peer_id, warning)
+
+    def _describe_difference(self) -> str | None:
+        try:
+            owner = json.loads(self._path.read_bytes())
+            pid, is_older, digests = owner["pid"], owner["created"] < self._created_at, dict(owner["code"])
+        except (OSError, ValueError, KeyError, TypeError):
+            return None
+        if not (paths := [path for path, digest in self._digests.items() if digests.get(path) != digest]):
+            return None
+        return (
+            f"process {pid} runs this peer with other code for {', '.join(paths)}, so the commands of this process "
+            f"({os.getpid()}) are not used. That is normal during a reload. If it persists, stop the outdated process; "
+            f"{pid if is_older else os.getpid()} is the older one"
+        )
+
+
+def code_digest(cls: type) -> str:
+    """Return a hash of the code of a class, and of the application's functions, classes and constants that it names.
+
+    It covers the loaded bytecode, because the source files may have been replaced since the import.
+    """
+    digest, pending, seen = hashlib.sha256(), list[object]([cls]), dict[int, object]()
+    packages = {base.__module__.partition(".")[0] for base in cls.__mro__}
+    while pending:
+        if type(value := pending.pop()) in _SCALARS:
+            digest.update(ascii(hex(value) if type(value) is int else value).encode())
+        elif id(value) not in seen:
+            seen[id(value)] = value
+            pending.extend(_parts(value, packages))
+    return digest.hexdigest()
+
+
+def _parts(value: Any, packages: set[str]) -> Iterator[object]:
+    """Yield what defines the behavior of a value, except for what can differ between processes with the same code."""
+    kind = type(value)  # Unlike isinstance, this does not evaluate lazy proxies.
+    if kind is tuple:
+        yield from value
+    elif kind is frozenset:
+        yield from sorted((each for each in value if type(each) in _SCALARS), key=repr)
+    elif kind is CodeType:
+        yield from (value.co_code, *value.co_names, *value.co_consts)
+    elif kind is property:
+        yield from (value.fget, value.fset)
+    elif kind in (staticmethod, classmethod):
+        yield value.__func__
+    elif kind is FunctionType and _is_application(value.__globals__.get("__name__"), packages):
+        yield from (value.__code__, value.__defaults__, *(value.__kwdefaults__ or {}).values())
+        for cell in value.__closure__ or ():
+            with contextlib.suppress(ValueError):  # The variable is unassigned.
+                yield cell.cell_contents
+        names, scope = [*_names(value.__code__)], value.__globals__
+        modules = [vars(scope[name]) for name in names if type(scope.get(name)) is ModuleType]
+        for each in (scope, *(each for each in modules if _is_application(each.get("__name__"), packages))):
+            yield from (each[name] for name in names if name in each and (name.isupper() or callable(each[name])))
+    elif issubclass(kind, type) and _is_application(value.__module__, packages):
+        yield from value.__bases__
+        for name, member in [*vars(value).items()]:
+            if callable(member) or not name.startswith("_") or name.isupper():
+                yield from (name, member)
+    elif (wrapped := inspect.getattr_static(value, "__wrapped__", None)) is not None:
+        yield wrapped
+
+
+def _names(code: CodeType) -> Iterator[str]:
+    yield from code.co_names
+    for each in code.co_consts:
+        if isinstance(each, CodeType):
+            yield from _names(each)
+
+
+def _is_application(module: object, packages: set[str]) -> bool:
+    """Return whether a module is in one of ``packages``, or at least not part of a library."""
+    if (package := str(module).partition(".")[0]) == "zmqraft" or package in sys.stdlib_module_names:
+        return False
+    return package in packages or "-packages" not in str(getattr(sys.modules.get(package), "__file__", ""))
