@@ -1,6 +1,6 @@
 """Detects that a standby worker has other code than the process that owns the data directory and runs the commands.
 
-The owner describes itself in a file, because both are on one host, and a copy in the cluster would lag behind a restart.
+The owner describes itself in a file, since both are on one host, and a replicated copy would lag behind a restart.
 The file only serves this diagnosis, so errors in reading or writing it are ignored.
 """
 
