@@ -8,12 +8,11 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from simulator import app_v1, app_v2
 from simulator.cluster import SECRET
 from simulator.runner import Process, SimulatedSignal
-from zmqraft.client.arguments import ClientOptions
 from zmqraft.errors import (
     CommandError,
     DiskFullError,
@@ -24,8 +23,7 @@ from zmqraft.replicated.client import ClientBase
 from zmqraft.replicated.hosting import catalog_of
 from zmqraft.replicated.locks import LockingBase
 from zmqraft.replicated.node.call_queue import Call
-from zmqraft.replicated.node.node import Node, SessionDriver
-from zmqraft.replicated.node.requests import CallSession
+from zmqraft.replicated.node.node import Node
 from zmqraft.replicated.peer import PeerBase
 from zmqraft.replicated.store.catalog import Catalog
 
@@ -85,11 +83,9 @@ class SimulatedObjectClient(ClientBase, _Caller):
 
     def __init__(self, process: Process, peers: Mapping[str, str]) -> None:
         self.process = process
+        self._driver_type = lambda session, _options: cast(Any, process.start_driver(session))
         super().__init__(peers, secret=SECRET)
         self._object, self._channel.random = "Bank", process.random
-
-    def _start_driver(self, session: CallSession, options: ClientOptions) -> SessionDriver:
-        return self.process.start_driver(session)
 
     def _codec_of(self, owner: type[Any]) -> Any:
         return shared_catalog(owner.CODE).definitions["Bank"].codec

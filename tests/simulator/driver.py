@@ -61,6 +61,12 @@ class SimulatedDriver:
         self._step_at = math.inf
         self._is_closed = False
 
+    def check(self) -> None:
+        """See `Driver.check`. This driver runs as long as its callers."""
+
+    def close_dropped(self, name: str) -> None:
+        """See `Driver.close_dropped`. A simulated process crashes without closing anything."""
+
     def call(self, command: Command) -> None:
         """See `Driver.call`."""
         if self._is_closed:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import threading
 from collections.abc import Callable
 from typing import Any
@@ -20,8 +21,8 @@ class Emitter:
     """
 
     def __init__(self) -> None:
+        # Only atomic operations are used. A signal handler could interrupt the holder of a lock, and close the peer.
         self._callbacks: dict[str, list[Callback]] = {}
-        self._callbacks_lock = threading.Lock()
 
     def on(self, event: str, callback: Callback) -> Callback:
         """Register a callback.
@@ -33,8 +34,7 @@ class Emitter:
         Returns:
             The callback, for use with `off`.
         """
-        with self._callbacks_lock:
-            self._callbacks.setdefault(event, []).append(callback)
+        self._callbacks.setdefault(event, []).append(callback)
         return callback
 
     def once(self, event: str, callback: Callback) -> Callback:
@@ -56,15 +56,12 @@ class Emitter:
 
     def off(self, event: str, callback: Callback) -> None:
         """Unregister ``callback`` from ``event``, if it is registered."""
-        with self._callbacks_lock:
-            callbacks = self._callbacks.get(event, [])
-            if callback in callbacks:
-                callbacks.remove(callback)
+        with contextlib.suppress(ValueError):
+            self._callbacks.get(event, []).remove(callback)
 
     def emit(self, event: str, *values: Any) -> bool:
         """Call the callbacks for ``event`` with ``values``, in registration order. Return whether there were any."""
-        with self._callbacks_lock:
-            callbacks = list(self._callbacks.get(event, ()))
+        callbacks = self._callbacks.get(event, []).copy()
         for callback in callbacks:
             try:
                 callback(*values)

@@ -32,13 +32,14 @@ class AsyncioClient(ClientBase):
     """Base class of the clients that run in the current event loop."""
 
     _driver_type = LoopDriver
+    _driver: LoopDriver
 
     async def close(self) -> None:
         """Close the sockets immediately. Idempotent.
 
         Pending requests fail with `~zmqraft.errors.ClosedError`.
         """
-        self._close()
+        await self._driver.close_with(self._close)
 
     async def request(
         self,
@@ -73,7 +74,7 @@ class AsyncioClient(ClientBase):
         return self
 
     async def __aexit__(self, *error: object) -> None:
-        self._close()
+        await self.close()
 
 
 class ZmqProtocolSocket(AsyncioClient):

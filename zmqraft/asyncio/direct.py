@@ -10,6 +10,7 @@ import zmq
 
 from zmqraft.asyncio.loop_driver import LoopDriver
 from zmqraft.client.arguments import ClientOptions
+from zmqraft.errors import ClosedError
 from zmqraft.replicated.direct import DIRECT_TIMEOUT, NOT_RUN, DirectPath, result_of
 from zmqraft.replicated.node.call_queue import Call
 from zmqraft.replicated.node.messages import Response, decode_response
@@ -95,3 +96,10 @@ class CallDriver(LoopDriver):
     def __init__(self, session: CallSession, options: ClientOptions) -> None:
         super().__init__(session, options)
         self.direct_path = LoopPath(self, session)
+
+    def check(self) -> None:
+        # Other event loops may call, as long as this one runs.
+        if asyncio._get_running_loop() is not self.loop:
+            if self._closed:
+                raise ClosedError("the client is closed")
+            self._check_running()

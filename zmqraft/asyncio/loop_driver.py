@@ -12,7 +12,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from typing import Any
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar
 
 import zmq
 
@@ -24,6 +25,15 @@ from zmqraft.errors import ClosedError, ConfigurationError
 
 #: Maximum number of passes over the sockets before yielding to the event loop.
 _ROUNDS_MAX = 4
+#: How often a caller in another event loop checks that the driver's loop still runs, in seconds.
+_LOOP_CHECK_INTERVAL_S = 0.1
+
+_T = TypeVar("_T")
+
+
+def _check_loop(loop: asyncio.AbstractEventLoop) -> None:
+    if asyncio._get_running_loop() not in (loop, None):
+        raise RuntimeError("this client belongs to another event loop; create one in each loop, or a blocking client")
 
 
 class RequestFuture(PendingRequest, asyncio.Future[Any]):
@@ -76,6 +86,7 @@ class LoopSignal:
     async def wait(self, deadline: float = math.inf) -> bool:
         if self._waiter is not None:
             raise RuntimeError("only one task at a time can read a stream")
+        _check_loop(self._loop)
         if not self._is_set:
             self._waiter = self._loop.create_future()
             timer = None if deadline == math.inf else self._loop.call_at(deadline, self._wake)
@@ -122,6 +133,40 @@ class LoopDriver(Driver):
 
     def now(self) -> float:
         return self.loop.time()
+
+    def check(self) -> None:
+        if not self._closed:
+            _check_loop(self.loop)
+
+    def _check_running(self) -> None:
+        if not self.loop.is_running():
+            state = "is closed" if self.loop.is_closed() else "has stopped"
+            raise RuntimeError(
+                f"this client or peer belongs to an event loop that {state}; create it in the loop that uses it, or "
+                "use the blocking class"
+            )
+
+    async def run_in_loop(self, function: Callable[[], Awaitable[_T]]) -> _T:
+        """Await a function in the driver's event loop, from another one. Raises RuntimeError if that loop stops."""
+
+        async def run() -> _T:
+            return await function()
+
+        self._check_running()
+        outcome = asyncio.wrap_future(asyncio.run_coroutine_threadsafe(run(), self.loop))
+        try:
+            while not (await asyncio.wait([outcome], timeout=_LOOP_CHECK_INTERVAL_S))[0]:
+                self._check_running()
+            return outcome.result()
+        finally:
+            outcome.cancel()
+
+    async def close_with(self, close: Callable[[], None]) -> None:
+        """Call a function that closes the driver. If the driver's event loop is running, it must run there."""
+        if self.loop.is_running() and self.loop is not asyncio.get_running_loop():
+            await self.run_in_loop(lambda: self.close_with(close))
+        else:
+            close()
 
     def call(self, command: Command) -> None:
         if self._closed:

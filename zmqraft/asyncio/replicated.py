@@ -7,6 +7,7 @@ import contextlib
 import os
 import signal
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from functools import partial
 from threading import current_thread, main_thread
 from types import FrameType
 from typing import Any, Final, ParamSpec, Self, TypeVar, cast
@@ -16,11 +17,9 @@ from zmqraft.asyncio.direct import CallDriver
 from zmqraft.asyncio.locks import Locking
 from zmqraft.asyncio.loop_driver import LoopDriver, LoopSignal
 from zmqraft.asyncio.peer import uninterrupted
-from zmqraft.client.arguments import ClientOptions
 from zmqraft.errors import ClosedError
 from zmqraft.replicated.client import ClientBase
 from zmqraft.replicated.node.call_queue import Call
-from zmqraft.replicated.node.requests import CallSession
 from zmqraft.replicated.peer import ObserverBase, PeerBase
 from zmqraft.replicated.store.objects import BoundCommand, ClassCommand, ClassQuery, Replicated
 
@@ -37,7 +36,7 @@ class _AsyncCaller(Locking):
         # Not a coroutine function, to avoid the cost of another coroutine per call.
         driver: CallDriver = self._channel.driver  # type: ignore[assignment]
         if asyncio._get_running_loop() is not driver.loop:
-            return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._send_in_own_loop(call), driver.loop))
+            return driver.run_in_loop(partial(self._send, call))
         if (session := self._channel.session).closed:
             raise ClosedError("the client is closed")
         future: asyncio.Future[Any] = asyncio.Future(loop=driver.loop)
@@ -47,13 +46,11 @@ class _AsyncCaller(Locking):
             driver.wake()
         return future
 
-    async def _send_in_own_loop(self, call: Call) -> Any:
-        return await self._send(call)
-
     def _submit(self, call: Call) -> None:
         if asyncio._get_running_loop() is (loop := cast(LoopDriver, self._channel.driver).loop):
             super()._submit(call)
         else:
+            self._channel.driver.check()
             loop.call_soon_threadsafe(super()._submit, call)
 
     def _new_signal(self) -> LoopSignal:
@@ -62,13 +59,8 @@ class _AsyncCaller(Locking):
     async def _close_channel(self) -> None:
         """Close the channel in its own event loop, because the driver is not thread-safe."""
         driver = getattr(self._channel, "driver", None)
-        if (
-            isinstance(driver, LoopDriver)
-            and self._channel.process_id == os.getpid()
-            and driver.loop.is_running()
-            and driver.loop is not asyncio.get_running_loop()
-        ):
-            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._close_channel(), driver.loop))
+        if isinstance(driver, LoopDriver) and self._channel.process_id == os.getpid():
+            await driver.close_with(self._channel.close)
         else:
             self._channel.close()
 
@@ -301,8 +293,7 @@ class Client(ClientBase, _AsyncCaller):
         RuntimeError: No event loop is running.
     """
 
-    def _start_driver(self, session: CallSession, options: ClientOptions) -> CallDriver:
-        return CallDriver(session, options)
+    _driver_type = CallDriver
 
     def apply(self, command: ClassCommand[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> Coroutine[Any, Any, _R]:
         """Run a command on the leader, as a transaction: ``await client.apply(Counter.add, 5)``.

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future
-from typing import Any, Final, Generic, Self, TypeVar, cast
+from typing import Any, Generic, Self, TypeVar, cast
 
 from zmqraft.client.arguments import Bytes
 from zmqraft.client.io import streams
 from zmqraft.client.io.base import ClientBase, ClusterClientBase, PeerSubBase, SubscriberBase
-from zmqraft.client.io.io_thread import IoThread
+from zmqraft.client.io.io_thread import IoThread, wait_result
 from zmqraft.client.io.waiting import iterate, next_item, run
 from zmqraft.client.session.entries_request import ReadIndexRequest
 from zmqraft.client.session.requests import (
@@ -31,9 +30,6 @@ from zmqraft.protocol.request_id import new_request_id
 from zmqraft.protocol.schema import FramesProtocol
 
 _T = TypeVar("_T")
-
-#: The most seconds by which a blocking call delays a signal handler.
-_SIGNAL_CHECK_INTERVAL: Final = 0.5
 
 
 class _BlockingStream(Generic[_T]):
@@ -201,11 +197,7 @@ class BlockingClient(ClientBase):
         """Wait for a future, and cancel it if the wait is interrupted."""
         try:
             self._driver.check_can_wait()
-            # A signal that arrives just before the thread blocks is only handled once the thread wakes up.
-            while not future.done():
-                with contextlib.suppress(TimeoutError):
-                    future.exception(_SIGNAL_CHECK_INTERVAL)
-            return future.result()
+            return wait_result(future)
         except BaseException:
             future.cancel()
             raise

@@ -150,7 +150,7 @@ class Keys:
     """
 
     def __init__(self, path: str | Path) -> None:
-        self.path = Path(path)
+        self.path = Path(path).absolute()
         check_private(self.path)
         secrets = [line.key for line in read_key_file(self.path) if line.kind == _SECRET]
         if len(secrets) != 1:

@@ -124,6 +124,7 @@ class Channel:
     def check(self) -> None:
         """Raise an exception if the caller must not make a call now."""
         check_not_in_command()
+        self.driver.check()
 
 
 class CallerBase(ABC):

@@ -5,13 +5,13 @@ from __future__ import annotations
 import inspect
 import os
 import threading
-from abc import abstractmethod
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, ParamSpec, Self, TypeVar, cast
 
-from zmqraft.client.arguments import ClientOptions, parse_urls
+from zmqraft.client.arguments import parse_urls
+from zmqraft.client.io.driver import Driver
 from zmqraft.client.io.waiting import run
 from zmqraft.errors import ClosedError
 from zmqraft.replicated.calls import (
@@ -27,7 +27,6 @@ from zmqraft.replicated.calls import (
 from zmqraft.replicated.direct import CallThread
 from zmqraft.replicated.locks import Locking
 from zmqraft.replicated.node.call_queue import COMMAND, QUERY, Kind
-from zmqraft.replicated.node.node import SessionDriver
 from zmqraft.replicated.node.requests import CallSession
 from zmqraft.replicated.store.catalog import codec_for
 from zmqraft.replicated.store.codec import Codec
@@ -41,38 +40,52 @@ _R = TypeVar("_R")
 
 
 class _ClientChannel(Channel):
-    """A channel that connects again, with a new session, on its first use in a forked child."""
+    """A channel that connects again, with a new session, on its first use in a forked child.
 
-    def __init__(self, connect: Callable[[], tuple[CallSession, SessionDriver]]) -> None:
+    All handles, watches and locks of a client refer to it, so it closes when the last of them is garbage-collected.
+    """
+
+    driver: Driver
+    _is_closed = True
+
+    def __init__(self, connect: Callable[[], tuple[CallSession, Driver]]) -> None:
         session, self.driver = connect()
         super().__init__(session)
         self._connect = connect
         self._is_closed = False
         # By process id, because an inherited lock may be held by a thread that no longer exists.
-        self._locks: dict[int, threading.Lock] = {}
+        # Reentrant, because a signal handler may close the client.
+        self._locks: dict[int, threading.RLock] = {}
         # Never collected, because finalizers would act on the parent's sockets and requests.
-        self._inherited: list[SessionDriver] = []
+        self._inherited: list[Driver] = []
 
     def check(self) -> None:
         check_not_in_command()
         if self.process_id != (process_id := os.getpid()):
-            with self._locks.setdefault(process_id, threading.Lock()):
+            with self._locks.setdefault(process_id, threading.RLock()):
                 if self._is_closed:
                     raise ClosedError("the client is closed")
                 if self.process_id != process_id:
                     self._inherited.append(self.driver)
                     self.session, self.driver = self._connect()
                     self.process_id = process_id
+        self.driver.check()
 
     def close(self) -> None:
-        with self._locks.setdefault(os.getpid(), threading.Lock()):
+        with self._locks.setdefault(os.getpid(), threading.RLock()):
             self._is_closed = True
         if self.process_id == os.getpid():
             super().close()
 
+    def __del__(self) -> None:
+        if not self._is_closed and self.process_id == os.getpid():
+            self.driver.close_dropped(f"<Client url={self.session.url!r}>")
+
 
 class ClientBase(CallerBase):
     """Base class of the blocking and asyncio `Client`."""
+
+    _driver_type: Callable[..., Driver]
 
     def __init__(
         self,
@@ -90,12 +103,13 @@ class ClientBase(CallerBase):
         self._codecs: dict[type, Codec] = {}
         # By the name of the object, its class, and the method.
         self._methods: dict[tuple[str | None, type, Method], Callee] = {}
-        urls = parse_urls(peers, options)
+        # The channel must not refer to the client, or only the cyclic garbage collector could free them.
+        urls, driver_type = parse_urls(peers, options), self._driver_type
 
-        def connect() -> tuple[CallSession, SessionDriver]:
+        def connect() -> tuple[CallSession, Driver]:
             session = CallSession(urls, options.secret_bytes)
             # Each process needs its own ZeroMQ context.
-            return session, self._start_driver(session, replace(options, context=PrivateContext.instance()))
+            return session, driver_type(session, replace(options, context=PrivateContext.instance()))
 
         self._channel = _ClientChannel(connect)
 
@@ -141,10 +155,6 @@ class ClientBase(CallerBase):
             ConfigurationError: A variable is missing or invalid, or conflicts with ``ZMQRAFT_CONFIG``.
         """
         return cls(**client_arguments(env_for_clients()), types=types, timeout=timeout)
-
-    @abstractmethod
-    def _start_driver(self, session: CallSession, options: ClientOptions) -> SessionDriver:
-        """Run the session."""
 
     def options(
         self, *, object: str | None = None, timeout: float | None = None, idempotency_key: str | None = None
@@ -246,8 +256,7 @@ class Client(ClientBase, Locking):
         TypeError: Neither ``secret`` nor ``keys`` is given.
     """
 
-    def _start_driver(self, session: CallSession, options: ClientOptions) -> SessionDriver:
-        return CallThread(session, options)
+    _driver_type = CallThread
 
     def apply(self, command: ClassCommand[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
         """Run a command on the leader, and wait until it is committed: ``client.apply(Counter.add, 5)``.

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, ClassVar, Literal, ParamSpec, Self, TypeVar, cast, overload
 
 from zmqraft.client.arguments import ClientOptions, parse_urls
+from zmqraft.client.io.io_thread import wait_result
 from zmqraft.client.io.waiting import iterate, run
 from zmqraft.errors import ConfigurationError, shown
 from zmqraft.protocol.keys import Keys
@@ -437,7 +438,7 @@ class Peer(PeerBase, Locking):
             self._channel.open(CallThread(self._channel.session, self._options))
             self._node.start()
             if self._wait:
-                self._node.started.result()
+                wait_result(self._node.started)
         except BaseException:
             self.close()
             raise

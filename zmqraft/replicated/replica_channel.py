@@ -77,6 +77,8 @@ class ReplicaChannel(Channel):
         self.check_process()
         if self.node.phase is not _RUNNING and (error := self.node.error) is not None:
             raise error
+        if self._is_open:
+            self.driver.check()
         if self.view.pinned() is not None:
             raise RuntimeError("inside `with peer.reading()`, the objects cannot change; leave the block first")
 

@@ -30,7 +30,9 @@ def run(scenario: Coroutine[Any, Any, None]) -> None:
 def loop_driver() -> Any:
     """Return a minimal driver for queues and limits."""
     loop = asyncio.get_running_loop()
-    return SimpleNamespace(new_signal=lambda: LoopSignal(loop), can_wait=lambda: True, now=loop.time)
+    driver = SimpleNamespace(new_signal=lambda: LoopSignal(loop), can_wait=lambda: True, now=loop.time)
+    driver.call = driver.call_if_open = lambda command: command(loop.time())
+    return driver
 
 
 class TestUpdates:

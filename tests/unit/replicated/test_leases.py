@@ -166,6 +166,9 @@ class Process:
 
     call = post
 
+    def check(self) -> None:
+        """Do nothing, because this driver always runs."""
+
     def close(self) -> None:
         self.session.close()
 

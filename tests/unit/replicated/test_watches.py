@@ -54,7 +54,7 @@ class Cluster(BlockingCaller):
         self._ids = itertools.count(1)
         self._callbacks: deque[Callable[[], None]] = deque()
         self._channel = Channel(cast(Any, None))
-        self._channel.driver = cast(Any, SimpleNamespace(now=lambda: self.now))
+        self._channel.driver = cast(Any, SimpleNamespace(check=lambda: None, now=lambda: self.now))
         self._pending: list[Call] = []
         self._lead()
         self.commit([("App", b"table", TABLE), (SPACE, None, True)])

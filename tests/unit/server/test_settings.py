@@ -121,7 +121,7 @@ def test_reads_nested_tables() -> None:
     assert (result.webmonitor.bind.port, result.webmonitor.bind.proto, result.webmonitor.bind.key) == (
         8080,
         "https",
-        "k",
+        str(Path.cwd() / "k"),
     )
 
 

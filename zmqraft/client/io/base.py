@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import math
-import warnings
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, ClassVar, TypeVar, Unpack, cast
@@ -174,6 +173,8 @@ class ClientBase:
         self._driver.close()
 
     def _deadline(self, timeout: float | None) -> float:
+        """Return the deadline of a request that begins now, or raise if the driver cannot serve it."""
+        self._driver.check()
         if timeout is None:
             timeout = self._options.timeout
         return math.inf if timeout is None else deadline_after(timeout, self._driver.now())
@@ -245,13 +246,8 @@ class ClientBase:
         return EntriesStream(self._driver, self._session, request)
 
     def __del__(self) -> None:
-        if self._closed:
-            return
-        try:
-            warnings.warn(f"{self!r} was not closed", ResourceWarning, source=self, stacklevel=2)
-        finally:  # even if warnings are turned into errors
-            driver = self._driver
-            driver.call_from_finalizer(lambda _: driver.close())
+        if not self._closed:
+            self._driver.close_dropped(repr(self))
 
     def __repr__(self) -> str:
         state = "closed" if self._closed else f"url={self._session.url!r}"

@@ -10,6 +10,7 @@ import contextlib
 import math
 import sys
 import time
+import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any, Protocol, TypeAlias, cast
@@ -95,6 +96,9 @@ class Driver(ABC):
         clock = getattr(time, "CLOCK_MONOTONIC" if sys.platform == "darwin" else "CLOCK_BOOTTIME", None)
         return time.monotonic() if clock is None else time.clock_gettime(clock)
 
+    def check(self) -> None:
+        """Raise an error that names the cause if the driver cannot serve the caller, who would otherwise hang."""
+
     @abstractmethod
     def call(self, command: Command) -> None:
         """Run ``command`` in the driver's thread, immediately or soon. Raises ClosedError after `close`."""
@@ -118,6 +122,13 @@ class Driver(ABC):
     def call_from_finalizer(self, command: Command) -> None:
         """Like `call_if_open`, but safe in ``__del__``, which may run in any thread."""
         self.call_if_open(command)
+
+    def close_dropped(self, name: str) -> None:
+        """Warn that a client was garbage-collected while it was open, and close its driver."""
+        try:
+            warnings.warn(f"{name} was not closed", ResourceWarning, stacklevel=3)
+        finally:  # even if warnings are turned into errors
+            self.call_from_finalizer(lambda _: self.close())
 
     def attach(self, feed: Feed) -> None:
         """Start driving a subscriber's feed."""

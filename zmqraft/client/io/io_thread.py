@@ -7,6 +7,7 @@ futures.
 from __future__ import annotations
 
 import contextlib
+import inspect
 import math
 import os
 import socket
@@ -16,11 +17,11 @@ import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any
+from typing import Any, TypeVar
 
 import zmq
 
-from zmqraft._logging import LOG_QUEUE
+from zmqraft._logging import LOG_QUEUE, get_logger
 from zmqraft.client.arguments import ClientOptions
 from zmqraft.client.io.base import PendingRequest
 from zmqraft.client.io.driver import Command, Driver
@@ -29,10 +30,20 @@ from zmqraft.client.io.waiting import run
 from zmqraft.client.session.session import ClientSession
 from zmqraft.errors import ClosedError, ConfigurationError
 
+_log = get_logger("zmqraft.client")
+
 #: Maximum poll timeout, in seconds. ZeroMQ accepts at most 31 bits of milliseconds.
 _POLL_MAX_S = 3600.0
 #: The longest wait for threads that have received their results, in seconds.
 _RESUME_TIMEOUT_S = 0.005
+#: The longest time for which `close` waits for a thread in a signal handler, in seconds.
+_HANDLER_JOIN_TIMEOUT_S = 3.0
+#: The longest wait for the lock of a future, in seconds.
+_FUTURE_LOCK_TIMEOUT_S = 0.1
+#: The most seconds by which a blocking call delays a signal handler.
+_SIGNAL_CHECK_INTERVAL_S = 0.5
+
+_T = TypeVar("_T")
 
 
 def check_process(process_id: int, what: str) -> None:
@@ -46,6 +57,77 @@ def check_process(process_id: int, what: str) -> None:
             f"the {what} was started in process {process_id}, and does not survive a fork; start one in each worker "
             "instead (with gunicorn, remove --preload, or start it in the post_fork hook)"
         )
+
+
+def check_interpreter() -> None:
+    """Raise ClosedError in the last phase of the interpreter's exit, in which daemon threads no longer run."""
+    if sys.is_finalizing():
+        raise ClosedError("the interpreter is shutting down; make this call earlier, such as in an atexit hook")
+
+
+def join(thread: threading.Thread) -> None:
+    """Wait for a thread that was told to stop, unless that could take forever.
+
+    The thread may need a lock that a signal handler's own thread holds. It then stops once the handler has returned.
+    """
+    if sys.is_finalizing() or not thread.is_alive():
+        return
+    thread.join(_HANDLER_JOIN_TIMEOUT_S)
+    if thread.is_alive() and _in_signal_handler():
+        _log.warning("close() was called in a signal handler, and returns before the thread %r has ended", thread.name)
+    else:
+        thread.join()
+
+
+def _in_signal_handler() -> bool:
+    """Return whether a function on the stack has received the frame that it interrupted, as signal handlers do."""
+    frame = inspect.currentframe()
+    while frame is not None and (interrupted := frame.f_back) is not None:
+        names, rest, _, values = inspect.getargvalues(frame)
+        arguments = [values.get(name) for name in names]
+        if rest is not None and isinstance(more := values.get(rest), tuple):
+            arguments += more
+        if any(argument is interrupted for argument in arguments):
+            return True
+        frame = interrupted
+    return False
+
+
+def wait_result(future: Future[_T]) -> _T:
+    """Return the result of a future, without delaying signal handlers or missing what they do to it."""
+    # A signal that arrives just before the thread blocks is only handled once the thread wakes up.
+    while not future.done():
+        with contextlib.suppress(TimeoutError):
+            future.exception(_SIGNAL_CHECK_INTERVAL_S)
+    return future.result()
+
+
+def complete(future: Any, result: Any = None, error: BaseException | None = None, wait: bool = False) -> None:
+    """Give a `concurrent.futures.Future` its outcome, unless it is done or cancelled.
+
+    A signal handler can interrupt the application while it holds the future's lock, and then wait for the calling
+    thread. In that case, a temporary thread waits for the lock instead.
+    """
+    lock = future._condition
+    if not lock.acquire(True, -1 if wait else _FUTURE_LOCK_TIMEOUT_S):
+        threading.Thread(
+            target=complete, args=(future, result, error, True), name="zmqraft future", daemon=True
+        ).start()
+        return
+    try:
+        # In any other state, another thread has been faster, or has already reported the cancellation.
+        if future._state not in ("PENDING", "CANCELLED") or not future.set_running_or_notify_cancel():
+            return
+        # The callbacks must run without the lock, but taking it a second time could block.
+        callbacks, future._done_callbacks = future._done_callbacks, []
+        if error is None:
+            Future.set_result(future, result)
+        else:
+            Future.set_exception(future, error)
+        future._done_callbacks = callbacks
+    finally:
+        lock.release()
+    future._invoke_callbacks()
 
 
 def check_native_threads() -> None:
@@ -71,21 +153,18 @@ class RequestFuture(PendingRequest, Future[Any]):
         self.detach()
         self.resolve(result)
 
-    def resolve(self, result: Any) -> None:
-        """Set the result of a request that is already detached."""
-        if self.set_running_or_notify_cancel():
-            super().set_result(result)
+    #: Sets the result of a request that is already detached.
+    resolve = complete
 
     def set_exception(self, exception: BaseException | None) -> None:
         """Finish the request and set its error. Called by the session."""
         self.detach()
-        if self.set_running_or_notify_cancel():
-            super().set_exception(exception)
+        complete(self, error=exception)
 
     def _cancel(self, now: float) -> None:
         if self._client is not None:
             super()._cancel(now)
-            self.set_running_or_notify_cancel()  # `concurrent.futures.wait` needs this
+            complete(self)  # `concurrent.futures.wait` needs this
 
     def cancel(self) -> bool:
         """Cancel the request. An update that was already sent may still be committed.
@@ -114,6 +193,7 @@ class ThreadSignal:
                 self._lock.release()
 
     async def wait(self, deadline: float = math.inf) -> bool:
+        check_interpreter()
         self._check_can_wait()
         return self._lock.acquire(timeout=min(max(deadline - time.monotonic(), 0), threading.TIMEOUT_MAX))
 
@@ -175,6 +255,9 @@ class IoThread(Driver):
     def now(self) -> float:
         return time.monotonic()
 
+    def check(self) -> None:
+        check_interpreter()
+
     def can_wait(self) -> bool:
         return threading.current_thread() is not self._thread
 
@@ -193,6 +276,7 @@ class IoThread(Driver):
 
     def call(self, command: Command) -> None:
         check_process(self._process_id, "client")
+        check_interpreter()
         if not self._closing:
             self._commands.append(command)
             if self._wake():
@@ -220,9 +304,8 @@ class IoThread(Driver):
             return  # after a fork, the thread is gone, and its sockets belong to the parent
         self._closing = True
         self._wake()
-        # While the interpreter shuts down, daemon threads are frozen, so joining the I/O thread would never return.
-        if self.can_wait() and not sys.is_finalizing():
-            self._thread.join()
+        if self.can_wait():
+            join(self._thread)
             LOG_QUEUE.flush()
 
     def _wake(self) -> bool:

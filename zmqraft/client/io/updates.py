@@ -32,7 +32,9 @@ class UpdateQueue(ABC):
         self._session = session
         self._count_max = min(count_max, UPDATES_MAX)
         self._updates: deque[Update] = deque()
-        self._is_scheduled = False
+        # One `_send` is scheduled while these are equal. A flag would have to be set before scheduling, and a signal
+        # handler that ran in between would wait for an update that nobody sends.
+        self._send_count, self._scheduled_at_count = 0, -1
 
     @abstractmethod
     def sink_for(self, updates: Sequence[Update]) -> BatchSink | None:
@@ -40,31 +42,25 @@ class UpdateQueue(ABC):
 
     def put(self, update: Update) -> None:
         """Queue an update. Thread-safe. Raises ClosedError."""
-        # The driver clears the flag and then drains the queue. Appending before testing the flag ensures that no update
-        # is missed.
+        # The driver counts and then drains the queue. Appending before reading the count ensures that no update is
+        # missed.
         self._updates.append(update)
-        if self._is_scheduled:
+        if self._scheduled_at_count == (count := self._send_count):
             if len(self._updates) == self._count_max:
                 self._driver.flush_early()
             return
-        self._is_scheduled = True
         try:
             self._driver.call_soon(self._send)
-        except ClosedError as error:
-            self._is_scheduled = False
+        except ClosedError:
             with contextlib.suppress(ValueError):
                 self._updates.remove(update)
-            # Other threads may have queued updates while the flag was set.
-            with contextlib.suppress(IndexError):
-                while True:
-                    if (sink := self.sink_for([self._updates.popleft()])) is not None:
-                        sink.set_exception(error)
             raise
+        self._scheduled_at_count = count
 
     # --- in the driver's thread -------------------------------------------------------------------------------------
 
     def _send(self, now: float) -> None:
-        self._is_scheduled = False
+        self._send_count += 1
         while self._updates:
             updates = self._take()
             if updates and (sink := self.sink_for(updates)) is not None:

@@ -60,29 +60,43 @@ class InFlightLimit:
     """Limits the number and total bytes of updates in flight. Waiters are admitted in FIFO order. Thread-safe.
 
     An oversized update is admitted when nothing else is in flight. Otherwise it would wait forever.
+
+    Callers and the driver keep separate totals, so that the driver needs no lock. A signal handler can interrupt a
+    caller that holds one, and then wait for the driver.
     """
 
     def __init__(self, driver: Driver, count_max: int, size_max: int) -> None:
-        #: Number of updates in flight.
-        self.count = 0
-        #: Total size of the updates in flight, in bytes.
-        self.size = 0
         self._driver = driver
         self._count_max = count_max
         self._size_max = size_max
         self._closed = False
+        # Callers append to it, and the driver removes from it.
         self._waiting: deque[_Waiter] = deque()
-        # Not a Condition: KeyboardInterrupt can occur between acquiring a Condition and entering the block.
-        self._lock = threading.Lock()
+        self._callers_lock = threading.RLock()
+        self._taken_count = self._taken_size = 0
+        self._released_count = self._released_size = 0
+
+    @property
+    def count(self) -> int:
+        """The number of updates in flight."""
+        return self._taken_count - self._released_count
+
+    @property
+    def size(self) -> int:
+        """The total size of the updates in flight, in bytes."""
+        return self._taken_size - self._released_size
 
     def take(self, size: int) -> bool:
         """Try to reserve capacity for an update of ``size`` bytes, and return whether it worked. Raises ClosedError."""
-        with self._lock:
-            self._check_open()
-            if (self._waiting or not self._has_capacity(size)) and self._driver.can_wait():
+        self._check_open()
+        if not self._driver.can_wait():
+            self._reserve(size)
+            return True
+        with self._callers_lock:
+            if self._waiting or not self._has_capacity(size):
                 return False
-            self.count += 1
-            self.size += size
+            self._taken_count += 1
+            self._taken_size += size
             return True
 
     async def acquire(self, size: int, deadline: float) -> None:
@@ -95,10 +109,9 @@ class InFlightLimit:
         if self.take(size):
             return
         waiter = _Waiter(self._driver, size)
-        with self._lock:
-            self._waiting.append(waiter)
-            self._admit()
         try:
+            self._waiting.append(waiter)
+            self._driver.call(lambda _: self._admit())
             while not waiter.is_admitted:
                 self._check_open()
                 if not await waiter.signal.wait(deadline) and not waiter.is_admitted:
@@ -106,45 +119,50 @@ class InFlightLimit:
                         f"the update was not sent: timed out with {self.count} updates ({self.size} bytes) in flight"
                     )
         except BaseException:
-            self._abandon(waiter)
+            self._driver.call_if_open(lambda _: self._abandon(waiter))
             raise
-
-    def release(self, size: int, count: int = 1) -> None:
-        """Release the capacity of ``count`` finished updates with a total of ``size`` bytes."""
-        with self._lock:
-            self.count -= count
-            self.size -= size
-            self._admit()
 
     def close(self) -> None:
         """Fail all waiters with ClosedError."""
-        with self._lock:
-            self._closed = True
-            for waiter in self._waiting:
-                waiter.signal.set()
+        self._closed = True
+        for waiter in self._waiting.copy():
+            waiter.signal.set()
 
     def _check_open(self) -> None:
         if self._closed:
             raise ClosedError("the client is closed")
 
     def _has_capacity(self, size: int) -> bool:
-        return self.count == 0 or (self.count < self._count_max and self.size + size <= self._size_max)
+        count = self._taken_count - self._released_count
+        return count == 0 or (
+            count < self._count_max and self._taken_size - self._released_size + size <= self._size_max
+        )
+
+    # --- in the driver's thread -------------------------------------------------------------------------------------
+
+    def release(self, size: int, count: int = 1) -> None:
+        """Release the capacity of ``count`` finished updates with a total of ``size`` bytes."""
+        self._released_count += count
+        self._released_size += size
+        self._admit()
+
+    def _reserve(self, size: int) -> None:
+        self._released_count -= 1
+        self._released_size -= size
 
     def _admit(self) -> None:
-        while self._waiting and self._has_capacity(self._waiting[0].size):
+        while self._waiting and not self._closed and self._has_capacity(self._waiting[0].size):
+            self._reserve(self._waiting[0].size)
             waiter = self._waiting.popleft()
-            self.count += 1
-            self.size += waiter.size
             waiter.is_admitted = True
             waiter.signal.set()
 
     def _abandon(self, waiter: _Waiter) -> None:
-        with self._lock:
-            if not waiter.is_admitted:
-                self._waiting.remove(waiter)
-                self._admit()
-                return
-        self.release(waiter.size)
+        if waiter.is_admitted:
+            self.release(waiter.size)
+        elif waiter in (waiting := self._waiting.copy()):  # Callers may append during a search.
+            del self._waiting[waiting.index(waiter)]
+            self._admit()
 
 
 class ItemQueue(Generic[_T]):

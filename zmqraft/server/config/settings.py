@@ -54,6 +54,11 @@ def _parse_web_url(url: str) -> tuple[str, str, int]:
     return proto.lower(), host, port
 
 
+def _absolute_path(value: object) -> str:
+    """Resolve a path against the working directory, which the application may change later."""
+    return str((value if isinstance(value, Path) else Path(text(value))).absolute())
+
+
 def _web_url(value: object) -> str:
     _parse_web_url(url := text(value))
     return url
@@ -139,7 +144,7 @@ class DataSettings(Section):
     """A peer's storage paths. Relative paths are resolved against `directory`.
 
     Attributes:
-        path: The data directory.
+        path: The data directory. It is made absolute at once, so later changes of the working directory are harmless.
         append_id_to_path: Whether to use a subdirectory of ``path`` named after the peer.
         raft: The file with the term, vote and configuration.
         log: The log directory.
@@ -151,7 +156,7 @@ class DataSettings(Section):
 
     _PREFIX = "data."
 
-    path: str | Path = field(metadata={"check": lambda value: value if isinstance(value, Path) else text(value)})
+    path: str | Path = field(metadata={"check": _absolute_path})
     append_id_to_path: bool = setting(False, flag)
     raft: str = setting("raft.pers", text)
     log: str = setting("log", text)
@@ -242,9 +247,9 @@ class WebMonitorBindSettings(Section):
     host: str | None = setting(None, text)
     port: int | None = setting(None, _port)
     proto: str | None = setting(None, choice(*_WEBMONITOR_PROTOCOLS))
-    ca: str | None = setting(None, text)
-    cert: str | None = setting(None, text)
-    key: str | None = setting(None, text)
+    ca: str | None = setting(None, _absolute_path)
+    cert: str | None = setting(None, _absolute_path)
+    key: str | None = setting(None, _absolute_path)
 
 
 @dataclass(frozen=True)

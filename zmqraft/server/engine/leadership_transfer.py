@@ -211,7 +211,8 @@ class TransferRequests:
     def __init__(self, raft: Raft, transfer: LeadershipTransfer) -> None:
         self._raft = raft
         self._transfer = transfer
-        self._lock = threading.Lock()
+        # Reentrant, because a signal handler may make a request.
+        self._lock = threading.RLock()
         self._is_closed = False
         self._queued: list[tuple[str | None, Future[None]]] = []
         self._in_flight: list[Future[None]] = []

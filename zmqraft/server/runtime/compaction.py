@@ -141,7 +141,8 @@ class Compactor:
         self._is_unsupported = False
         # The last rejection that was logged.
         self._last_logged = ""
-        self._lock = threading.Lock()
+        # Reentrant, because a signal handler may make a request.
+        self._lock = threading.RLock()
         self._requests: deque[_Job] = deque()
         self._closed = threading.Event()
 

@@ -24,7 +24,7 @@ import zmq
 
 from zmqraft.client.arguments import Bytes, deadline_after
 from zmqraft.client.clients import ZmqRaftClient
-from zmqraft.client.io.io_thread import check_process
+from zmqraft.client.io.io_thread import check_process, complete
 from zmqraft.client.session.requests import Request, RequestContext
 from zmqraft.errors import ClosedError, RequestTimeoutError, ResultForgottenError
 from zmqraft.protocol import EntryBatch
@@ -107,7 +107,7 @@ class LocalUpdates:
         self._closed = False
         self._reason: BaseException | None = None
         self._process_id = os.getpid()
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         self._updates: dict[bytes, list[_LocalUpdate]] = {}
         #: A heap of (index, tie breaker, future). Each future completes when its index is applied.
         self._waiters: list[tuple[int, int, Future[int]]] = []
@@ -132,7 +132,7 @@ class LocalUpdates:
 
     def wait_applied(self, index: int) -> Future[int]:
         """See `ZmqRaft.wait_applied`."""
-        check_process(self._process_id, "peer")
+        self._check_caller()
         future: Future[int] = Future()
         with self._lock:
             self._check_open()
@@ -197,7 +197,7 @@ class LocalUpdates:
         if client is not None:
             client.close()
         for future in futures:
-            _fail(future, self._closed_error())
+            complete(future, error=self._closed_error())
 
     def _known_peers(self) -> list[tuple[str, str]]:
         """Return the ``(id, url)`` pairs that a new client should query for the leader, in order."""
@@ -208,12 +208,20 @@ class LocalUpdates:
         return sorted(urls.items(), key=lambda peer: (peer[0] != self._settings.id, peer[0] not in members))
 
     def _open_client(self) -> InternalClient:
-        check_process(self._process_id, "peer")
+        self._check_caller()
         with self._lock:
             self._check_open()
             if self._client is None:
                 self._client = self._connect(self._known_peers())
             return self._client
+
+    def _check_caller(self) -> None:
+        check_process(self._process_id, "peer")
+        # The applier needs the lock, so the call could not finish before the handler returns.
+        if self._lock._is_owned():  # type: ignore[attr-defined]
+            raise RuntimeError(
+                "a signal handler has interrupted another call of this peer; make this call after the handler returns"
+            )
 
     def _check_open(self) -> None:
         if self._closed:
@@ -238,14 +246,14 @@ class LocalUpdates:
             self._wait_applied_until(index, deadline).add_done_callback(partial(self._finish, update, index))
         except Exception as error:
             self._discard(update)
-            _fail(update.future, self._closed_error() if self._closed else error)
+            complete(update.future, error=self._closed_error() if self._closed else error)
 
     def _on_read_index(self, future: Future[int], deadline: float, read_future: Future[int]) -> None:
         try:
             index = read_future.result()
             self._wait_applied_until(index, deadline).add_done_callback(partial(_copy, future, index))
         except Exception as error:
-            _fail(future, self._closed_error() if self._closed else error)
+            complete(future, error=self._closed_error() if self._closed else error)
 
     def _wait_applied_until(self, index: int, deadline: float) -> Future[int]:
         """Like `wait_applied`, but cancel the future at the deadline."""
@@ -276,16 +284,16 @@ class LocalUpdates:
             while self._waiters and self._waiters[0][0] <= self.last_applied:
                 due.append(heapq.heappop(self._waiters)[2])
         for future in due:
-            _resolve(future, self.last_applied)
+            complete(future, self.last_applied)
 
     def _finish(self, update: _LocalUpdate, index: int, applied: Future[int]) -> None:
         self._discard(update)
         if applied.cancelled() or applied.exception() is not None:
             _copy(update.future, index, applied)
         elif update.is_applied:
-            _resolve(update.future, update.result)
+            complete(update.future, update.result)
         else:
-            _fail(update.future, ResultForgottenError(index))
+            complete(update.future, error=ResultForgottenError(index))
 
 
 def _deadline(timeout: float | None) -> float:
@@ -295,18 +303,10 @@ def _deadline(timeout: float | None) -> float:
 def _copy(future: Future[Any], index: int, applied: Future[int]) -> None:
     """Pass on the outcome of waiting for an entry."""
     if applied.cancelled():
-        _fail(future, RequestTimeoutError(f"entry {index} is committed, but this peer did not apply it in time"))
+        complete(
+            future, error=RequestTimeoutError(f"entry {index} is committed, but this peer did not apply it in time")
+        )
     elif (error := applied.exception()) is not None:
-        _fail(future, error)
+        complete(future, error=error)
     else:
-        _resolve(future, applied.result())
-
-
-def _resolve(future: Future[Any], result: Any) -> None:
-    if not future.done() and future.set_running_or_notify_cancel():
-        future.set_result(result)
-
-
-def _fail(future: Future[Any], error: BaseException) -> None:
-    if not future.done() and future.set_running_or_notify_cancel():
-        future.set_exception(error)
+        complete(future, applied.result())

@@ -22,7 +22,7 @@ from zmqraft._accel import EXTENSIONS, EXTENSIONS_DISABLED, PURE_REASON, env_fla
 from zmqraft._logging import LOG_QUEUE, get_logger
 from zmqraft.api import LogBase, PersistenceBase, ReadyEmitter, StateMachineBase
 from zmqraft.client.arguments import Bytes, check_integer
-from zmqraft.client.io.io_thread import check_native_threads
+from zmqraft.client.io.io_thread import check_interpreter, check_native_threads, join
 from zmqraft.constants import PEER_STATUS, REQUEST_BROADCAST_URL, VERSION
 from zmqraft.errors import ClosedError, PeerFailedError, RemoteProtocolError, ZmqRaftError
 from zmqraft.protocol import EntryBatch, Protocols
@@ -193,7 +193,8 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
         self._random = random or Random()
         self._platform: _RealPlatform | None = None
         self._resources = contextlib.ExitStack()
-        self._lifecycle = threading.Lock()
+        # Reentrant, because a signal handler may close the peer.
+        self._lifecycle = threading.RLock()
         self._thread: threading.Thread | None = None
         self._is_closing = False
         self._stopped = threading.Event()
@@ -270,6 +271,7 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
         """Stop the peer, and wait until its sockets and files are closed. Idempotent.
 
         In one of the peer's own threads, as in a callback, this returns immediately and the peer stops soon after.
+        In a signal handler, it waits for at most 3 seconds.
         """
         with self._lifecycle:
             is_first, self._is_closing = not self._is_closing, True
@@ -281,7 +283,7 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
         elif thread is None:
             self._stopped.wait()
         elif thread is not threading.current_thread() and not (platform is not None and platform.in_helper_thread()):
-            thread.join()
+            join(thread)
 
     def wait_closed(self, timeout: float | None = None) -> bool:
         """Wait until the peer has stopped.
@@ -423,6 +425,7 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
             A future for the fields described in docs/monitoring.md, "Status". It stays pending while the peer is
             stalled, for example in a sync, and fails with `ClosedError` if the peer stops.
         """
+        check_interpreter()
         future: Future[dict[str, Any]] = Future()
         future.set_running_or_notify_cancel()
 
@@ -447,6 +450,7 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
 
     def _started(self) -> Host:
         """Return the host. Raise ClosedError before `start`, because a request would never complete."""
+        check_interpreter()
         if self._thread is None and not self._stopped.is_set():
             raise ClosedError("the peer is not started: use it in a `with` block, or call `start`")
         return self._host

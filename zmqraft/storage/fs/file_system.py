@@ -14,6 +14,7 @@ import stat
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
+from pathlib import Path, PurePath
 from typing import Final
 
 from zmqraft.protocol.connections import check_platform, with_descriptor
@@ -33,6 +34,10 @@ class FileSystem(ABC):
     Handles are integers and paths are strings. Methods raise `OSError` like the corresponding system calls. Reads and
     writes are never short: `pwrite` writes everything, and `pread` returns less only at the end of the file.
     """
+
+    def absolute(self, path: str | PurePath) -> str:
+        """Return a path that names the same file even after the working directory has changed."""
+        return str(PurePath(path))
 
     @abstractmethod
     def open(self, path: str, *, write: bool = False, create: bool = False, truncate: bool = False) -> int:
@@ -214,6 +219,9 @@ class OsFileSystem(FileSystem):
     def __init__(self) -> None:
         # The handles of the directories that this process has locked.
         self._locks: set[int] = set()
+
+    def absolute(self, path: str | PurePath) -> str:
+        return str(Path(path).absolute())
 
     def open(self, path: str, *, write: bool = False, create: bool = False, truncate: bool = False) -> int:
         flags = os.O_RDWR if write else os.O_RDONLY

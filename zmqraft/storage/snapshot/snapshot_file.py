@@ -83,7 +83,7 @@ class SnapshotFile(SnapshotBase):
 
     def __init__(self, fs: FileSystem, path: str) -> None:
         self._fs = fs
-        self.path = path
+        self.path = fs.absolute(path)
         self._handle: int | None = fs.open(path)
         self._closer = weakref.finalize(self, fs.close, self._handle)
         self._closer.atexit = False
@@ -341,7 +341,7 @@ class SnapshotWriter(FailStop):
         kept_max: int = ROTATED_FILES_MAX,
         sync_size: int = _SYNC_SIZE,
     ) -> None:
-        self._path = str(path)
+        self._path = fs.absolute(path)
         self._temporary_path = self._path + TEMPORARY_SUFFIX
         super().__init__(f"the snapshot {self._temporary_path}")
         if not (0 <= index <= INTEGER_MAX and 0 <= term <= INTEGER_MAX):
