@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from random import SystemRandom
 from typing import Any, Final, Self, TypeVar
 
 from zmqraft._logging import get_logger
@@ -15,7 +16,7 @@ logger = get_logger(__name__)
 
 _T = TypeVar("_T")
 
-#: The longest time between two cancellations of a block, as a fraction of the ttl, and the shortest, in seconds.
+#: The time between two cancellations of a block, before jitter: as a fraction of the ttl, and its minimum in seconds.
 _CLEANUP_FRACTION: Final = 0.1
 _CLEANUP_MIN: Final = 0.1
 #: The number of cancellations after which a block that is still running is reported.
@@ -55,7 +56,9 @@ class Lease(LeaseBase):
             if self._cancellations == _CANCELLATIONS_REPORTED:
                 logger.error("the block is still running, although it was cancelled: %r; %s", task, keeper.loss())
             # Leave time to clean up, but try again before anyone else can get the lock.
-            await asyncio.sleep(max(min(_CLEANUP_FRACTION * keeper.terms.ttl, keeper.expires_in / 2), _CLEANUP_MIN))
+            seconds = max(min(_CLEANUP_FRACTION * keeper.terms.ttl, keeper.expires_in / 2), _CLEANUP_MIN)
+            # Without jitter, a periodic block can be at the same point each time, and swallow every cancellation.
+            await asyncio.sleep(seconds * SystemRandom().uniform(1, 1.5))
 
 
 class Lock(LockBase, Lease):
