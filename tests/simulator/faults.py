@@ -567,11 +567,14 @@ class Faults:
         peers = list(self._cluster.peers.values())
         disks = [peer.disk for peer in random.sample(peers, random.randint(1, len(peers)))]
 
+        # With some spare space, a leader still accepts deletes, and peers compact their logs.
+        low_size = random.choice((0, 32 << 20))
+
         def set_free_size(size: int) -> None:
             for disk in disks:
                 disk.free_size = size
 
-        self._sustain(fault, lambda: set_free_size(0), lambda: set_free_size(DISK_SIZE))
+        self._sustain(fault, lambda: set_free_size(low_size), lambda: set_free_size(DISK_SIZE))
 
     def _zmq_raft_crash(self, fault: Fault, random: Random) -> None:
         """Leave a peer's files as if zmq-raft had crashed during an append."""

@@ -348,11 +348,14 @@ class LogBase(ABC):
             StorageFailedError: A write failed. Every later write fails too.
         """
 
-    def shortage(self) -> str | None:
+    def shortage(self, snapshot_size: int = 0) -> str | None:
         """Check for low disk space. The peer calls this several times per second.
 
         While space is low, a leader rejects updates. A follower must still store what its leader sends, so `append`
         must keep working.
+
+        Args:
+            snapshot_size: The bytes that must stay free for the next snapshot.
 
         Returns:
             A description for operators and clients, or None if there is enough free space.
@@ -361,6 +364,14 @@ class LogBase(ABC):
             StorageError: The log is no longer usable.
         """
         return None
+
+    def spare_size(self) -> float:
+        """Return the bytes that deletes and snapshots may still use during a `shortage`, in order to end it.
+
+        Raises:
+            StorageError: The log is no longer usable.
+        """
+        return 0
 
     @property
     def needs_preallocation(self) -> bool:

@@ -137,7 +137,9 @@ def _run_until_stopped(supervisor: _Supervisor, settings: Settings) -> int:
         if error is None or supervisor.is_stopping:
             return 0 if error is None else 1
         if is_disk_full(error):
-            logger.error("%s: a disk is full (%s); restarting once space is available", settings.id, error)
+            logger.error(
+                "%s: a disk is full or out of inodes (%s); restarting once space is available", settings.id, error
+            )
             if not supervisor.wait_for_space():
                 return 0
             logger.warning("%s: disk space is available again; restarting", settings.id)
@@ -216,7 +218,8 @@ class _Supervisor:
         disks = [DiskSpace(OS_FILE_SYSTEM, directory) for directory in sorted(directories)]
         while not self.is_stopping:
             with contextlib.suppress(OSError):
-                if not any(disk.shortage() for disk in disks):
+                # A peer that is still low on space must run, so that it can delete data.
+                if all(disk.spare_size() for disk in disks):
                     return True
             self._wait()
         return False

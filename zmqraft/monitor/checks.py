@@ -550,7 +550,13 @@ def _disks(cluster: Cluster) -> Iterator[Finding]:
                 f"The disk of {peer.id} is nearly full{cluster.quote(peer.status['diskShortage'])}."
                 if peer in low_on_space
                 else f"The disk of {peer.id} is filling up: {free / 1e6:,.0f} MB are free.",
-                "Free up disk space, enable snapshots (data.compact.afterEntries), or use a larger disk.",
+                "Enlarge the disk, delete unrelated files, or "
+                + (
+                    "delete data with commands, which the cluster still accepts."
+                    if peer.id in cluster.objects
+                    else "enable snapshots (data.compact.afterEntries)."
+                )
+                + " Never delete log or snapshot files.",
                 blocks_writes=peer in low_on_space and len(with_space) < cluster.quorum <= len(cluster.up),
             )
         if sync is not None and sync > _SYNC_SECONDS_MAX:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import resource
 import signal
 import socket
@@ -11,19 +12,20 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_ports, run_command, write_config
 from support.local_cluster import wait_for
 from support.process import Process, running_peer
-from zmqraft.cli.run import _watchdog, run_peer
+from zmqraft.cli.run import _Supervisor, _watchdog, run_peer
 from zmqraft.client import ZmqRaftClient
 from zmqraft.errors import CorruptionError
 from zmqraft.server import build_peer
 from zmqraft.server.config.loading import load_settings
 from zmqraft.server.config.settings import DataSettings, PeerAddress, Settings
-from zmqraft.storage import FileLog
+from zmqraft.storage import OS_FILE_SYSTEM, DiskSpace, FileLog
 
 
 @pytest.fixture
@@ -125,6 +127,19 @@ def test_write_failure_exits_1(one: Path, tmp_path: Path) -> None:
     assert "File too large" in line
     with build_peer(settings), ZmqRaftClient(url, timeout=WAIT_TIMEOUT_S) as client:
         assert [entry.data for entry in client.request_entries() if entry.is_state] == [b"fits"]
+
+
+def test_waits_for_free_inodes(one: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Free bytes alone would restart the peer in a loop."""
+    disk = mock.Mock(f_bavail=10**6, f_blocks=10**6, f_frsize=4096, f_files=200, f_favail=0)
+    monkeypatch.setattr(os, "statvfs", lambda _: disk)
+    assert "0 inodes are free" in (DiskSpace(OS_FILE_SYSTEM, "/data").shortage() or "")
+    supervisor = mock.Mock(is_stopping=False, _settings=load_settings(one, id="a"))
+    supervisor._wait.side_effect = lambda: disk.configure_mock(f_favail=100)
+    assert _Supervisor.wait_for_space(supervisor)
+    assert supervisor._wait.call_count == 1
+    disk.configure_mock(f_files=0, f_favail=0)  # A file system without a limit.
+    assert DiskSpace(OS_FILE_SYSTEM, "/data").shortage() is None
 
 
 ONE = [{"id": "a", "url": "tcp://127.0.0.1:1"}]

@@ -5,15 +5,18 @@ from __future__ import annotations
 import contextlib
 import shutil
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from support.command import WAIT_TIMEOUT_S, run_command
+from support.command import WAIT_TIMEOUT_S, free_url, run_command
 from support.local_cluster import wait_for
 from support.loop_file_system import mounted
 from support.process_cluster import ProcessCluster, Writer
+from zmqraft import KeyValue, Peer
 from zmqraft.client import ZmqRaftClient
 from zmqraft.errors import DiskFullError
+from zmqraft.storage import OsFileSystem
 
 
 def small_disk(directory: Path) -> contextlib.AbstractContextManager[Path]:
@@ -88,3 +91,37 @@ def test_cluster_stays_available_with_one_full_disk(tmp_path: Path) -> None:
         last = cluster.client().request_update(None, b"after")
         assert full.poll() is None
         cluster.check_logs(last, writer.acknowledged)
+
+
+@pytest.mark.slow
+def test_deleting_data_frees_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Deleting a part is enough, also after a restart. The disk is simulated, so that this needs no root."""
+    disk_size, urls, value = 160 << 20, {"a": free_url()}, bytes(100_000)
+
+    def free_space(*_: object) -> tuple[int, int]:
+        used = 0
+        for path in tmp_path.rglob("*"):
+            with contextlib.suppress(FileNotFoundError):
+                used += path.stat().st_size
+        return max(disk_size - used, 0), disk_size
+
+    def is_accepted(command: Any, *args: Any) -> bool:
+        try:
+            peer.apply(command, *args)
+        except DiskFullError:
+            return False
+        return True
+
+    monkeypatch.setattr(OsFileSystem, "free_space", free_space)
+    with Peer("a", urls, store := KeyValue(), data_dir=tmp_path, secret="s", timeout=WAIT_TIMEOUT_S) as peer:
+        for number in range(300):
+            peer.apply(store.put, f"{number % 3}/{number}", value)
+    # Whatever the files take by now, the rest has no room for both the reserve and a snapshot.
+    disk_size = (disk_size - free_space()[0] + 25_000_000) * 8 // 7
+    with Peer("a", urls, store := KeyValue(), data_dir=tmp_path, secret="s", timeout=WAIT_TIMEOUT_S) as peer:
+        wait_for(lambda: not is_accepted(store.put, "new", 1), "a refused write")
+        with peer.lock("cleanup"):
+            wait_for(lambda: is_accepted(store.delete_prefix, "0/"), "an accepted delete")
+        wait_for(lambda: is_accepted(store.put, "new", 2), "an accepted write")
+        assert (store.get("0/0"), store.get("1/1")) == (None, value)
+        wait_for(lambda: any(15e6 < path.stat().st_size < 25e6 for path in tmp_path.rglob("snap")), "a compaction")

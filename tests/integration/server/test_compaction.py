@@ -557,7 +557,7 @@ def test_leader_snapshot_overtakes_compaction() -> None:
         cluster.commit(b"%d" % number)
     peer = cluster.peers["1"]
     log, host = peer.log, ManualHost()
-    compactor = Compactor(peer.running, host, None, lambda: False, lambda index: None)
+    compactor = Compactor(peer.running, host, None, lambda: False, lambda index: None, lambda: 0)
     host.index = 5
     future = compactor.request(force=True, install=False)
     compactor.tick(0.0)

@@ -12,7 +12,7 @@ from zmqraft.protocol import Protocols
 
 def set_free_space(peers: Iterable[Peer], *, available: bool) -> None:
     for peer in peers:
-        peer.log.shortage = lambda: None if available else "1 KiB is free"  # type: ignore[method-assign]
+        peer.log.shortage = lambda _: None if available else "1 KiB is free"  # type: ignore[method-assign]
 
 
 def refusal(cluster: VirtualCluster, request_id: bytes) -> str | None:

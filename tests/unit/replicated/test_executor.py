@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from support.executors import WRITER, Leader
-from zmqraft import Replicated, command, query
-from zmqraft.errors import AccessDeniedError, CommandError, IdempotencyKeyError
+from zmqraft import KeyValue, Replicated, command, query
+from zmqraft.errors import AccessDeniedError, CommandError, DiskFullError, IdempotencyKeyError
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated import ObjectLimits, Queue, Table, Timer
 from zmqraft.replicated.node import sessions
@@ -47,6 +47,11 @@ class Account(Replicated):
             raise ValueError("overdrawn")
         self.balance += amount
         return self.balance
+
+    @command
+    def repeat(self, delay: float) -> None:
+        self.fired.append(0)
+        self.call_later(delay, self.repeat, delay)
 
     @command
     def dump(self, size: int) -> bytes:
@@ -488,3 +493,22 @@ def test_object_that_outlives_its_query_is_read_only() -> None:
 
 def test_abort_in_series_of_queries_affects_only_running_one() -> None:
     assert query_series("1", "2", "3", is_aborted=True) == [1, 2, CommandError]
+
+
+def test_state_only_shrinks_while_disk_is_nearly_full() -> None:
+    leader = Leader([store := KeyValue(), account := Account()])
+    for key, ttl in [("deleted", None), ("expired", 5), ("kept", None)]:
+        leader.apply(store.put, key, 1, ttl=ttl)
+    leader.apply(account.repeat, 5)
+    leader.executor.shortage = lambda: "1 KiB is free"
+    for key in ("new", "kept"):
+        with pytest.raises(DiskFullError, match="only commands that delete data are accepted: 1 KiB is free"):
+            leader.apply(store.put, key, 2)
+        leader.pass_time(1)
+    leader.apply(store.delete, "deleted")
+    leader.pass_time(4)
+    assert [store.get(key) for key in ("deleted", "expired", "kept", "new")] == [None, None, 1, None]
+    assert len(account.fired) == 1
+    leader.executor.shortage = lambda: None
+    leader.pass_time(1)
+    assert len(account.fired) == 2

@@ -30,6 +30,7 @@ class Harness:
         self.start_worker.return_value.wakeup = Wakeup()
         self.engine = self.peer.engine
         self.engine.raft.configuration.urls, self.engine.dropped = ["a"], Counter()
+        self.engine.clients.rejection_reason = None
         self.engine.log.term_at.return_value, self.engine.log.read.return_value = TERM, EntryBatch.from_entries([ENTRY])
         self.replica = Mock(state=State(Position(inline.store.origin, TERM, 1), inline.store))
         self.leader = Leader(inline.services, self.peer, self.start_worker, self.replica)

@@ -128,6 +128,14 @@ def test_free_space_threshold_has_hysteresis() -> None:
     assert results[2] == "80,896 KiB are free at /data, and 81,920 KiB are needed to accept writes"
 
 
+def test_shortage_leaves_spare_space_for_deletes_and_a_snapshot() -> None:
+    disk = SimulatedDisk()
+    space, disk.free_size = DiskSpace(disk, "/data"), 100 << 20
+    assert space.shortage(36 << 20) is None
+    assert "including 37,888 KiB for a snapshot" in (space.shortage(37 << 20) or "")
+    assert space.spare_size() == 84 << 20
+
+
 def test_is_disk_full() -> None:
     full, broken, wrapped = OSError(errno.ENOSPC, "full"), OSError(errno.EIO, "broken"), StorageError("cannot append")
     wrapped.__cause__ = full

@@ -3,6 +3,8 @@
 It works on *speculative* state, which is ahead of the log. Each round ends with a `Proposal`: one entry, and the
 responses that may be sent once that entry is committed. Even an error or an unchanged result waits for the commit,
 because it may rest on speculative state. If the log refuses a proposal, the leader discards the whole executor.
+
+While the cluster is low on disk space, only transactions that shrink the state are kept, and those of locks and leases.
 """
 
 from __future__ import annotations
@@ -18,7 +20,15 @@ from random import Random
 from typing import Any, Final, NamedTuple
 
 from zmqraft._logging import get_logger
-from zmqraft.errors import AccessDeniedError, CommandError, DecodeError, IdempotencyKeyError, SchemaError, shown
+from zmqraft.errors import (
+    AccessDeniedError,
+    CommandError,
+    DecodeError,
+    DiskFullError,
+    IdempotencyKeyError,
+    SchemaError,
+    shown,
+)
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated.node import manifests, migration, sessions
 from zmqraft.replicated.node.clock import UPTIME_STEP_MAX, LeaderClock
@@ -43,7 +53,8 @@ from zmqraft.replicated.store import entries, gaps, timers
 from zmqraft.replicated.store.catalog import Catalog, Target
 from zmqraft.replicated.store.codec import Versioning
 from zmqraft.replicated.store.kernel import pack_tuple
-from zmqraft.replicated.store.records import EMPTY, Space, Store, WriteSet
+from zmqraft.replicated.store.locks import LOCKS
+from zmqraft.replicated.store.records import EMPTY, Space, Store, WriteSet, within
 from zmqraft.replicated.store.schema import SCHEMAS, Age, Definition, age_of, read_schema
 from zmqraft.replicated.store.transaction import Context, Transaction
 from zmqraft.server.config.settings import ObjectLimits
@@ -70,6 +81,8 @@ _REPLAN_INTERVAL: Final = 0.25
 #: After a timer times out, other timers of that command get a short timeout for this multiple of the full one.
 #: Otherwise, a dozen endless timers would leave no time for anything else.
 _SUSPICION_FACTOR: Final = 10
+#: Seconds between rounds after a refusal for lack of disk space. Each takes an entry, and callers may retry at once.
+_SHORTAGE_PAUSE: Final = 0.02
 _ENTRY_ID_SIZE: Final = 8
 #: The caller of timers and migrations.
 _CLUSTER: Final = Caller("", "", KeyRole.PEER)
@@ -166,6 +179,8 @@ class Executor:
         self.inbox: deque[Request] = deque()
         #: Adds further requests to the inbox, and returns whether there were any. Called in the worker's thread.
         self.refill: Callable[[], bool] = bool
+        #: Returns why the state must not grow, or None. Called in the worker's thread.
+        self.shortage: Callable[[], str | None] = lambda: None
         #: The ids of the members.
         self.members: Sequence[str] = (services.peer_id,)
         #: The total `Proposal.cost` of the committed proposals.
@@ -204,7 +219,7 @@ class Executor:
         self._reported_timers: set[tuple[str, str]] = set()
         # By command: until when its timers get a short time limit.
         self._suspect_until: dict[str, float] = {}
-        self._sweep_at = self._tick_at = -math.inf
+        self._sweep_at = self._tick_at = self._resume_at = -math.inf
         # When `_maintain` is due, by each clock. This holds for as long as the spaces of `_SCHEDULES` are these.
         self._due_at = self._due_time_us = self._due_uptime_us = -math.inf
         self._schedules: list[Space | None] = []
@@ -236,6 +251,9 @@ class Executor:
                 yield math.inf
                 continue
             self.is_paused = False
+            if now < self._resume_at:
+                yield self._resume_at
+                continue
             yield from self._round(now)
             if not self.inbox and not self._migrations:
                 yield self._idle_until(now)
@@ -313,6 +331,11 @@ class Executor:
             self._records.append(record)
             self._size += len(record)
 
+    def _exceeds_space(self, name: str, writes: WriteSet) -> bool:
+        """Return whether a transaction must be discarded during a `shortage`."""
+        growth = Store(writes.spaces).size - Store(self._spaces).size
+        return bool(writes.writes) and growth >= 0 and not within(name, LOCKS)
+
     def _keep(self, writes: WriteSet, caller: str = "", name: str = "") -> None:
         """Commit the library's own writes."""
         if writes.writes:
@@ -336,6 +359,8 @@ class Executor:
             self._announce(operation.member_id, operation.manifest)
             # The member reports ready after the response, and its application may then expect the upgraded data.
             yield from self._migrate()
+            if self._migrations and (shortage := self.shortage()) is not None:
+                return Status.REFUSED, refusal(DiskFullError(f"the leader cannot migrate the data: {shortage}"))
             return Status.OK, None
         if not isinstance(operation, Commands):
             session_id = self._services.random.randbytes(SESSION_ID_SIZE)
@@ -371,10 +396,15 @@ class Executor:
                     new = [first]
                 else:
                     # Further calls with the same idempotency key are retries.
-                    series = Series(name, services.catalog.commands[name], calls if key is None else calls[:1])
+                    is_single = (shortage := self.shortage()) is not None or key is not None
+                    series = Series(name, services.catalog.commands[name], calls[:1] if is_single else calls)
                     limits = deadline, capacity - self._size
                     new, record, last = yield from services.invoker.transact_series(series, first, *limits)
-                    if last is not None:
+                    if last is not None and shortage is not None and self._exceeds_space(name, last):
+                        reason = f"{name} changed nothing, because only commands that delete data are accepted"
+                        new = [refusal(DiskFullError(f"{reason}: {shortage}"))]
+                        self._resume_at = services.now() + _SHORTAGE_PAUSE
+                    elif last is not None:
                         self._commit(last, record)
                         if key is not None:
                             self._remember(key, name, new[0])
@@ -484,7 +514,9 @@ class Executor:
                 missing.add(name)
             if name not in missing:
                 count += 1
-                yield from self._run_timer(item.timer_id, timer)
+                if not (yield from self._run_timer(item.timer_id, timer)):
+                    scheduler.pause(queue, "", now())
+                    return
             elif not timer.is_waiting:
                 reason = f"the code of the leader has no command {shown(name)}"
                 self._keep_waiting(item.timer_id, name, reason, reason)
@@ -492,20 +524,23 @@ class Executor:
             if count >= share * _CHUNK or self._size >= capacity or now() >= deadline:
                 return
 
-    def _run_timer(self, timer_id: int, timer: timers.TimerRecord) -> Steps[None]:
+    def _run_timer(self, timer_id: int, timer: timers.TimerRecord) -> Steps[bool]:
+        """Try a timer. Return False if it must wait for disk space."""
         services, name = self._services, timer.name
         target, is_suspect = services.catalog.commands[name], services.now() < self._suspect_until.get(name, -math.inf)
         transaction = self._begin(target.definition, _CLUSTER, target.definition.versioning(self._spaces))
         args = (timer_id, target, timer.arguments)
         outcome = yield from services.invoker.transact(name, transaction, _fire, args, is_suspect=is_suspect)
         if outcome.error is None:
+            if self.shortage() is not None and self._exceeds_space(name, transaction):
+                return False
             self._commit(transaction, outcome.record)
-            return
+            return True
         if outcome.is_aborted and not is_suspect:
             self._suspect_until[name] = services.now() + _SUSPICION_FACTOR * services.limits.command_timeout
         if outcome.is_mismatch:
             self._keep_waiting(timer_id, timer.name, outcome.error, outcome.summary)
-            return
+            return True
         writes = WriteSet(self._spaces)
         # With the full timeout, a timer that was aborted early might succeed.
         if timer.attempts + 1 < timers.ATTEMPTS_MAX * (2 if is_suspect and outcome.is_aborted else 1):
@@ -518,6 +553,7 @@ class Executor:
                 message = "%s: evicted the failed timer %d for %s, because the list of failed timers is full: %s"
                 logger.warning(message, self._services.peer_id, evicted_id, each.name, each.error)
         self._keep(writes)
+        return True
 
     def _keep_waiting(self, timer_id: int, name: str, error: str, summary: str) -> None:
         writes = WriteSet(self._spaces)
@@ -545,6 +581,9 @@ class Executor:
             self._plan([name for name in definitions if name not in self._migrations], members)
         elif services.now() >= self._replan_at:
             self._plan(self._waiting_upgrades(), members)
+        if self._migrations and self.shortage() is not None:
+            self._resume_at = services.now() + _SHORTAGE_PAUSE
+            return
         for name, (steps, step) in sorted(self._migrations.items()):
             versioning = replace(definitions[name].versioning(self._spaces), is_upgrade=step.is_upgrade)
             transaction = self._begin(definitions[name], _CLUSTER, versioning)

@@ -338,6 +338,7 @@ class Leader:
             self._services, self.term, store, self._clock, lambda each: self._propose(generation, executor, each)
         )
         executor.members, executor.refill = self._members, partial(self._refill, generation, executor.inbox)
+        executor.shortage = partial(getattr, self._engine.clients, "rejection_reason")
         executor.inbox.extend(requests)
         worker = self._start_worker("commands", executor.steps())
         self._executor, self._commands.executor, self._restart_at = (executor, worker), worker.wakeup, math.inf

@@ -58,6 +58,8 @@ _MISSED_SIZE_MAX: Final = 64 * 1024
 _RESTORE_INTERVAL: Final = 0.05
 #: The number of retrying, of waiting and of failed timers that the status describes.
 _TIMER_ERRORS_SHOWN: Final = 5
+#: The approximate bytes that a snapshot adds to each record, for its framing and its place in the insertion order.
+_RECORD_OVERHEAD: Final = 32
 
 
 class Route(NamedTuple):
@@ -214,6 +216,10 @@ class Member(HostedMachine):
 
     def wants_snapshot(self) -> bool:
         return self._can_snapshot and self._history.wants_snapshot(self.replica.state, self._peer.wall_seconds())
+
+    def snapshot_size(self) -> int:
+        spaces = self.replica.state.store.spaces.values()
+        return sum(space.size + space.length * _RECORD_OVERHEAD for space in spaces) if self._can_snapshot else 0
 
     def retention_reason(self, index: int) -> str | None:
         position, store = self.replica.state

@@ -39,6 +39,8 @@ class DiskMonitor:
         self._grace_period = settings.election_timeout_max
         #: A description of this peer's lack of space, or None if it has enough.
         self.shortage: str | None = None
+        #: The bytes that deletes and snapshots may still use during a shortage. Otherwise infinity.
+        self.spare_size = math.inf
         self._check_at = -math.inf
         # The notice expiry time of each other peer that is low on space.
         self._low_until: dict[str, float] = {}
@@ -55,12 +57,13 @@ class DiskMonitor:
             self._notice_at = now
             self._grace_period_end = now + self._grace_period
 
-    def check(self, now: float) -> None:
+    def check(self, now: float, snapshot_size: int) -> None:
         """Check the disk, unless that was done just now. Raise StorageError if it fails."""
         self._low_peers(now)
         if now >= self._check_at:
             self._check_at = now + _CHECK_INTERVAL
-            self._set_shortage(self._log.shortage())
+            self._set_shortage(self._log.shortage(snapshot_size))
+            self.spare_size = math.inf if self.shortage is None else self._log.spare_size()
 
     def _set_shortage(self, shortage: str | None) -> None:
         if shortage is not None and self.shortage is None:

@@ -367,7 +367,7 @@ class Engine:
 
         Returns:
             False if one was refused, which ends the executor's generation: this peer is not the leader of the queue's
-            term, is transferring leadership, is low on disk space (see `append_refusal`), or has too much uncommitted
+            term, is transferring leadership, is out of disk space (see `append_refusal`), or has too much uncommitted
             data.
 
         Raises:
@@ -389,8 +389,11 @@ class Engine:
 
     @property
     def append_refusal(self) -> str | None:
-        """The explanation for clients while this leader refuses entries for lack of disk space, or None."""
-        return self.clients.rejection_reason
+        """The explanation for clients while this leader has no disk space even for deletes, or None.
+
+        Until then, the executor decides what is worth the remaining space; see `ClientRequests.rejection_reason`.
+        """
+        return self.clients.append_refusal
 
     def begin_read(self, callback: ReadCallback) -> None:
         """Begin a linearizable read for the state machine (ReadIndex; thesis §6.4).
@@ -617,9 +620,14 @@ class Engine:
         self._after_step()
         self._disk.tick(now)
 
-    def check_disk(self, now: float) -> None:
-        """Check the free disk space. Call this regularly."""
-        self._disk.check(now)
+    def check_disk(self, now: float, snapshot_size: int = 0) -> None:
+        """Check the free disk space, with ``snapshot_size`` bytes for the next snapshot. Call this regularly."""
+        self._disk.check(now, snapshot_size)
+
+    @property
+    def spare_size(self) -> float:
+        """The bytes that may still be written in order to free disk space, or infinity if there is no shortage."""
+        return self._disk.spare_size
 
     def _handle_low_disk(self, now: float) -> None:
         """Transfer leadership to a peer with free disk space, or reject updates if there is none."""
@@ -628,6 +636,7 @@ class Engine:
         if (reason is None) != (self.clients.rejection_reason is None):
             logger.warning("%s: %s", self.settings.id, reason or "accepting updates again")
         self.clients.rejection_reason = reason
+        self.clients.append_refusal = None if self._disk.spare_size else reason
 
     def _handle_clock_jump(self, now: float) -> None:
         """Accept a persistent jump of the wall clock. A leader also transfers leadership, as its clock is suspect."""

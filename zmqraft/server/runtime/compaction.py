@@ -11,6 +11,9 @@ The peer keeps serving clients during all steps:
 4. The snapshot is renamed into place in the background, and then the first index of the log advances.
 5. Obsolete files are deleted in the background, according to the retention settings.
 
+Deleting data frees disk space only through a compaction. So writes must leave room for a snapshot, and a peer that is
+low on space gives up its retained history, and takes a snapshot as soon as that frees some.
+
 One compaction runs at a time. Failing to write a snapshot is not fatal. A failure in step 4 or 5 stops the peer,
 because the state of the disk is then unknown.
 """
@@ -43,6 +46,8 @@ logger = get_logger(__name__)
 _CHECK_INTERVAL = 1.0
 #: Seconds before an automatic snapshot is retried after a failure.
 _RETRY_DELAY = 60.0
+#: The bytes that a snapshot must free to be taken early, while the disk is nearly full.
+_GAIN_MIN = 1 << 20
 #: The size of each write to a snapshot, in bytes.
 _CHUNK_SIZE = 1 << 18
 #: Minimum seconds of snapshot writing between pauses.
@@ -109,7 +114,7 @@ class Compactor:
     """Runs the compactions of one peer. Create it before the engine's first iteration.
 
     Only `request` and `close` may be called from other threads. ``deferred`` is a snapshot from before the restart that
-    has not replaced its entries yet. The last two arguments are those methods of `HostedMachine`.
+    has not replaced its entries yet. The last three arguments are those methods of `HostedMachine`.
     """
 
     def __init__(
@@ -119,12 +124,18 @@ class Compactor:
         deferred: SnapshotBase | None,
         wants_snapshot: Callable[[], bool],
         retention_reason: Callable[[int], str | None],
+        snapshot_size: Callable[[], int],
     ) -> None:
         settings = engine.settings
         self._id = settings.id
         self._host = host
         self._wants_snapshot = wants_snapshot
         self._retention_reason = retention_reason
+        self._snapshot_size = snapshot_size
+        # The result of `snapshot_size` for the latest snapshot, if this process has written it.
+        self._saved_size: int | None = None
+        # The same for the latest snapshot that was begun.
+        self._captured_size = 0 if deferred is None else deferred.size
         self._compact = settings.data.compact
         self._external_path = settings.data.compact_install_path
         self._engine = engine
@@ -148,7 +159,7 @@ class Compactor:
 
     def on_snapshot_installed(self) -> None:
         """Handle the replacement of the log by a leader's snapshot."""
-        context = self._log.snapshot.context
+        context, self._saved_size = self._log.snapshot.context, None
         if context.peers is not None:
             self._base = (ClusterConfiguration.from_value(context.peers), context.peers_index)
         else:
@@ -180,6 +191,14 @@ class Compactor:
         self._deferred = None  # Its file is closed when it is garbage-collected.
         for job in jobs:
             job.fail(ClosedError(f"peer {self._id} is closed"))
+
+    @property
+    def reserved_size(self) -> int:
+        """The disk space that writes must leave for the next snapshot, in bytes."""
+        # A compaction in progress occupies some of that space. That must neither begin a shortage nor end one.
+        in_progress = self._job is not None or self._deferred is not None or self._next_check == -math.inf
+        occupied = self._captured_size if in_progress and self._engine.spare_size == math.inf else 0
+        return max(self._snapshot_size() - occupied, 0)
 
     def tick(self, now: float) -> float:
         """Start a job if one is due, and return the deadline for the next call. Also call this after `request`."""
@@ -264,12 +283,17 @@ class Compactor:
         if index > self._log.prune_index and (legacy := self._engine.zmq_raft_members()):
             names = " and ".join(legacy)
             return f"the request ids up to entry {index} must expire first, because {names} might be running zmq-raft"
-        return self._retention_reason(index)
+        return self._retention_reason(index) if self._engine.spare_size == math.inf else None
 
     def _is_due(self, now: float) -> bool:
         compact, log, applied = self._compact, self._log, self._engine.last_applied
         if self._is_unsupported or now < self._retry_at or applied <= log.snapshot.index:
             return False
+        if self._engine.spare_size < math.inf and (size := self._snapshot_size()):
+            saved_size = log.snapshot.size if self._saved_size is None else self._saved_size
+            gain = saved_size + log.size_between(log.snapshot.index + 1, applied) - size
+            # A snapshot that does not fit would fill the disk, which stops the peer.
+            return gain >= _GAIN_MIN and size < self._engine.spare_size
         if self._wants_snapshot():
             return True
         return compact.after_entries is not None and applied - log.snapshot.index >= compact.after_entries
@@ -293,7 +317,10 @@ class Compactor:
             self._reject(job, ConfigurationError(reason), logging.ERROR)
         if index <= self._log.snapshot.index:
             return self._log.snapshot.index
-        return (yield from self._write(job, index, state))
+        self._captured_size = self._snapshot_size()
+        index = yield from self._write(job, index, state)
+        self._saved_size = self._captured_size
+        return index
 
     def _pack_requests(self, index: int) -> Generator[Callable[[], Any] | None, Any, bytes]:
         """Return the request ids up to ``index``. There may be millions, so the copy spans several iterations."""

@@ -174,6 +174,10 @@ class HostedMachine(ABC):
         """Return whether a snapshot is due, regardless of the thresholds. Not called while a snapshot is deferred."""
         return False
 
+    def snapshot_size(self) -> int:
+        """Return the approximate bytes of a snapshot of the current state, or 0 if that is unknown."""
+        return 0
+
     def retention_reason(self, index: int) -> str | None:
         """Return why the log must not be compacted up to ``index`` yet, or None. A forced compaction ignores it."""
         return None
@@ -296,7 +300,9 @@ class Host:
             on_request=self._on_message if machine.is_exclusive else None,
             limits=limits,
         )
-        self.compactor = Compactor(engine, self, deferred, machine.wants_snapshot, machine.retention_reason)
+        self.compactor = Compactor(
+            engine, self, deferred, machine.wants_snapshot, machine.retention_reason, machine.snapshot_size
+        )
         self.transfers = TransferRequests(engine.raft, engine.transfer)
         self.local_updates = LocalUpdates(settings, engine.last_applied, platform.connect)
         #: The deadline for the next iteration if no message arrives first.
@@ -501,7 +507,7 @@ class Host:
         ):
             self.maintained_progress, self.prune_index = progress, log.prune_index
             self.busy_at, self.idle_at, self._tick_at = now + _BUSY_INTERVAL, now + _IDLE_INTERVAL, now
-            engine.check_disk(now)
+            engine.check_disk(now, self.compactor.reserved_size)
             self._maintain_at = min(self.compactor.tick(now), now + _INTERVAL_MAX)
         if now >= self._tick_at:
             self._tick_machine(now)

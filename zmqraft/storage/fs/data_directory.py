@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import math
 import weakref
 from pathlib import PurePath
 from typing import Final
@@ -17,6 +18,10 @@ from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM, FileSystem, call_afte
 _RESERVE_MAX: Final = 64 << 20
 #: Divisor of the disk size that gives the reserve on a small disk.
 _RESERVE_DIVISOR: Final = 8
+#: Free inodes that writes must leave, for index files, snapshots and state files.
+_RESERVE_INODES: Final = 64
+#: The fraction of each reserve that not even deletes and snapshots may use.
+_FLOOR: Final = 0.25
 
 
 def ensure_directory(fs: FileSystem, path: str) -> None:
@@ -92,10 +97,13 @@ class DiskSpace:
         self._path = path
         self._is_low = False
 
-    def shortage(self) -> str | None:
-        """Check whether there is enough free space to accept writes.
+    def shortage(self, snapshot_size: int = 0) -> str | None:
+        """Check whether there are enough free bytes and inodes to accept writes.
 
-        After a shortage the threshold is 25% higher, to prevent flapping.
+        After a shortage the reserve is 25% higher, to prevent flapping.
+
+        Args:
+            snapshot_size: The bytes that must stay free for the next snapshot, in addition to the reserve.
 
         Returns:
             A description of the shortage, or None if there is enough space.
@@ -103,11 +111,27 @@ class DiskSpace:
         Raises:
             OSError: The disk cannot be queried.
         """
-        free, size = self._fs.free_space(self._path)
-        required = min(_RESERVE_MAX, size // _RESERVE_DIVISOR)
-        if self._is_low:
-            required += required // 4
-        self._is_low = free < required
+        free, reserve, inodes = self._measure()
+        factor = 1.25 if self._is_low else 1
+        required, required_inodes = int(reserve * factor) + snapshot_size, int(_RESERVE_INODES * factor)
+        self._is_low = free < required or inodes < required_inodes
         if not self._is_low:
             return None
-        return f"{free >> 10:,} KiB are free at {self._path}, and {required >> 10:,} KiB are needed to accept writes"
+        if inodes < required_inodes:
+            return f"{inodes} inodes are free at {self._path}, and {required_inodes} are needed; delete unrelated files"
+        text = f"{free >> 10:,} KiB are free at {self._path}, and {required >> 10:,} KiB are needed to accept writes"
+        return f"{text}, including {snapshot_size >> 10:,} KiB for a snapshot" if snapshot_size else text
+
+    def spare_size(self) -> int:
+        """Return the bytes that may be written in order to free space, even during a shortage.
+
+        Raises:
+            OSError: The disk cannot be queried.
+        """
+        free, reserve, inodes = self._measure()
+        return 0 if inodes < _RESERVE_INODES * _FLOOR else max(free - int(reserve * _FLOOR), 0)
+
+    def _measure(self) -> tuple[int, int, float]:
+        """Return the free bytes, the reserve in bytes, and the free inodes."""
+        (free, size), inodes = self._fs.free_space(self._path), self._fs.free_inodes(self._path)
+        return free, min(_RESERVE_MAX, size // _RESERVE_DIVISOR), math.inf if inodes is None else inodes

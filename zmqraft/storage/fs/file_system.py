@@ -102,6 +102,10 @@ class FileSystem(ABC):
     def free_space(self, path: str) -> tuple[int, int]:
         """Return ``(free, total)`` in bytes for the disk that holds ``path``."""
 
+    def free_inodes(self, path: str) -> int | None:
+        """Return how many more files fit on the disk that holds ``path``, or None if there is no limit."""
+        return None
+
     @abstractmethod
     def sync_directory(self, path: str) -> None:
         """Flush the directory ``path``, making creations, renames, links and unlinks in it durable."""
@@ -279,6 +283,11 @@ class OsFileSystem(FileSystem):
     def free_space(self, path: str) -> tuple[int, int]:
         status = os.statvfs(path)
         return status.f_bavail * status.f_frsize, status.f_blocks * status.f_frsize
+
+    def free_inodes(self, path: str) -> int | None:
+        status = os.statvfs(path)
+        # File systems without a limit, such as Btrfs, report a total of 0.
+        return status.f_favail if status.f_files else None
 
     def sync_directory(self, path: str) -> None:
         handle = _open(path, os.O_RDONLY | _DIRECTORY)

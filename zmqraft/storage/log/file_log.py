@@ -64,6 +64,8 @@ _ALLOCATION_SIZE: Final = 4 << 20
 #: Average batch size in bytes below which the spare file is zero-filled. Zero-filling makes syncs up to
 #: three times as fast. With larger batches, the disk is busy anyway.
 _FILLED_BATCH_SIZE_MAX: Final = 128 << 10
+#: The bytes of data after which a new file is started while the disk is nearly full.
+_EARLY_ROLLOVER_SIZE: Final = 8 << 20
 
 
 _FIRST_INDEX: Final = attrgetter("first_index")
@@ -122,6 +124,8 @@ class FileLog(IndexedLog):
         self._directory = directory
         self._space = DiskSpace(directory.fs, directory.path)
         self._files = contents.files
+        # The file that takes no more entries, although it is not full.
+        self._file_to_end: IndexFile | None = None
         self._snapshots = snapshots
         self._limits = limits
         # Whether the newest file has unsynced writes. Older files are always synced.
@@ -322,7 +326,7 @@ class FileLog(IndexedLog):
             file = self._files[-1]
             available = self._limits.data_size_max - file.data_size - 1
             count = min(file.capacity - file.count, batch.count_within(available))
-            if count == 0:
+            if count == 0 or (file is self._file_to_end and file.count):
                 self._start_file(batch.first_index)
                 continue
             part = batch.slice(batch.first_index, batch.first_index + count - 1)
@@ -477,11 +481,19 @@ class FileLog(IndexedLog):
             self._files[-1].sync()
             self._dirty = False
 
-    def shortage(self) -> str | None:
+    def shortage(self, snapshot_size: int = 0) -> str | None:
         with self.writing("check free space"):
             # Also checked here, so that an idle peer detects a deleted log.
             self._check_in_place()
-            return self._space.shortage()
+            shortage, newest = self._space.shortage(snapshot_size), self._files[-1]
+            # A compaction cannot delete the newest file.
+            if shortage and snapshot_size and newest.data_size >= _EARLY_ROLLOVER_SIZE and self._space.spare_size():
+                self._file_to_end = newest
+            return shortage
+
+    def spare_size(self) -> float:
+        with self.writing("check free space"):
+            return self._space.spare_size()
 
     def _check_in_place(self) -> None:
         """Raise FileNotFoundError if the log was deleted or replaced.

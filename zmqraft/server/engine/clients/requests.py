@@ -134,6 +134,8 @@ class ClientRequests:
         self.unapplied_batches: deque[tuple[float, int, int]] = deque()
         #: The rejection reason that clients receive for new updates, or None if the leader accepts updates.
         self.rejection_reason: str | None = None
+        #: The same, once there is too little space even for the entries with which a state machine frees some.
+        self.append_refusal: str | None = None
         #: A description for clients of what blocks compaction, or None.
         self.compaction_waits_for: str | None = None
         #: The number of rejected updates, by reason.
@@ -272,7 +274,7 @@ class ClientRequests:
 
     def append_local(self, payloads: Sequence[bytes]) -> int | None:
         """Add all payloads to the leader's current batch and return the last index, or add none and return None."""
-        if self.rejection_reason is not None or self._reached_limit(LOCAL_IDENTITY) is not None:
+        if self.append_refusal is not None or self._reached_limit(LOCAL_IDENTITY) is not None:
             return None
         self.open_reader()
         for payload in payloads:
@@ -439,7 +441,7 @@ class ClientRequests:
         """Drop unproposed updates, and reject all pending requests, either now or at the end of a `hold`."""
         self.reader.close()
         self.unapplied_batches.clear()
-        self.rejection_reason = None
+        self.rejection_reason = self.append_refusal = None
         # A quorum in a later term must not confirm these reads.
         while self._reads:
             _, _, callback = self._reads.popleft()
