@@ -14,6 +14,7 @@ from zmqraft.cli.options import ClusterAddress, OrderedGroup, cluster_options, j
 from zmqraft.cli.output import Output
 from zmqraft.cli.state import render_value
 from zmqraft.replicated import Client
+from zmqraft.replicated.client import reset_time
 from zmqraft.replicated.store.locks import LOCKS, Locks
 from zmqraft.replicated.store.objects import ClassCommand
 from zmqraft.replicated.store.records import Store, within
@@ -76,6 +77,20 @@ def cancel(cluster: ClusterAddress, timer_ids: Sequence[int]) -> None:
     Requires the admin role. Exits with 1 if there is no such timer.
     """
     _apply(cluster, Locks.cancel_timer, timer_ids, "cancelled", "timer")
+
+
+@timers.command("reset-time")
+@click.confirmation_option("-y", "--yes", prompt="Commands will see self.now go backward. Set the cluster time back?")
+@cluster_options
+def reset_time_command(cluster: ClusterAddress) -> None:
+    """Set the cluster time back after wrong clocks advanced it.
+
+    Correct the clocks first: nothing is changed unless a majority of the members and this host agree on the time.
+    Pending timers keep their remaining delays. Times that commands have stored do not change. Requires the admin role.
+    """
+    with Client(cluster.urls, timeout=cluster.timeout, **cluster.credentials) as client:
+        reset_time(client)
+    Output().line("the cluster time matches the clocks again")
 
 
 def _apply(

@@ -22,6 +22,7 @@ from zmqraft.server.engine.status import is_planned
 from zmqraft.utils import PeerResponse
 
 _CLOCK_SKEW_MAX_S: Final = 5.0
+_TIME_OFFSET_MAX_S: Final = 60.0
 _CONTACT_AGE_MAX_S: Final = 3.0
 #: Maximum age of a reported wrong-secret message, in seconds.
 _WRONG_SECRET_WINDOW_S: Final = 10.0
@@ -520,9 +521,9 @@ def _outliers(values: Mapping[str, object]) -> Iterator[tuple[tuple[str, ...], t
 
 
 def _clocks(cluster: Cluster) -> Iterator[Finding]:
-    # The local clock counts toward the median.
+    # The local clock counts toward the median, and breaks a tie.
     ahead = sorted([0.0, *(peer.ahead_s for peer in cluster.zmqraft_peers)])
-    typical = ahead[len(ahead) // 2]
+    typical = min(ahead[len(ahead) // 2], ahead[(len(ahead) - 1) // 2], key=abs)
     for peer in cluster.zmqraft_peers:
         difference = peer.ahead_s - typical
         if abs(difference) > _CLOCK_SKEW_MAX_S:
@@ -533,6 +534,22 @@ def _clocks(cluster: Cluster) -> Iterator[Finding]:
                 f"The clock of {peer.id} is wrong: it is {amount} {'ahead' if difference > 0 else 'behind'}.",
                 "Enable time synchronization (NTP) on its host; timedatectl shows the current state.",
             )
+    if cluster.leader is None or (offset := (cluster.leader_objects or {}).get("timeOffsetSeconds")) is None:
+        return
+    if abs(offset := offset + cluster.leader[0].ahead_s - typical) > _TIME_OFFSET_MAX_S:
+        yield Finding(
+            "cluster time",
+            (),
+            f"The cluster time (self.now) is {timedelta(seconds=round(abs(offset)))} "
+            f"{'ahead' if offset > 0 else 'behind'}.",
+            "Check the clocks of the members and of this host. Once they are right, "
+            + (
+                f"run: zmqraft timers reset-time {cluster.option}"
+                if offset > 0
+                else "the cluster time catches up within minutes, and the timers that are due by then fire."
+            ),
+            transient=True,
+        )
 
 
 # --- Storage ---

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import os
 import threading
+import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -27,6 +28,7 @@ from zmqraft.replicated.calls import (
 from zmqraft.replicated.direct import CallThread
 from zmqraft.replicated.locks import Locking
 from zmqraft.replicated.node.call_queue import COMMAND, QUERY, Kind
+from zmqraft.replicated.node.messages import RESET_TIME, RETURNED, decode_refusal
 from zmqraft.replicated.node.requests import CallSession
 from zmqraft.replicated.store.catalog import codec_for
 from zmqraft.replicated.store.codec import Codec
@@ -307,3 +309,14 @@ class Client(ClientBase, Locking):
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+
+def reset_time(client: Client) -> None:
+    """Implement ``zmqraft timers reset-time``. Raises the same errors as `Client.apply`."""
+
+    async def request() -> None:
+        result = await client._request(COMMAND, RESET_TIME, None, int(time.time()).to_bytes(8))
+        if not result.startswith(RETURNED):
+            raise decode_refusal(result)
+
+    run(request())

@@ -13,13 +13,14 @@ from typing import Any
 
 import pytest
 
-from support.command import WAIT_TIMEOUT_S, free_url
+from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_url, printed, run_command
 from support.local_cluster import wait_for
 from zmqraft import Client, CommandError, KeyValue, ObjectLimits, Peer, Replicated, command, query
 from zmqraft.cli.options import ClusterAddress
 from zmqraft.monitor.checks import Finding, run_checks
 from zmqraft.monitor.probe import Cluster
 from zmqraft.replicated.node import node
+from zmqraft.replicated.node.clock import LeaderClock
 from zmqraft.replicated.store import timers
 
 #: Findings that a busy test machine can cause.
@@ -271,3 +272,20 @@ def test_failed_replica(hosts: Hosts) -> None:
     assert finding.blocks_writes
     cluster = dataclasses.replace(hosts.probe(), members=hosts.urls | {"b": "", "c": ""})
     assert [each.blocks_writes for each in findings(cluster) if each.kind == "failed replica"] == [False]
+
+
+def test_cluster_time_that_is_ahead_can_be_reset(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    read = LeaderClock.read
+    with Hosts(tmp_path) as hosts:
+        with monkeypatch.context() as patch:
+            patch.setattr(LeaderClock, "read", lambda *args: read(*args[:-1], args[-1] + 365.5 * 86400))
+            hosts.deploy("a", Office())
+        hosts.deploy("a", Office())
+        (finding,) = hosts.expect("cluster time")
+        assert "365 days" in finding.message
+        assert "zmqraft timers reset-time" in finding.remedy
+        reset = ("timers", "reset-time", "--yes", "-u", hosts.urls["a"], "-k", "s")
+        printed(*reset)
+        hosts.deploy("a", Office())
+        hosts.expect()
+        assert_fails_in_one_line(run_command(*reset), "is not ahead")

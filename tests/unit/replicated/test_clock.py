@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from zmqraft.errors import CommandError
 from zmqraft.replicated.node.clock import LeaderClock
 from zmqraft.replicated.store.records import Store
 
@@ -44,6 +45,28 @@ def test_waits_briefly_for_majority_after_a_gap() -> None:
     clock = LeaderClock(STORE, 3600)
     assert [read(clock, now, [0, None, None]) for now in (3600, 3601, 3602)] == [None, None, 2]
     assert read(LeaderClock(STORE, 0.5), 0.5, [0, None, None]) == 0.5
+
+
+def test_only_member_delays_a_large_leap() -> None:
+    clock, year = LeaderClock(STORE, 0), 365 * 86_400
+    readings = [(1, year), (300, year), (310, 0), (320, year), (619, year), (620, year)]
+    assert [read(clock, now, [error]) for now, error in readings] == [1, 300, 310, 320, 619, 620 + year]
+
+
+def test_time_is_set_back_only_if_majority_and_admin_agree() -> None:
+    clock, past = LeaderClock(STORE, 0), START - 5000
+    with pytest.raises(CommandError, match="too few members"):
+        clock.set_back("abc", 0, past, past)
+    clock.report("b", START * 10**6, 0)
+    with pytest.raises(CommandError, match="this host differs"):
+        clock.set_back("abc", 0, past, past)
+    with pytest.raises(CommandError, match="not ahead"):
+        clock.set_back("abc", 0, past, START)
+    clock.report("c", past * 10**6, 0)
+    assert clock.read("abc", 0, past) == (STORE.time_us, 0)
+    assert (clock.set_back("abc", 0, past, past), clock.estimate(1)) == (past * 10**6, past + 1)
+    clock.resume(STORE)
+    assert clock.estimate(0) == START
 
 
 def test_new_cluster_never_starts_with_one_clock() -> None:

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from support.executors import WRITER, Leader
+from support.executors import START_US, WRITER, Leader
 from zmqraft import KeyValue, Replicated, command, query
 from zmqraft.errors import AccessDeniedError, CommandError, DiskFullError, IdempotencyKeyError
 from zmqraft.protocol.keys import Caller, KeyRole
@@ -21,6 +21,7 @@ from zmqraft.replicated.node.executor import Executor, Proposal, Request
 from zmqraft.replicated.node.invoker import Invoker, Series
 from zmqraft.replicated.node.messages import (
     DROP,
+    RESET_TIME,
     RETURNED,
     SKIPPED,
     Commands,
@@ -512,3 +513,29 @@ def test_state_only_shrinks_while_disk_is_nearly_full() -> None:
     leader.executor.shortage = lambda: None
     leader.pass_time(1)
     assert len(account.fired) == 2
+
+
+def test_reset_time_preserves_delays_and_ages() -> None:
+    account = Account()
+    leader = Leader(account, idempotency_ttl=200)
+    leader.apply(account.add_later, 100, 1, key="first")
+    # The clock is corrected by a day, which the monotonic clock does not notice.
+    leader.wall_us = leader._started_us = START_US - 86_400 * 10**6
+    invocation = (RESET_TIME, None, int(leader.wall_seconds()).to_bytes(8), b"")
+    session_id = leader.request(OpenSession(), WRITER)[1]
+    (result,) = leader.request(Commands(session_id, 1, None, [invocation]), WRITER)[1]
+    assert isinstance(decode_refusal(result), AccessDeniedError)
+    assert leader.call(invocation) == RETURNED
+    assert leader.store.time_us == leader.wall_us
+    leader.pass_time(99)
+    assert (account.balance, leader.store.space(sessions.KEYS).length) == (0, 1)
+    leader.pass_time(1)
+    assert account.balance == 1
+    leader.pass_time(200)
+    assert leader.store.space(sessions.KEYS).length == 0
+
+
+def test_idle_cluster_records_its_time() -> None:
+    leader = Leader(Account())
+    leader.pass_time(40 * 86_400)
+    assert leader.store.time_us == leader.wall_us

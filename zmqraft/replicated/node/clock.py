@@ -1,7 +1,8 @@
 """The two clocks that a leader stamps on its entries.
 
 The *cluster time* is `Replicated.now`. It advances with the leader's monotonic clock, and is corrected only as far as
-the wall clocks of a majority agree. So one wrong clock can neither advance nor delay it.
+the wall clocks of a majority agree. So one wrong clock can neither advance nor delay it. A single member cannot tell
+a wrong clock from a long outage, so it follows a large leap only after a delay. Only an admin can set the time back.
 
 The *uptime* advances only while there is a leader that can commit, and ignores wall clocks. It never runs faster than
 real time, so a lease that expires by it lasts at least as long as its holder assumes.
@@ -12,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
+from zmqraft.errors import CommandError
 from zmqraft.replicated.store.records import Store
 
 #: Seconds between a member's reports of its wall clock.
@@ -32,17 +34,26 @@ _TOLERANCE: Final = 1.0
 _WAIT_MAX: Final = 2.0
 #: The rate of the cluster time while the clocks of a majority are behind it.
 _SLOW_RATE: Final = 0.9
+#: The only member follows a clock that is ahead by more than this many seconds only after `LEAP_DELAY`. A leap fires
+#: timers for good, whereas time synchronization soon corrects the clock of a machine that has just booted.
+_LEAP_MIN: Final = 30 * 86400
+LEAP_DELAY: Final = 300.0
+#: The most seconds by which the clock of an admin may differ from those of the members, to set the time back.
+_CONFIRMATION_TOLERANCE: Final = 60.0
 
 
 class LeaderClock:
     """The clocks of one term. Times are in seconds, and ``now`` is monotonic.
 
-    One thread may call `read`, and another one the other methods.
+    One thread may call `read` and `set_back`, and another one the other methods.
     """
 
     def __init__(self, store: Store, now: float) -> None:
         #: The uptime of the last committed entry. The owner must keep it current.
         self.committed_uptime_us = store.uptime_us
+        #: The leap that the cluster time has not made yet, or 0.
+        self.pending_leap_us = 0
+        self._leap_at = 0.0
         self._time_us, self._uptime_us = store.time_us, store.uptime_us
         self._read_at = self.started_at = now
         self._is_set = False
@@ -81,13 +92,48 @@ class LeaderClock:
         silent = {member_id for member_id, (at, _) in self._reports.items() if now >= at + _SILENCE_MAX}
         return {*self.awaited(members, now)} - silent
 
+    def estimate(self, now: float) -> float | None:
+        """Return the approximate cluster time in seconds, or None while it is unknown."""
+        return self._time_us / 1e6 + now - self._read_at if self._is_set else None
+
+    def resume(self, store: Store) -> None:
+        """Undo a `set_back` that is not part of ``store``, because the log has refused it."""
+        self._time_us = max(self._time_us, store.time_us)
+
+    def set_back(self, members: Collection[str], now: float, wall_seconds: float, admin_seconds: float) -> int:
+        """Set the cluster time back to the clocks of a majority, and return it in microseconds.
+
+        Raises:
+            CommandError: Too few clocks are known, the admin's clock disagrees with them, or the time is not ahead.
+        """
+        clocks = sorted([int(wall_seconds * 1e6), *self.reachable(members, now).values()])
+        if len(clocks) < (majority := len(members) // 2 + 1):
+            raise CommandError("too few members have reported their clocks to the leader; try again in a few seconds")
+        time_us = clocks[majority - 1]
+        if not abs(difference := admin_seconds - time_us / 1e6) <= _CONFIRMATION_TOLERANCE:
+            raise CommandError(
+                f"the clock of this host differs from those of the members by {difference:+,.0f} s; correct it or them"
+            )
+        if self._time_us <= time_us + _TOLERANCE * 1e6:
+            raise CommandError("the cluster time is not ahead of the members' clocks")
+        self._time_us, self._read_at = time_us, now
+        return time_us
+
     def read(self, members: Collection[str], now: float, wall_seconds: float) -> tuple[int, int] | None:
         """Return the cluster time and the uptime in microseconds, or None while the time is unknown."""
         wall_us, majority = int(wall_seconds * 1e6), len(members) // 2 + 1
         clocks = sorted([wall_us, *self.reachable(members, now).values()])
         elapsed_us = max(int((now - self._read_at) * 1e6), 0)
         time_us = self._time_us + elapsed_us
-        if len(clocks) >= majority:
+        previous_leap_us, self.pending_leap_us = self.pending_leap_us, 0
+        if majority == 1 and self._time_us and wall_us - time_us > _LEAP_MIN * 1e6:
+            if not previous_leap_us:
+                self._leap_at = now + LEAP_DELAY
+            if now < self._leap_at:
+                self.pending_leap_us = wall_us - time_us
+            else:
+                time_us = wall_us
+        elif len(clocks) >= majority:
             if time_us > clocks[majority - 1]:
                 time_us = max(clocks[majority - 1], self._time_us + int(elapsed_us * _SLOW_RATE))
             time_us = max(time_us, clocks[-majority])

@@ -31,12 +31,13 @@ from zmqraft.errors import (
 )
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated.node import manifests, migration, sessions
-from zmqraft.replicated.node.clock import UPTIME_STEP_MAX, LeaderClock
+from zmqraft.replicated.node.clock import LEAP_DELAY, UPTIME_STEP_MAX, LeaderClock
 from zmqraft.replicated.node.invoker import Invoker, Series
 from zmqraft.replicated.node.messages import (
     BATCH_SIZE,
     DROP,
     POSTPONED,
+    RESET_TIME,
     RETURNED,
     SESSION_ID_SIZE,
     SKIPPED,
@@ -74,6 +75,8 @@ _ENTRY_SIZE_MIN: Final = 64 * 1024
 #: The range of seconds between entries while there are leases. A new leader can only resume from a committed uptime, so
 #: the interval starts short. Otherwise, frequent elections would keep leases alive.
 _TICK_MIN, _TICK_MAX = 0.05, 1.0
+#: An idle cluster records its time weekly, so that a restart does not look like a leap of the clock.
+_IDLE_MAX_US: Final = 7 * 86_400_000_000
 #: Seconds between sweeps for expired sessions and idempotency keys.
 _SWEEP_INTERVAL: Final = 60.0
 #: Seconds between checks of whether the members that an upgrade waits for are still alive.
@@ -238,9 +241,10 @@ class Executor:
         """Run forever. Raises SchemaError before code that does not fit the data has written anything."""
         services = self._services
         services.verify(self._store)
+        self._clock.resume(self._store)
         while not self._read_clock(now := services.now()):
             yield now + _TICK_MIN
-        if (jump := gaps.jump(self._store, self._term, self._time_us)) is not None:
+        if (jump := gaps.jump(self._store, self._term, self._time_us + self._clock.pending_leap_us)) is not None:
             self._keep(jump, name=gaps.JUMP)
         self._announce(services.peer_id, services.manifest)
         while True:
@@ -280,7 +284,8 @@ class Executor:
         if is_due := is_due or self._schedules != [*map(self._spaces.get, _SCHEDULES)]:
             yield from self._maintain(now)
         needs_tick = now >= self._tick_at and self._space(timers.LEASES).length
-        if self._records or self._responses or self._successor is not None or needs_tick:
+        is_stale = self._time_us >= self._store.time_us + _IDLE_MAX_US
+        if self._records or self._responses or self._successor is not None or needs_tick or is_stale:
             self._seal()
             self._tick_at = now + min(max(now - self._clock.started_at, _TICK_MIN), _TICK_MAX)
         if is_due:
@@ -297,6 +302,14 @@ class Executor:
         self._expire_leases()
         yield from self._run_timers()
         if now >= self._sweep_at:
+            if leap_us := self._clock.pending_leap_us:
+                logger.warning(
+                    "%s: the system clock is %d days ahead of the cluster time, which follows it after %d s. "
+                    "If the clock is wrong, correct it or stop this peer now, or timers will fire early",
+                    self._services.peer_id,
+                    leap_us // 86_400_000_000,
+                    LEAP_DELAY,
+                )
             writes, limits = WriteSet(self._spaces), self._services.limits
             if sessions.expire(writes, self._time_us, limits, _CHUNK):
                 self._sweep_at = now + min(_SWEEP_INTERVAL, limits.idempotency_ttl)
@@ -426,6 +439,8 @@ class Executor:
                 return result
         if name == DROP:
             return self._drop(arguments.decode(errors="replace"), caller)
+        if name == RESET_TIME:
+            return self._reset_time(int.from_bytes(arguments[:8]), caller)
         target = self._services.catalog.commands.get(name)
         if name not in self._ready and (rejection := self._rejection(name, target)) is not None:
             return rejection
@@ -479,6 +494,26 @@ class Executor:
         writes.put(SCHEMAS, name.encode(), None)
         timers.remove_timers_of(writes, name)
         self._keep(writes, caller.name, DROP)
+        return RETURNED
+
+    def _reset_time(self, caller_seconds: int, caller: Caller) -> bytes:
+        services = self._services
+        if caller.role < KeyRole.ADMIN:
+            return refusal(AccessDeniedError(f"the key {caller.name} needs the role admin to reset the cluster time"))
+        if (shortage := self.shortage()) is not None:
+            return refusal(DiskFullError(f"the cluster time was not reset: {shortage}"))
+        self._read_clock(now := services.now())
+        try:
+            time_us = self._clock.set_back(self.members, now, services.wall_seconds(), caller_seconds)
+        except CommandError as error:
+            return refusal(error)
+        step_us, self._time_us = self._time_us - time_us, time_us
+        writes = WriteSet(self._spaces, self._revision + 1)
+        timers.shift(writes, step_us)
+        for name in (sessions.SESSIONS, sessions.KEYS, manifests.MEMBERS):
+            sessions.shift(writes, name, step_us)
+        self._keep(writes, caller.name, RESET_TIME)
+        logger.warning("%s: an admin has set the cluster time back by %d s", services.peer_id, step_us // 10**6)
         return RETURNED
 
     # --- timers and migrations ----------------------------------------------------------------------------------------

@@ -151,6 +151,12 @@ class Leader:
         """By object, why its migration has failed, without application data."""
         return {} if self._executor is None else self._executor[0].failure_summaries.copy()
 
+    @property
+    def time_offset(self) -> float | None:
+        """The seconds by which the cluster time is ahead of the local clock, or None while it is unknown."""
+        time = self._clock.estimate(self._services.now())
+        return None if time is None else time - self._services.wall_seconds()
+
     def close(self) -> list[Request]:
         """Stop, and return the requests without a response."""
         self._is_closed, self._engine.commands = True, None

@@ -419,6 +419,7 @@ class Member(HostedMachine):
                 "failures": self.replica.failure_count,
                 "restoreWaitsFor": self.restore_wait,
                 "revision": store.revision,
+                "timeOffsetSeconds": None if self._leader is None else self._leader.time_offset,
                 "size": store.size,
                 "tables": _table_sizes(store, [path for each in definitions.values() for path in each.attributes]),
                 "versions": {

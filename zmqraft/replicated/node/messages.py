@@ -35,6 +35,8 @@ SESSION_ID_SIZE: Final = 12
 WATCH_WAIT: Final = 2.0
 #: The name of the command that deletes an object. Its arguments are the object's name in UTF-8.
 DROP: Final = "#drop"
+#: The name of the command that sets the cluster time back. Its arguments are the caller's Unix time in 8 bytes.
+RESET_TIME: Final = "#reset-time"
 
 _HEADER_SIZE_MAX: Final = 128 * 1024
 _KEY_FIELD_SIZE: Final = KEY_SIZE + 2 * DIGEST_SIZE

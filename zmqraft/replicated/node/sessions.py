@@ -76,6 +76,12 @@ def expire(writes: WriteSet, now_us: int, limits: ObjectLimits, count_max: int) 
     return True
 
 
+def shift(writes: WriteSet, name: str, step_us: int) -> None:
+    """Preserve the age of each record of a space when the cluster time is set back. They must start with a time."""
+    for key, record in writes.space(name).items():
+        writes.put(name, key, max(_written_us(record) - step_us, 0).to_bytes(_TIME_SIZE) + record[_TIME_SIZE:])
+
+
 def recall(spaces: Mapping[str, Space], key: bytes, name: str, code: bytes, limits: ObjectLimits) -> bytes | None:
     """Return the result of the first successful call with an idempotency key, or None if the call must run.
 

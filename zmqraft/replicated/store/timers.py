@@ -210,6 +210,15 @@ def remove_timers_of(writes: WriteSet, path: str) -> None:
             remove_timer(writes, timer_id)
 
 
+def shift(writes: WriteSet, step_us: int) -> None:
+    """Move the timers along with the cluster time when it is set back, so that each keeps its remaining delay."""
+    for timer_id, timer in list_timers(dict(writes.spaces), TIMERS):
+        if timer.due_us is not None:
+            retry_us = None if timer.retry_us is None else max(timer.retry_us - step_us, 0)
+            remove_timer(writes, timer_id)
+            add_timer(writes, timer_id, timer._replace(due_us=max(timer.due_us - step_us, 0), retry_us=retry_us))
+
+
 def _take(writes: WriteSet, timer_id: int, now_us: int) -> TimerRecord:
     """Remove a timer that was due, and return it without a place in a queue or a lease."""
     timer = remove_timer(writes, timer_id)
