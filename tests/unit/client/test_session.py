@@ -175,6 +175,30 @@ class TestLeaderDiscovery:
         driver.advance(TIMEOUT_S)
         assert driver.read_one(b"^").url == URLS["2"]
 
+    def test_prefers_seeds_behind_tunnel(self) -> None:
+        tunnels = [f"tcp://127.0.0.1:900{number}" for number in (1, 2)]
+        driver = Driver.following(peers=[(None, url) for url in tunnels])
+        driver.update()
+        driver.cluster_info(driver.read_one(b"^"), "2")
+        driver.cluster_info(driver.read_one(b"^"), "2", is_leader=True)
+        driver.hint("2")
+        assert driver.links == tunnels
+
+    @pytest.mark.parametrize("has_strangers", [False, True])
+    def test_reports_leader_beyond_tunnel(self, has_strangers: bool) -> None:
+        """The members' addresses lead nowhere, or to a cluster in the client's own network."""
+        driver = Driver.following(peers=[(None, NEW_URL)])
+        sink = driver.update(timeout=5)
+        while sink.pending:
+            for probe in driver.read():
+                if probe.url == NEW_URL:
+                    driver.cluster_info(probe, "2", cluster_id="far")
+                elif has_strangers:
+                    driver.cluster_info(probe, "2", is_leader=True, cluster_id="near")
+                assert not driver.session.ready
+            driver.advance(0.1)
+        assert f"the leader, 2, cannot be reached at {URLS['2']}; if you connect through a tunnel" in str(sink.result)
+
     def test_never_switches_cluster(self, caplog: pytest.LogCaptureFixture) -> None:
         driver = Driver.following()
         sink = driver.update()

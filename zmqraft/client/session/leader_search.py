@@ -2,6 +2,9 @@
 
 A search consists of passes, with a delay between them. A pass probes each peer at most once. Otherwise, two peers that
 each report the other as leader would redirect the client forever.
+
+If a peer responds at an address that no member has, the client is probably behind a tunnel or a proxy. The members'
+addresses may then lead nowhere, or to someone else, so the seeds come first.
 """
 
 from __future__ import annotations
@@ -43,6 +46,10 @@ class LeaderSearch:
         self._problems: dict[str, str] = {}
         #: The members that `learn` has last parsed.
         self._reported: list[tuple[str, str]] | None = None
+        #: Whether the last peer that responded did so at an address that no member has.
+        self.is_indirect = False
+        #: The leader according to the last response in this search.
+        self._leader_id: str | None = None
         self.learn(())
 
     @property
@@ -53,6 +60,10 @@ class LeaderSearch:
     def url_of(self, peer_id: str) -> str | None:
         """Return the URL of a peer, or None if it is unknown."""
         return self._url_by_id.get(peer_id)
+
+    def is_seed(self, url: str | None) -> bool:
+        """Return whether the application has provided this URL."""
+        return any(url == seed_url for _, seed_url in self._seeds)
 
     def add_seeds(self, seeds: Sequence[tuple[str | None, str]]) -> None:
         """Add permanent peers, which are probed first."""
@@ -85,6 +96,7 @@ class LeaderSearch:
         The first two passes probe it only if another peer still reports it as the leader.
         """
         self._probed = set()
+        self._leader_id = None
         self._responded = {}
         self._problems = {}
         self._unresponsive = set() if suspect is None else {suspect}
@@ -93,6 +105,11 @@ class LeaderSearch:
     def next(self, leader_id: str | None = None) -> str | None:
         """Return the URL to probe next, or None at the end of the pass. ``leader_id`` is the last peer's hint."""
         hinted_url = self._url_by_id.get(leader_id) if leader_id is not None else None
+        if self.is_indirect and not self.is_seed(hinted_url):
+            named = [url for seed_id, url in self._seeds if leader_id is not None and seed_id == leader_id]
+            for url in [*named, *(url for _, url in self._seeds if url not in self._skipped)]:
+                if url not in self._probed:
+                    return self._take(url)
         if hinted_url is not None and hinted_url not in self._probed:
             return self._take(hinted_url)
         for url in self._order:
@@ -104,9 +121,11 @@ class LeaderSearch:
         self._has_timed_out = False
         return None
 
-    def on_response(self, url: str, *, is_prompt: bool) -> None:
-        """Record that a peer has responded. ``is_prompt`` is whether it has needed no backoff."""
-        self._responded[url] = True
+    def on_response(self, url: str, leader_id: str | None, *, is_prompt: bool) -> None:
+        """Record a peer's response, after `learn`. ``is_prompt`` is whether it has needed no backoff."""
+        self._responded[url], self._leader_id = True, leader_id
+        addresses = {split_key(member_url)[0] for _, member_url in self._reported or ()}
+        self.is_indirect = bool(addresses) and split_key(url)[0] not in addresses
         if is_prompt:
             self.backoff = 1
 
@@ -139,6 +158,10 @@ class LeaderSearch:
             problems = [*self._problems.values()][:_PROBLEMS_MAX]
             # Joining would turn a `Problem` into a plain string, without its kind of failure.
             return problems[0] if len(problems) == 1 else "; ".join(problems) or None
+        leader_url = self._url_by_id.get(self._leader_id or "", "")
+        if self._responded.get(leader_url) is False:
+            advice = "; if you connect through a tunnel, forward the port of every member" if self.is_indirect else ""
+            return f"the leader, {self._leader_id}, cannot be reached at {split_key(leader_url)[0]}{advice}"
         ids = {url: peer_id for peer_id, url in self._url_by_id.items()}
         missing = [ids.get(url, split_key(url)[0]) for url, responded in self._responded.items() if not responded]
         return "the cluster has no leader" + (f"; no response from {', '.join(sorted(missing))}" if missing else "")

@@ -149,6 +149,9 @@ class ClientSession:
         self.last_update_index = 0
         #: Cluster id of the first leader that responded. Peers of another cluster are ignored.
         self.cluster_id: str | None = None
+        #: Cluster id of the last seed that responded, and the id of the leader to which the session is connected.
+        self._seed_cluster_id: str | None = None
+        self._leader_id: str | None = None
         #: URLs by peer id that override the advertised URLs.
         self.local_urls: dict[str, str] = {}
         self._reported_clusters: set[tuple[tuple[str, str], ...]] = set()
@@ -236,7 +239,7 @@ class ClientSession:
 
     def set_seeds(self, peers: Sequence[tuple[str | None, str]], now: float) -> None:
         """Replace all known peers, and disconnect from the current peer if it is not among the new seeds."""
-        self._peers = LeaderSearch(peers)
+        self._peers, self._seed_cluster_id = LeaderSearch(peers), None
         if self._phase is not _Phase.IDLE and self.url not in self._peers.urls:
             self._search(None, None, now)
 
@@ -252,6 +255,8 @@ class ClientSession:
     def follow(self, leader_id: str | None, peers: Sequence[tuple[str, str]], now: float) -> None:
         """Record the members that a peer reports, and switch to its leader if the leader has changed."""
         self.learn(peers)
+        if self.ready and self._peers.is_indirect and leader_id == self._leader_id:
+            return
         url = None if leader_id is None else self._peers.url_of(leader_id)
         if self._phase is not _Phase.IDLE and url is not None and url != self.url:
             self._search(self.url, leader_id, now)
@@ -599,17 +604,20 @@ class ClientSession:
         info = cluster_info(fields)
         self._probe = None
         self.stop_waiting(probe)
-        if self._phase is _Phase.PROBING and self.is_other_cluster(info):
+        if self._phase is _Phase.PROBING and (self._is_misdirected(info) or self.is_other_cluster(info)):
             self._end_phase(now)
             return
         self.learn(info.peers)
         # Only zmqraft peers send the cluster id frame. It is empty until the first commit.
         self.is_zmqraft = fields[3] is not None
         if info.is_leader:
-            self.cluster_id = self.cluster_id or info.cluster_id
+            self.cluster_id, self._leader_id = self.cluster_id or info.cluster_id, info.leader_id
         if self._phase is _Phase.PROBING:
             if self.url is not None:
-                self._peers.on_response(self.url, is_prompt=now < probe.touched_at + self.detector.base_timeout_s)
+                is_prompt = now < probe.touched_at + self.detector.base_timeout_s
+                self._peers.on_response(self.url, info.leader_id, is_prompt=is_prompt)
+            if self._peers.is_seed(self.url):
+                self._seed_cluster_id = info.cluster_id
             if info.is_leader:
                 self._become_ready(now)
             else:
@@ -618,6 +626,12 @@ class ClientSession:
             self._search(self.url, info.leader_id, now)
         else:
             self.detector.on_healthy(now)
+
+    def _is_misdirected(self, info: ClusterInfo) -> bool:
+        """Return whether a member's address has led to another cluster, as it can outside its own network."""
+        if self.cluster_id is not None or self._peers.is_seed(self.url):
+            return False
+        return self._seed_cluster_id is not None and info.cluster_id not in (None, self._seed_cluster_id)
 
     def is_other_cluster(self, info: ClusterInfo) -> bool:
         """Return whether the peer belongs to a different cluster than this client, and log that once."""
