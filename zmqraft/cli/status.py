@@ -32,13 +32,16 @@ def status(address: ClusterAddress, as_json: bool) -> int:
     cluster, output = address.probe(), Output()
     if as_json:
         for peer in cluster.peers:
-            output.json({"id": peer.id, "url": peer.url, **_record(peer)})
+            output.json({"id": peer.id, "url": peer.url, "isMember": peer.id in cluster.members, **_record(peer)})
     else:
-        rows = [(peer.id, split_key(peer.url)[0], *_cells(peer)) for peer in cluster.peers]
+        rows = [(peer.id, split_key(peer.url)[0], *_cells(peer, peer.id in cluster.members)) for peer in cluster.peers]
         output.table(_COLUMNS, rows, _COLUMNS.index("term"))
         for peer in cluster.peers:
             if peer.log is not None and peer.log.compaction_waits_for:
                 notice(f"{peer.id} cannot compact its log yet: {peer.log.compaction_waits_for}")
+        for peer in cluster.reachable:
+            if peer.id not in cluster.members:
+                notice(f"{peer.id} is not a member, so it does not count toward the quorum; see zmqraft doctor")
         if not cluster.reachable:
             notice("no peer responded; select the cluster with -c or --url, or run 'zmqraft doctor' to diagnose")
             if hint := max(address.credentials_hint(peer.problem) or "" for peer in cluster.peers):
@@ -51,11 +54,11 @@ def status(address: ClusterAddress, as_json: bool) -> int:
     return 0 if not findings and all(peer.log for peer in cluster.peers) else 1
 
 
-def _cells(response: PeerResponse) -> tuple[str, ...]:
+def _cells(response: PeerResponse, is_member: bool) -> tuple[str, ...]:
     if (log := response.log) is None:
         return (response.error,)
     numbers = (log.term, log.first_index, log.last_applied, log.commit_index, log.last_index, log.snapshot_size)
-    return ("leader" if log.is_leader else "follower", *map(str, numbers))
+    return ("leader" if log.is_leader else "follower" if is_member else "non-member", *map(str, numbers))
 
 
 def _record(response: PeerResponse) -> dict[str, Any]:

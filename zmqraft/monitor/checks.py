@@ -161,6 +161,15 @@ def run_checks(cluster: Cluster) -> list[Finding]:
 # --- Availability ---
 
 
+def _out_of_reach(cluster: Cluster) -> set[str]:
+    """Return the members that a probe through a tunnel has missed, although other members have just heard from them."""
+    contacts = [(peer.status.get("leaderId"), peer.status.get("contactSeconds")) for peer in cluster.up]
+    for peer in cluster.up:
+        contacts += [(name, each["contactSeconds"]) for name, each in peer.status.get("followers", {}).items()]
+    running = {name for name, age in contacts if name and age is not None and age < _CONTACT_AGE_MAX_S}
+    return running - {peer.id for peer in cluster.peers if peer.config} if cluster.aliases else set()
+
+
 def _quorum(cluster: Cluster) -> Iterator[Finding]:
     if not cluster.reachable and any(
         peer.failure not in _CONNECTION_FAILURES or peer.failure.is_key_error for peer in cluster.peers
@@ -173,12 +182,13 @@ def _quorum(cluster: Cluster) -> Iterator[Finding]:
     is_split = any(peer.id in missing and peer.config is not None for peer in cluster.peers)
     # A leader steps down without a quorum, so recent contact proves that the others are up.
     contacts = [peer.status["contactSeconds"] for peer in cluster.up if peer.status.get("leaderId")]
-    if missing and up < cluster.quorum and any(age is not None and age < _CONTACT_AGE_MAX_S for age in contacts):
+    has_leader = any(age is not None and age < _CONTACT_AGE_MAX_S for age in contacts)
+    if missing and has_leader and (up < cluster.quorum or _out_of_reach(cluster).issuperset(missing)):
         yield Finding(
             "partial view",
             tuple(missing),
             f"The cluster has a leader and a quorum, but this host cannot reach {names(missing)}.",
-            "Run this command on a host that can reach all members.",
+            "Run this command on a host that can reach all members, or forward the port of each member.",
             transient=True,
         )
     elif missing and up < cluster.quorum:
@@ -292,7 +302,8 @@ def _misrouted(cluster: Cluster) -> Iterator[Finding]:
 
 
 def _leader(cluster: Cluster) -> Iterator[Finding]:
-    if cluster.leader is None and len(cluster.up) - len(cluster.unadmitted) >= cluster.quorum:
+    has_quorum = len(cluster.up) - len(cluster.unadmitted) >= cluster.quorum
+    if cluster.leader is None and has_quorum and not _out_of_reach(cluster):
         changes = [change for peer in cluster.zmqraft_peers for change in peer.status["leaders"]]
         *_, reason = max(changes, key=lambda change: change[2], default=("reason unknown",))
         yield Finding(
@@ -352,9 +363,9 @@ def _links(cluster: Cluster) -> Iterator[Finding]:
 
 
 def _unresponsive(cluster: Cluster) -> Iterator[Finding]:
-    unresponsive = []
+    unresponsive, expected = [], cluster.members.keys() - _out_of_reach(cluster)
     for peer in cluster.peers:
-        if peer.config is not None or peer.id not in cluster.members:
+        if peer.config is not None or peer.id not in expected:
             continue
         if peer.failure in _CONNECTION_FAILURES:
             kind, *texts = _CONNECTION_FAILURES[peer.failure]
@@ -439,6 +450,8 @@ def _non_members(cluster: Cluster) -> Iterator[Finding]:
                 transient=True,
             )
     different = {peer_id for peer_id, _ in cluster.configured.items() ^ cluster.members.items()} - cluster.foreign_ids
+    # A file may list tunnels, whose addresses must never become those of the members.
+    different -= {peer_id for peer_id, _ in cluster.aliases.items() & cluster.configured.items()}
     # During a restore, the file is right: a shorter list would let both the old and the new cluster accept writes.
     if cluster.reachable and cluster.configured and different and cluster.restore_wait is None:
         remedy = (

@@ -56,6 +56,16 @@ class Cluster:
         return [peer for peer in self.reachable if peer.id in self.members]
 
     @cached_property
+    def aliases(self) -> dict[str, str]:
+        """The URLs, by ID, at which members have responded although they have other addresses, as through a tunnel."""
+        return {
+            peer.id: peer.url
+            for peer in self.up
+            if peer.status.get("url") == self.members[peer.id]
+            and split_key(peer.url)[0] != split_key(peer.status["url"])[0]
+        }
+
+    @cached_property
     def unadmitted(self) -> list[PeerResponse]:
         """The reachable members that started without data and may not vote yet."""
         return [peer for peer in self.up if peer.status.get("admission")]

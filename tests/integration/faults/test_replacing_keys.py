@@ -125,8 +125,10 @@ def test_address_changes(tmp_path: Path) -> None:
                 old, new = split_key(cluster.urls[peer_id])[0], f"tcp://127.0.0.1:{port}"
                 cluster.urls[peer_id] = cluster.urls[peer_id].replace(old, new)
                 cluster.config.write_text(cluster.config.read_text().replace(old, new))
+            for peer_id in moving:
+                assert run_command("data", "move", "-c", cluster.config, peer_id).returncode == 0
             cluster.start(*moving)
-            assert all(cluster.running[peer_id].has_logged("If the file is outdated, correct it") for peer_id in moving)
+            assert all(cluster.running[peer_id].has_logged("zmqraft member update") for peer_id in moving)
             info = run_command("status", "-c", cluster.config)
             assert info.returncode == 0, info
             assert [line[:1] for line in info.stdout.splitlines()] == [b"i", b"1", b"2", b"3"]

@@ -101,3 +101,10 @@ def test_message_ids_continue_when_member_is_added_again() -> None:
         if (source, target, frames[1]) == (leader.id, returning.id, APPEND_ENTRIES)
     ]
     assert ids == sorted(ids)
+
+
+def test_non_member_says_so_once(caplog: pytest.LogCaptureFixture) -> None:
+    cluster, _ = settled(3)
+    cluster.add("4", "123").start()
+    cluster.run(10.0)
+    assert [message[:2] for message in caplog.messages if "is not a member" in message] == ["4:"]

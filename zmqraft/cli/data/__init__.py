@@ -6,11 +6,11 @@ import click
 
 from zmqraft.cli.data.dump import dump
 from zmqraft.cli.data.files import inspect, verify
-from zmqraft.cli.data.offline import compact, recover
+from zmqraft.cli.data.offline import compact, move, recover
 from zmqraft.cli.options import OrderedGroup
 
 
-@click.group(cls=OrderedGroup, commands=[inspect, dump, verify, compact, recover])
+@click.group(cls=OrderedGroup, commands=[inspect, dump, verify, compact, move, recover])
 def data() -> None:
     """Inspect and repair the data directory of a peer.
 

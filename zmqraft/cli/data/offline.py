@@ -1,4 +1,4 @@
-"""``zmqraft data compact`` and ``recover``: modify the data of a stopped peer.
+"""``zmqraft data compact``, ``move`` and ``recover``: modify the data of a stopped peer.
 
 The server runtime is imported lazily, so that the read-only commands of the group start fast.
 """
@@ -60,6 +60,35 @@ def compact(settings: Settings, state_machine: str | None, index: int | None, fo
     if result.removable_files:
         outcome = "deleted index files" if prune else "index files that --prune would delete"
         notice(f"{outcome}: {len(result.removable_files)}")
+
+
+@click.command()
+@click.option("--force", is_flag=True, help="Do not check the old addresses, as when another service has them now.")
+@peer_options
+def move(settings: Settings, force: bool) -> None:
+    """Let a stopped peer start at a new address.
+
+    Confirms that the peer has moved to its address in the configuration file, and will never run at the old one again.
+    Refuses while the old address of a member that moves accepts connections. Requires keys.
+
+    Never use this on a copy, as for staging: its clients could write to the original cluster. Use 'zmqraft backup' and
+    'zmqraft restore --copy' for that.
+    """
+    from zmqraft.cli.restore import listening
+    from zmqraft.server.runtime.offline import move_offline
+
+    def check_stopped(urls: list[str]) -> None:
+        if not force and (running := listening(urls)):
+            raise ConfigurationError(
+                f"a process is listening at {', '.join(running)}, so the original may still be running. To make a "
+                "copy, as for staging, use zmqraft backup and zmqraft restore --copy. To move the cluster, first stop "
+                "all peers that move"
+            )
+
+    if move_offline(settings, check_stopped):
+        notice(f"start {settings.id}. Once all peers that move are running, run: zmqraft member update -c FILE")
+    else:
+        notice(f"nothing to change: {settings.id} has not moved")
 
 
 @click.command()

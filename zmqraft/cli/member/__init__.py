@@ -163,6 +163,7 @@ def _change(cluster: ClusterAddress, edit: Callable[[Peers], Peers], dry_run: bo
     with ZmqRaftClient(cluster.urls, timeout=cluster.timeout, **cluster.credentials) as client:
         current = client.request_config()
         change = _resolve_ids(MemberChange(current.peers, edit(current.peers)), cluster)
+        _check_addresses(change, cluster)
         if dry_run or not force:
             problems = _probe(change, client.request_log_info(), cluster)
             if not force and (error := change.availability_error(problems) or _absent_spare(change, problems, cluster)):
@@ -204,9 +205,28 @@ def _resolve_ids(change: MemberChange, cluster: ClusterAddress) -> MemberChange:
     return MemberChange(change.before, tuple((ids.get(url, peer_id), url) for peer_id, url in change.after))
 
 
+def _check_addresses(change: MemberChange, cluster: ClusterAddress) -> None:
+    """Refuse a new address that the member does not have itself, such as that of a tunnel or of a copy."""
+    before = dict(change.before)
+    moved = [(name, url) for name, url in change.moved if split_key(url)[0] != split_key(before[name])[0]]
+    urls = [each for name, url in moved for each in (url, before[name])]
+    responses = query_peers(urls, timeout=min(_PROBE_TIMEOUT_S, cluster.timeout), **cluster.credentials)
+    for name, url in moved:
+        for response in (responses[url], responses[before[name]]):
+            if response.status.get("id") == name and (own := split_key(response.status["url"])[0]) != split_key(url)[0]:
+                raise RequestError(
+                    f"nothing was changed: {name} is running at {own}, so {split_key(url)[0]} may be a tunnel or a "
+                    "copy. To move a member, see: zmqraft data move --help"
+                )
+
+
 def _probe(change: MemberChange, leader_log: LogInfo, cluster: ClusterAddress) -> dict[str, str]:
     """Return the reason why each old and new member is unavailable, by ID. "" means that it is available."""
     peers = dict((*change.before, *change.after))
+    if not set(cluster.urls) <= set(peers.values()):
+        # Through a tunnel, the members' own addresses lead nowhere.
+        probed = dataclasses.replace(cluster, timeout=min(_PROBE_TIMEOUT_S, cluster.timeout)).probe()
+        peers |= {name: url for name, url in probed.aliases.items() if name in peers.keys() - dict(change.moved)}
     responses: dict[str, PeerResponse] = {}
 
     def query(ids: list[str], timeout: float) -> dict[str, str]:
@@ -252,6 +272,7 @@ def _wait_for_leader(members: Peers, index: int, cluster: ClusterAddress) -> Clu
     """
     deadline = time.monotonic() + cluster.timeout
     with ZmqRaftClient(members, **cluster.credentials) as client:
+        client.add_urls(cluster.urls)
         while (remaining := deadline - time.monotonic()) > 0:
             try:
                 info = client.request_config(timeout=remaining)

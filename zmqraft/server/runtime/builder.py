@@ -6,8 +6,10 @@ The data directory is locked before anything in it is opened. If a later step fa
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+import hashlib
+from collections.abc import Callable, Mapping
 from dataclasses import replace
+from pathlib import Path
 from random import Random
 from typing import Any
 
@@ -28,6 +30,10 @@ logger = get_logger(__name__)
 
 #: The name of a file that exists in the data directory until a restore is complete.
 RESTORING = "restoring"
+_COPY_ADVICE = (
+    "If the data is a copy of a cluster that still runs, as for staging, use zmqraft backup and zmqraft restore --copy "
+    "instead. If the list of peers is outdated, correct it"
+)
 
 
 class _NoStateMachine(StateMachineBase):
@@ -154,8 +160,8 @@ def _check_cluster(settings: Settings, state: PersistenceBase) -> Settings:
         The settings, with ``moved_urls`` set if the cluster has moved.
 
     Raises:
-        ConfigurationError: The data does not identify its owner and shares no peer with the settings, or has another
-            URL for this peer.
+        ConfigurationError: The data does not identify its owner and shares no peer with the settings, or was written at
+            other addresses and the operator has not confirmed a move.
     """
     if state.peers is None:
         return settings
@@ -167,18 +173,10 @@ def _check_cluster(settings: Settings, state: PersistenceBase) -> Settings:
             f"{path} belongs to another cluster: its peers are {', '.join(sorted(stored))}, but the configuration "
             f"lists {', '.join(peer.id for peer in settings.peers)}; check data.path"
         )
-    own, known_url = settings.own_address, stored.get(settings.id)
-    if own is not None and known_url is not None and _has_moved(known_url, own.url):
+    if changes := changed_addresses(settings, stored):
+        _check_move(settings, stored, changes)
         # The configured list is newer than the stored configuration. If the whole cluster has moved, the members can
         # find each other only through this list: updating the stored configuration would require a leader.
-        address = split_key(own.url)[0]
-        logger.warning(
-            "%s: configured address %s differs from stored address %s. If the peer has moved, update the "
-            "cluster: zmqraft member update -c FILE. If the file is outdated, correct it, and restart the peer",
-            own.id,
-            address,
-            split_key(known_url)[0],
-        )
         moved = {stored[peer.id]: peer.url for peer in settings.known_peers if peer.id in stored}
         return replace(settings, moved_urls={old: new for old, new in moved.items() if _has_moved(old, new)})
     known = [*settings.peer_urls, *((spare.id, spare.url) for spare in settings.spares)]
@@ -188,12 +186,55 @@ def _check_cluster(settings: Settings, state: PersistenceBase) -> Settings:
             "To see the members, run: zmqraft member list -c FILE",
             ", ".join(sorted(mismatched_ids)),
         )
-    if own is not None and split_key(known_url or own.url)[0] not in (split_key(own.url)[0], own.plain):
-        raise ConfigurationError(
-            f"the url of peer {settings.id!r} is {known_url} in {path}, but {own.url} in the configuration. "
-            "A url can change only if the key stays the same; replace this peer with a new id instead"
-        )
     return settings
+
+
+def changed_addresses(settings: Settings, stored: Mapping[str, str]) -> dict[str, tuple[str, str]]:
+    """Return the stored and the configured address, by id, of the members that show that the data is somewhere else.
+
+    That is this peer or, if either list lacks this peer, all the members that both lists have.
+    """
+    peers = [peer for peer in settings.known_peers if peer.id in stored]
+    peers = [peer for peer in peers if peer.id == settings.id] or peers
+    changes = {
+        peer.id: (old, new)
+        for peer in peers
+        if (old := split_key(stored[peer.id])[0]) not in (new := split_key(peer.url)[0], peer.plain)
+    }
+    return changes if len(changes) == len(peers) else {}
+
+
+def move_marker(settings: Settings, changes: Mapping[str, tuple[str, str]]) -> Path:
+    """Return the file that confirms these `changed_addresses`. A copy of it confirms no other addresses."""
+    return settings.data.directory / f"moved-{hashlib.sha256(repr(sorted(changes.items())).encode()).hexdigest()[:16]}"
+
+
+def _check_move(settings: Settings, stored: Mapping[str, str], changes: Mapping[str, tuple[str, str]]) -> None:
+    """Check that the operator has confirmed that the peer has moved.
+
+    A copy of the data looks like a move. But it has the cluster id and the addresses of the original, so it would send
+    its clients there, and nothing could tell the two apart.
+
+    Raises:
+        ConfigurationError: The move is not confirmed, or the peer cannot move.
+    """
+    peer_id, (old, new) = min(changes.items())
+    found = f"the address of peer {peer_id!r} is {old} in {settings.data.raft_path}, but {new} in the configuration"
+    if not any(_has_moved(stored[peer.id], peer.url) for peer in settings.known_peers if peer.id in changes):
+        raise ConfigurationError(
+            f"{found}. {_COPY_ADVICE}. A url can change only if the key stays the same, so to move a peer without "
+            "keys, replace it with a new id"
+        )
+    if not move_marker(settings, changes).exists():
+        raise ConfigurationError(
+            f"{found}. {_COPY_ADVICE}. If the peer has moved for good, run: zmqraft data move -c FILE {settings.id}"
+        )
+    logger.warning(
+        "%s: moved from %s to %s. Once all peers that move are running, run: zmqraft member update -c FILE",
+        peer_id,
+        old,
+        new,
+    )
 
 
 def _has_moved(old_url: str, new_url: str) -> bool:

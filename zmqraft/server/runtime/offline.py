@@ -1,4 +1,4 @@
-"""Operations on a stopped peer's data: compaction, forcing a new membership, and restoring.
+"""Operations on a stopped peer's data: compaction, moving, forcing a new membership, and restoring.
 
 Forcing a new membership is the last resort after the permanent loss of a quorum. It voids Raft's safety guarantees:
 
@@ -28,11 +28,11 @@ from zmqraft.constants import RECOVERY_TERM_MARGIN
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.errors import ConfigurationError, CorruptionError, PeerFailedError, StorageError, ZmqRaftError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, encode_json, new_request_id
-from zmqraft.protocol.url import parse_url
+from zmqraft.protocol.url import parse_url, split_key
 from zmqraft.server.config.settings import DataSettings, PeerAddress, Settings
 from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.server.engine.startup import recover_configurations
-from zmqraft.server.runtime.builder import RESTORING, open_log, open_persistence
+from zmqraft.server.runtime.builder import RESTORING, changed_addresses, move_marker, open_log, open_persistence
 from zmqraft.server.runtime.compaction import configuration_at, rechunk
 from zmqraft.server.runtime.host import check_data
 from zmqraft.storage import OS_FILE_SYSTEM, FileLog, FileSystem, SnapshotFile, StatePersistence, lock_directory
@@ -382,6 +382,43 @@ def _back_up(settings: Settings, path: str, fs: FileSystem) -> str:
     directory, log_path = PurePath(path).parent, settings.data.log_path
     with wrap_os_errors(f"back up {path} (no data was modified)"):
         return backup_file(fs, path, str(log_path.parent if log_path in PurePath(path).parents else directory))
+
+
+# --- move -----------------------------------------------------------------------------------------------------------
+
+
+def move_offline(settings: Settings, check_stopped: Callable[[list[str]], None]) -> bool:
+    """Allow a stopped peer to start at the addresses in its settings, although its data has others.
+
+    Args:
+        settings: The peer settings.
+        check_stopped: Receives the old addresses of all members that move, and raises to refuse the move.
+
+    Returns:
+        Whether the peer has moved. If not, nothing was changed.
+
+    Raises:
+        ConfigurationError: The data directory is in use or has no data, or the cluster has no keys.
+        StorageError: The data cannot be read or written.
+    """
+    data = settings.data
+    if not data.raft_path.is_file():
+        raise ConfigurationError(f"no data found for peer {settings.id!r}: {data.raft_path} is missing")
+    if settings.keys is None:
+        raise ConfigurationError("a peer without keys cannot change its address; replace it with a new id instead")
+    with lock_directory(data.directory):
+        with contextlib.closing(open_persistence(settings, fs=OverlayFileSystem(OS_FILE_SYSTEM))) as state:
+            stored = {} if state.peers is None else ClusterConfiguration.from_value(state.peers).urls
+        if not (changes := changed_addresses(settings, stored)):
+            return False
+        addresses = [(split_key(stored[peer.id])[0], peer) for peer in settings.known_peers if peer.id in stored]
+        check_stopped([old for old, peer in addresses if old not in (split_key(peer.url)[0], peer.plain)])
+        with wrap_os_errors(f"record the move in {data.directory}"):
+            for marker in data.directory.glob("moved-*"):
+                marker.unlink()
+            move_marker(settings, changes).touch()
+            OS_FILE_SYSTEM.sync_directory(str(data.directory))
+    return True
 
 
 # --- restore --------------------------------------------------------------------------------------------------------

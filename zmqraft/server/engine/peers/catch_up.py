@@ -42,6 +42,8 @@ _POLL_DELAY = 0.5
 _TRANSFER_TIMEOUT = 120.0
 #: Seconds between progress messages in the log.
 _LOG_INTERVAL = 5.0
+#: How long a learner may stay caught up without becoming a member before it logs that, in seconds.
+_PROMOTION_DELAY_MAX = 3.0
 #: A message id starts with a counter and ends with one of these tags. `RemotePeer` uses shorter ids.
 _ENTRIES_TAG = 0xF0
 _LOG_INFO_TAG = 0xF1
@@ -114,6 +116,8 @@ class CatchUp:
         self._response_count = 0
         # A pass fetches all new entries. `_caught_up_at` is the start time of the last complete pass.
         self._pass_started_at = self._caught_up_at = -math.inf
+        # When to log that this peer is not a member: None while it is one, and infinity once that is logged.
+        self._warn_at: float | None = None
         #: Bytes received so far.
         self.copied_size = 0
         #: The latest leader terms in which the local log matched the leader's log, and in which it diverged.
@@ -294,6 +298,7 @@ class CatchUp:
         elif received.finished:
             # Caught up with the leader's applied index. Poll the same peer again later.
             self._schedule_restart(peer_id, now + _POLL_DELAY)
+            self._log_non_member(now)
             self._caught_up_at = self._pass_started_at
         elif received.acknowledgement is not None:
             self._outbox.append(self._request(received.acknowledgement))
@@ -368,6 +373,21 @@ class CatchUp:
                 self.matched_term = self._source_term
             return True
         return result == chunk.offset + len(chunk.data)
+
+    def _log_non_member(self, now: float) -> None:
+        """Log once that this peer only follows the cluster. It serves its application, so it looks like a member."""
+        if self._settings.id in self.learned_urls:
+            self._warn_at = None
+        elif self._warn_at is None:
+            self._warn_at = now + _PROMOTION_DELAY_MAX
+        elif now >= self._warn_at:
+            self._warn_at = math.inf
+            logger.warning(
+                "%s: this peer follows the cluster but is not a member, so it does not vote or count toward the "
+                "quorum. The members are %s. If it should be one, see: zmqraft member add --help",
+                self._settings.id,
+                ", ".join(sorted(self.learned_urls)),
+            )
 
     def _log_progress(self, now: float) -> None:
         if now >= self._log_at:

@@ -1,0 +1,116 @@
+"""A cluster appears at addresses that are not its own: as a copy of its disks, or through a tunnel."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from support.command import (
+    WAIT_TIMEOUT_S,
+    assert_fails_in_one_line,
+    free_url,
+    run_command,
+    write_config,
+)
+from support.local_cluster import SECRET, cluster_settings, running_cluster, wait_for
+from support.tcp_proxy import Links
+from zmqraft.cli.keys import create_key
+from zmqraft.errors import ConfigurationError
+from zmqraft.monitor.checks import run_checks
+from zmqraft.monitor.probe import probe_cluster
+from zmqraft.protocol.url import host_and_port, split_key, with_key
+from zmqraft.server import ZmqRaft, build_peer
+from zmqraft.server.config.loading import load_settings
+from zmqraft.server.config.settings import PeerAddress
+from zmqraft.utils import PeerResponse, query_peers
+
+
+def config_at(directory: Path, address: str, peer: ZmqRaft) -> Path:
+    """Write a file that lists the only member at another address, with its data in ``directory``."""
+    keys = peer.settings.keys
+    directory.mkdir(exist_ok=True)
+    return write_config(
+        directory,
+        [{"id": "1", "url": with_key(address, split_key(peer.url)[1])}],
+        secret=SECRET.decode(),
+        data={"path": str(directory / "1")},
+        **({} if keys is None else {"keys": str(Path(keys.path).parent)}),
+    )
+
+
+@pytest.fixture
+def original(tmp_path: Path) -> Iterator[ZmqRaft]:
+    """The only member of a cluster with keys."""
+    create_key(tmp_path / "keys" / "admin", "admin")
+    with running_cluster(tmp_path, 1, keys=tmp_path / "keys") as (peer,):
+        peer.read_index().result(WAIT_TIMEOUT_S)
+        yield peer
+
+
+def test_copy_starts_only_as_confirmed_move(tmp_path: Path, original: ZmqRaft) -> None:
+    shutil.copytree(tmp_path / "1", tmp_path / "copy" / "1")
+    config = config_at(tmp_path / "copy", free_url(), original)
+    with pytest.raises(ConfigurationError, match=r"restore --copy.*zmqraft data move"):
+        build_peer(load_settings(config, id="1"))
+    assert_fails_in_one_line(run_command("data", "move", "-c", config, "1"), "the original may still be running")
+    original.close()
+    assert run_command("data", "move", "-c", config, "1").returncode == 0
+    build_peer(load_settings(config, id="1")).close()
+    # The confirmation does not extend to a copy of the moved data.
+    with pytest.raises(ConfigurationError, match="restore --copy"):
+        build_peer(load_settings(config_at(tmp_path / "copy", free_url(), original), id="1"))
+
+
+@pytest.mark.parametrize("has_keys", [False, True])
+def test_copy_of_unlisted_peer_does_not_start(tmp_path: Path, has_keys: bool) -> None:
+    """A peer that was added with a bind address has no address of its own in the file."""
+    first, second = cluster_settings(tmp_path, 2, keys=tmp_path / "keys" if has_keys else None)
+    with build_peer(first) as one, build_peer(second) as two:
+        wait_for(lambda: one.is_admitted and two.is_admitted and two.commit_index, "the bootstrap")
+    unlisted = replace(second, peers=first.peers[:1], router_bind=free_url())
+    build_peer(unlisted).close()
+    elsewhere = PeerAddress("1", with_key(free_url(), split_key(first.url)[1]))
+    with pytest.raises(ConfigurationError, match="restore --copy"):
+        build_peer(replace(unlisted, peers=(elsewhere,)))
+
+
+def test_tunnel_never_becomes_address_of_member(tmp_path: Path, original: ZmqRaft) -> None:
+    with Links() as links:
+        port = links.open(host_and_port(split_key(original.url)[0])[1]).port
+        config = config_at(tmp_path / "laptop", f"tcp://127.0.0.1:{port}", original)
+        options = ("-c", config, "--keys", tmp_path / "keys" / "admin", "--timeout", str(WAIT_TIMEOUT_S))
+        assert b"member update" not in run_command("doctor", *options).stdout
+        assert_fails_in_one_line(run_command("member", "update", "--force", *options), "may be a tunnel or a copy")
+
+
+def test_partly_forwarded_cluster_is_not_called_unavailable(tmp_path: Path) -> None:
+    def is_partial_view(count: int, *, has_leader: bool) -> bool:
+        responses = query_peers([peer.url for peer in peers], SECRET, WAIT_TIMEOUT_S).values()
+        ordered = sorted(responses, key=lambda peer: bool(peer.log and peer.log.is_leader), reverse=has_leader)
+        tunnels = {f"tcp://tunnel:{port}": peer for port, peer in enumerate(ordered[:count], 1)}
+        cluster = probe_cluster(tunnels, {}, lambda url: replace(tunnels.get(url, PeerResponse(url, url)), url=url))
+        kinds = {finding.kind for finding in run_checks(cluster)}
+        return "partial view" in kinds and kinds.isdisjoint({"no leader", "no quorum", "quorum at risk"})
+
+    with running_cluster(tmp_path, 3) as peers:
+        wait_for(lambda: is_partial_view(1, has_leader=False), "one follower")
+        wait_for(lambda: is_partial_view(2, has_leader=False), "both followers")
+        wait_for(lambda: is_partial_view(2, has_leader=True), "the leader and a follower")
+
+
+def test_status_names_non_member(tmp_path: Path) -> None:
+    with contextlib.ExitStack() as stack:
+        (member,) = stack.enter_context(running_cluster(tmp_path, 1))
+        settings = cluster_settings(tmp_path, 2)[1]
+        settings = replace(settings, peers=member.settings.peers, router_bind=settings.url)
+        outsider = stack.enter_context(build_peer(settings))
+        wait_for(lambda: outsider.commit_index, "the log")
+        result = run_command("status", "-u", outsider.url, "-u", member.url, "-k", SECRET.decode())
+        assert b"2 is not a member" in result.stderr
+        rows = result.stdout.decode().splitlines()
+        assert [row.split()[2] for row in rows[1:]] == ["leader", "non-member"]
