@@ -149,7 +149,7 @@ class LeaseKeeper:
         if not await self._wait(lambda: self._is_acquired or self._error is not None, deadline):
             if self.request is not None and not self.request.is_held:
                 raise LockTimeoutError(f"{self._subject} is still held by someone else after {self.terms.timeout:g} s")
-            cause = self._last_failure or "no leader responded"
+            cause = self._last_failure or "no response from a leader"
             raise RequestTimeoutError(f"{self._subject} was not acquired in time: {cause}")
         if self.loss() is not None:
             assert self._error is not None

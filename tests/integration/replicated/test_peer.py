@@ -9,6 +9,7 @@ import threading
 import time
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -38,6 +39,7 @@ from zmqraft.protocol.url import split_key, with_key
 from zmqraft.replicated.hosting import host
 from zmqraft.replicated.node.member import Member
 from zmqraft.server import DataSettings, PeerAddress, Settings
+from zmqraft.server.runtime.offline import move_offline
 from zmqraft.storage import SnapshotFile
 
 
@@ -548,8 +550,11 @@ def test_migration_to_keys(tmp_path: Path) -> None:
 def test_moved_cluster(tmp_path: Path) -> None:
     """Its log still has the old address, but the processes use the new one."""
     with Cluster(tmp_path, "a", has_keys=True) as cluster:
-        cluster.start()
+        peer, _ = cluster.start()
+        settings = peer._node.peer.settings
+        peer.close()
         cluster.urls["a"] = with_key(free_url(), split_key(cluster.urls["a"])[1])
+        assert move_offline(replace(settings, peers=(PeerAddress("a", cluster.urls["a"]),)), lambda _: None)
         with Observer(cluster.urls, observed := Shop(), wait=False, **cluster.options()) as observer:
             for total in (1, 2):
                 peer, shop = cluster.start()

@@ -94,7 +94,7 @@ class Call:
         detail = "" if problem is None else f" ({problem})"
         error: RequestTimeoutError
         if self.kind is not COMMAND:
-            cause = waiting or "no leader responded"
+            cause = waiting or "no response from a leader"
             error = RequestTimeoutError(f"{self.name or 'refresh()'} timed out: {cause}{detail}")
         elif waiting is None:
             error = RequestTimeoutError(f"{self.name} timed out before it was run, so nothing was changed{detail}")
