@@ -32,7 +32,7 @@ def status(address: ClusterAddress, as_json: bool) -> int:
     cluster, output = address.probe(), Output()
     if as_json:
         for peer in cluster.peers:
-            output.json({"id": peer.id, "url": peer.url, "isMember": peer.id in cluster.members, **_record(peer)})
+            output.json({"id": peer.id, "url": peer.url, **_record(peer, peer.id in cluster.members)})
     else:
         rows = [(peer.id, split_key(peer.url)[0], *_cells(peer, peer.id in cluster.members)) for peer in cluster.peers]
         output.table(_COLUMNS, rows, _COLUMNS.index("term"))
@@ -61,8 +61,8 @@ def _cells(response: PeerResponse, is_member: bool) -> tuple[str, ...]:
     return ("leader" if log.is_leader else "follower" if is_member else "non-member", *map(str, numbers))
 
 
-def _record(response: PeerResponse) -> dict[str, Any]:
+def _record(response: PeerResponse, is_member: bool) -> dict[str, Any]:
     if response.log is None or response.config is None:
         return {"error": response.error}
     values = {camel_case(name): value for name, value in dataclasses.asdict(response.log).items()}
-    return {**values, "peers": response.config.peers}
+    return {**values, "isMember": is_member, "peers": response.config.peers}

@@ -128,7 +128,7 @@ def transfer(cluster: ClusterAddress, target: str | None, source: str | None, as
             if name is not None and name not in urls:
                 raise ConfigurationError(f"{name!r} is not a member; the members are {', '.join(urls)}")
         if old != target and source in (None, old):
-            _request_transfer(cluster, urls, old, target)
+            _request_transfer(cluster, _routes(cluster, urls), old, target)
             deadline = time.monotonic() + cluster.timeout
             while (info := client.request_config()).leader_id == old and time.monotonic() < deadline:
                 time.sleep(_POLL_INTERVAL_S)
@@ -139,6 +139,14 @@ def transfer(cluster: ClusterAddress, target: str | None, source: str | None, as
                 )
     _print_members(as_json, info)
     notice(f"nothing to do: {old} is the leader" if info.leader_id == old else f"{info.leader_id} took over from {old}")
+
+
+def _routes(cluster: ClusterAddress, members: dict[str, str]) -> dict[str, str]:
+    """Return the URLs at which this host reaches the members. Through a tunnel, their own URLs lead nowhere."""
+    if set(cluster.urls) <= set(members.values()):
+        return members
+    aliases = dataclasses.replace(cluster, timeout=min(_PROBE_TIMEOUT_S, cluster.timeout)).probe().aliases
+    return {name: aliases.get(name, url) for name, url in members.items()}
 
 
 def _request_transfer(cluster: ClusterAddress, urls: Mapping[str, str], leader_id: str, target: str | None) -> None:
@@ -222,11 +230,7 @@ def _check_addresses(change: MemberChange, cluster: ClusterAddress) -> None:
 
 def _probe(change: MemberChange, leader_log: LogInfo, cluster: ClusterAddress) -> dict[str, str]:
     """Return the reason why each old and new member is unavailable, by ID. "" means that it is available."""
-    peers = dict((*change.before, *change.after))
-    if not set(cluster.urls) <= set(peers.values()):
-        # Through a tunnel, the members' own addresses lead nowhere.
-        probed = dataclasses.replace(cluster, timeout=min(_PROBE_TIMEOUT_S, cluster.timeout)).probe()
-        peers |= {name: url for name, url in probed.aliases.items() if name in peers.keys() - dict(change.moved)}
+    peers = _routes(cluster, dict(change.before)) | dict((*change.added, *change.moved))
     responses: dict[str, PeerResponse] = {}
 
     def query(ids: list[str], timeout: float) -> dict[str, str]:
