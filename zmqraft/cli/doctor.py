@@ -58,7 +58,7 @@ def _diagnose(address: ClusterAddress) -> tuple[str, list[Finding]]:
         time.sleep(_RECHECK_DELAY_S)
         previous, cluster = findings, address.probe()
         findings = [finding for finding in run_checks(cluster) if not finding.transient or finding in previous]
-    leader = "No leader" if cluster.leader is None else f"Leader: {cluster.leader[0].id}"
+    leader = "No leader responded" if cluster.leader is None else f"Leader: {cluster.leader[0].id}"
     summary = f"{leader}. {len(cluster.up)} of {len(cluster.members)} members are up."
     return summary if findings else f"{summary} No problems found.", [_refine(each, address) for each in findings]
 
