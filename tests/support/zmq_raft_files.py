@@ -13,7 +13,7 @@ import pytest
 
 from support.file_systems import ProbeFileSystem
 from support.logs import entries, make_entry, read_all
-from zmqraft.errors import CorruptionError
+from zmqraft.errors import RESYNC_REMEDY, CorruptionError
 from zmqraft.protocol import EntryBatch, LogEntry
 from zmqraft.storage import OS_FILE_SYSTEM, FileLog, IndexFile
 from zmqraft.storage.log.checksum_segment import FileState
@@ -91,7 +91,7 @@ def assert_corrupt(path: Path, *parts: str) -> None:
         FileLog.open(path / "log", path / "snap", capacity=8, fs=fs)
     assert not fs.open_paths
     assert "\n" not in str(caught.value)
-    for part in (*parts, "backup"):
+    for part in (*parts, RESYNC_REMEDY):
         assert part in str(caught.value)
     assert _contents(path) == before
 

@@ -13,7 +13,7 @@ from simulator.disk import SimulatedDisk
 from support.file_systems import ProbeFileSystem
 from zmqraft.api import PersistenceBase
 from zmqraft.constants import ROTATED_FILES_MAX
-from zmqraft.errors import ConfigurationError, CorruptionError, StorageError, StorageFailedError
+from zmqraft.errors import RESYNC_REMEDY, ConfigurationError, CorruptionError, StorageError, StorageFailedError
 from zmqraft.storage import RaftPersistence, StatePersistence
 from zmqraft.storage.checksums import crc32c
 
@@ -309,7 +309,7 @@ def test_rejects_corrupt_record(garbage: bytes, part: str) -> None:
     message = str(caught.value)
     assert f"/raft.pers: the record at offset {offset} is corrupt" in message
     assert part in message
-    assert "backup only if" in message, "a single peer that starts from an old copy can lose acknowledged writes"
+    assert RESYNC_REMEDY in message, "a peer that starts from an old copy can vote twice"
     assert "\n" not in message
     assert disk.content("/raft.pers") == content
 

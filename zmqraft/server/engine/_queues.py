@@ -59,7 +59,7 @@ class Wakeup:
         else:
             with self._lock:
                 # Write first, so that a KeyboardInterrupt cannot leave the flag set and the pipe empty.
-                if self._pipe is not None and self._bell.locked():
+                if self._pipe is not None and self._bell.locked():  # type: ignore[redundant-expr]
                     os.write(self._pipe[1], b"\0")
                     with contextlib.suppress(RuntimeError):  # set by a signal handler
                         self._bell.release()
