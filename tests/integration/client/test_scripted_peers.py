@@ -152,7 +152,10 @@ class TestBatching:
             outcomes = await asyncio.gather(*futures, return_exceptions=True)
             assert [type(outcome) for outcome in outcomes] == [int] * 7 + [RequestExpiredError] + [int] * 2
             stream = client.request_updates(numbers(100), 40)
-            assert [await stream.__anext__() for _ in range(7)] == list(range(10, 17))
+            # The updates of a rejected batch are sent again one by one, so a later update may overtake them.
+            indexes = [await stream.__anext__() for _ in range(7)]
+            assert min(indexes) >= 10
+            assert [scripted.log[index - 1].data for index in indexes] == numbers(7)
             with pytest.raises(RequestExpiredError):
                 await stream.__anext__()
             await assert_drained(client)

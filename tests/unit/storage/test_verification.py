@@ -14,7 +14,7 @@ from simulator.disk import SimulatedDisk
 from support.crash_scenarios import open_repaired
 from support.logs import batch_of, make_entry, random_entry, read_all
 from support.zmq_raft_files import append_as_zmq_raft, truncate_as_zmq_raft, without_checksums
-from zmqraft.errors import ConfigurationError, CorruptionError, StorageError
+from zmqraft.errors import RESYNC_REMEDY, ConfigurationError, CorruptionError, StorageError
 from zmqraft.protocol import EntryBatch, LogEntry
 from zmqraft.storage import FileLog, IndexFile, RaftPersistence, SnapshotFile
 from zmqraft.storage.recovery.verification import FileReport, Severity, verify
@@ -133,7 +133,7 @@ def test_flip_each_byte_of_log(path: str, closed: bool, caplog: pytest.LogCaptur
             assert disk.content(path)[data.start :].rstrip(b"\0") == content[data.start :].rstrip(b"\0")
     assert repaired > 200
     assert len(rejected) > 20
-    assert all(message.startswith(f"{path}: ") and "backup" in message for message in rejected)
+    assert all(message.startswith(f"{path}: ") and RESYNC_REMEDY in message for message in rejected)
 
 
 def test_flip_each_byte_of_state_file(caplog: pytest.LogCaptureFixture) -> None:
