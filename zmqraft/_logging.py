@@ -24,7 +24,7 @@ from typing import Final
 _QUEUE_LENGTH_MAX: Final = 1000
 #: Seconds for which the main thread waits for its own record, to keep that in order with the rest of its output.
 _MAIN_THREAD_WAIT: Final = 0.1
-#: Seconds to wait for queued records when a peer or client stops, and when the process exits.
+#: Seconds to wait for queued records when a peer or client stops or the process forks, and when it exits.
 _CLOSE_WAIT: Final = 1.0
 EXIT_WAIT: Final = 5.0
 
@@ -45,6 +45,7 @@ class LogQueue:
         self._jobs: deque[Callable[[], object]] = deque()
         self._writer_lock = threading.Lock()
         self._writer_id: int | None = None
+        self._paused_by: int | None = None
         self._busy_since = math.inf
 
     def defer(self, target: logging.Logger | logging.Handler, record: logging.LogRecord) -> bool:
@@ -72,17 +73,36 @@ class LogQueue:
         """
         if not self._can_defer() or not (self._jobs or self._writer_lock.locked()):
             return True
-        if (timeout := timeout - max(time.monotonic() - self._busy_since, 0)) <= 0:
+        if not (timeout := self._remaining(timeout)):
             return False
         (done := threading.Lock()).acquire()
         self._submit(done.release)
         return done.acquire(timeout=timeout)
+
+    def pause(self) -> None:
+        """Keep handlers from running during a fork. The child would wait forever for their locks, as on a stream."""
+        if self._can_defer() and self._writer_lock.acquire(timeout=self._remaining(_CLOSE_WAIT)):
+            self._paused_by = threading.get_ident()
+
+    def resume(self) -> None:
+        """End this thread's `pause`."""
+        if self._paused_by == threading.get_ident():
+            self._paused_by = None
+            self._writer_lock.release()
+            if self._jobs:
+                self._start_writer()
+
+    def _remaining(self, timeout: float) -> float:
+        return max(timeout - max(time.monotonic() - self._busy_since, 0), 0)
 
     def _can_defer(self) -> bool:
         return threading.get_ident() != self._writer_id and not sys.is_finalizing()
 
     def _submit(self, job: Callable[[], object]) -> None:
         self._jobs.append(job)
+        self._start_writer()
+
+    def _start_writer(self) -> None:
         if not self._writer_lock.locked():
             try:
                 threading.Thread(target=self._write, name="zmqraft logging", daemon=True).start()
@@ -117,8 +137,11 @@ def _runs_event_loop() -> bool:
 
 LOG_QUEUE: Final = LogQueue()
 atexit.register(LOG_QUEUE.flush, EXIT_WAIT)
+# A `multiprocessing` child runs only these hooks. Registering fails if the interpreter is already exiting.
+with contextlib.suppress(AttributeError, RuntimeError):
+    threading._register_atexit(LOG_QUEUE.flush, EXIT_WAIT)  # type: ignore[attr-defined]
 if hasattr(os, "register_at_fork"):  # Windows cannot fork.
-    os.register_at_fork(after_in_child=LOG_QUEUE.reset)
+    os.register_at_fork(before=LOG_QUEUE.pause, after_in_parent=LOG_QUEUE.resume, after_in_child=LOG_QUEUE.reset)
 
 
 def get_logger(name: str) -> logging.Logger:

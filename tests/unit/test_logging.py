@@ -105,6 +105,40 @@ thread.join()
     assert b"last words" in subprocess.run([*PYTHON, "-c", program], capture_output=True, check=True).stderr
 
 
+def test_fork_waits_for_handler() -> None:
+    """The child would inherit the locks that the handler holds, such as that of a buffered stream."""
+    program = f"""
+import logging, os, threading, time
+from zmqraft import _logging
+_logging._CLOSE_WAIT = {WAIT_TIMEOUT_S}
+lock, entered = threading.Lock(), threading.Event()
+def emit(record):
+    with lock:
+        entered.set()
+        time.sleep(0.3)
+logging.lastResort.emit = emit
+_logging.get_logger("zmqraft.test").error("first")
+entered.wait()
+if os.fork() == 0:
+    os._exit(lock.locked())
+assert os.wait()[1] == 0
+entered.clear()
+_logging.get_logger("zmqraft.test").error("second")
+assert entered.wait({WAIT_TIMEOUT_S})
+"""
+    subprocess.run([*PYTHON, "-c", program], check=True)
+
+
+def test_multiprocessing_child_keeps_last_records() -> None:
+    program = """
+import logging, multiprocessing, time
+from zmqraft import _logging
+logging.lastResort.addFilter(lambda record: time.sleep(0.3) or True)
+multiprocessing.get_context("fork").Process(target=_logging.get_logger("zmqraft.test").error, args=["last"]).start()
+"""
+    assert b"last\n" in subprocess.run([*PYTHON, "-c", program], capture_output=True, check=True).stderr
+
+
 @pytest.mark.slow
 def test_server_runs_and_stops_with_unread_stderr(tmp_path: Path) -> None:
     reader, writer = os.pipe()
@@ -118,6 +152,25 @@ def test_server_runs_and_stops_with_unread_stderr(tmp_path: Path) -> None:
     command = [*PYTHON, "-m", "zmqraft", "kv", "run", "-c", str(config), "--log-level", "debug", "a"]
     with open(reader), open(writer, "w"), subprocess.Popen(command, stderr=writer) as server:
         try:
+            with Client({"a": url}, secret="s", timeout=WAIT_TIMEOUT_S) as client:
+                client.apply(KeyValue.put, "k", 1)
+            server.terminate()
+            assert server.wait(WAIT_TIMEOUT_S) == 0
+        finally:
+            server.kill()
+
+
+@pytest.mark.slow
+def test_server_outlives_reader_of_its_output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
+    url, config = free_url(), tmp_path / "zmqraft.toml"
+    config.write_text(f'[raft]\nsecret = "s"\ndata.path = "{tmp_path}"\n[[raft.peers]]\nid = "a"\nurl = "{url}"\n')
+    command = [*PYTHON, "-m", "zmqraft", "kv", "run", "-c", str(config), "--log-level", "debug", "a"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as server:
+        try:
+            assert server.stdout is not None
+            assert f"{url}\n".encode() in server.stdout
+            server.stdout.close()
             with Client({"a": url}, secret="s", timeout=WAIT_TIMEOUT_S) as client:
                 client.apply(KeyValue.put, "k", 1)
             server.terminate()

@@ -33,12 +33,22 @@ def main(arguments: Sequence[str] | None = None) -> int:
         from zmqraft._logging import EXIT_WAIT, LOG_QUEUE
 
         status = run_command(arguments)
-        if not LOG_QUEUE.flush(EXIT_WAIT) and is_server:
-            # A normal exit would wait for the blocked handler, and the service would never be restarted.
+        if not (LOG_QUEUE.flush(EXIT_WAIT) and _flush_stderr()) and is_server:
+            # A normal exit would wait for the blocked handler, or report a broken pipe as a failure of the service.
             os._exit(status)
         return status
     except KeyboardInterrupt:
         return 128 + signal.SIGINT
+
+
+def _flush_stderr() -> bool:
+    """Flush standard error, and return whether that has worked."""
+    try:
+        if sys.stderr is not None:
+            sys.stderr.flush()
+    except OSError:
+        return False
+    return True
 
 
 def _reserve_standard_streams() -> None:
