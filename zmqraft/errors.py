@@ -107,6 +107,9 @@ class NotLeaderError(RequestError):
         super().__init__(message or f"not the leader; the leader is {leader_id or 'not known'}")
         self.leader_id = leader_id
 
+    def __reduce__(self) -> tuple[object, ...]:
+        return type(self), (self.leader_id, str(self)), vars(self)
+
 
 class AccessDeniedError(RequestError):
     """The role of the caller's key does not permit the request. Nothing was changed.
@@ -149,6 +152,9 @@ class ConfigUpdateRefusedError(RequestError):
         self.name = name
         self.reason = reason
 
+    def __reduce__(self) -> tuple[object, ...]:
+        return type(self), (self.name, self.reason), vars(self)
+
 
 class ConfigUpdateInProgressError(RequestError):
     """Another membership change is in progress. Nothing was changed; retry once it has completed."""
@@ -179,6 +185,9 @@ class ResultForgottenError(RequestError):
     def __init__(self, index: int) -> None:
         super().__init__(f"entry {index} was applied, but its result is no longer known")
         self.index = index
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return type(self), (self.index,), vars(self)
 
 
 class OutOfOrderError(RequestError):

@@ -1,13 +1,16 @@
-"""Formatting of values in error messages."""
+"""Exceptions and their messages."""
 
 from __future__ import annotations
 
+import inspect
+import pickle
 import re
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from zmqraft import errors
 from zmqraft.errors import shown
 
 
@@ -50,3 +53,13 @@ def test_no_remedy_deletes_a_data_directory() -> None:
     # Join the lines of paragraphs and of string literals.
     texts = {path: re.sub(r'"?\n\s*(f?")?', " ", path.read_text("utf-8")) for path in paths}
     assert [path for path, text in texts.items() if advice.search(" ".join(text.split()))] == []
+
+
+def test_errors_survive_pickling() -> None:
+    """Celery and multiprocessing pickle the exception of a task. A pool hangs if it cannot be unpickled."""
+    for _, cls in inspect.getmembers(errors, inspect.isclass):
+        if issubclass(cls, errors.ZmqRaftError):
+            error = cls("first", "second") if cls is errors.ConfigUpdateRefusedError else cls("first")
+            error.add_note("a note")
+            copy = pickle.loads(pickle.dumps(error))
+            assert (type(copy), str(copy), vars(copy)) == (cls, str(error), vars(error))
