@@ -10,7 +10,7 @@ import click
 from zmqraft.cli.output import Output, notice
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol.keys import AUTHORIZED_NAME, KeyRole, Keys, new_secret_key, public_key_of
-from zmqraft.storage.fs.file_system import inherit_owner
+from zmqraft.storage.fs.file_system import inherit_owner, open_guarded
 
 _ROLES = [role.name.lower() for role in KeyRole]
 _AUTHORIZED_HEADER = """\
@@ -63,7 +63,7 @@ def create_key(path: Path, role: str) -> str:
         if not authorized.exists():
             create_file(authorized, _AUTHORIZED_HEADER, 0o644)
             inherit_owner(str(authorized))
-        with authorized.open("a+", encoding="utf-8") as file:
+        with open(authorized, "a+", encoding="utf-8", opener=open_guarded) as file:
             file.seek(0)
             # Some editors omit the final newline.
             file.write("" if file.read().endswith("\n") else "\n")

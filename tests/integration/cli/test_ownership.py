@@ -12,8 +12,9 @@ from support.command import run_command, write_config
 from support.embedded import Cluster
 from support.local_cluster import wait_for
 from zmqraft import KeyValue
+from zmqraft.cli.keys import create_key
 from zmqraft.cli.restore import listening
-from zmqraft.storage.fs.file_system import inherit_owner
+from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM, inherit_owner
 
 _SERVICE = 12345
 
@@ -81,3 +82,13 @@ def test_links_give_nothing_away(home: Path, tmp_path: Path) -> None:
     (home / "hard").hardlink_to(secret)
     inherit_owner(str(home / "hard"))
     assert secret.stat().st_uid == 0
+
+
+def test_root_does_not_write_through_link_of_service(home: Path, tmp_path: Path) -> None:
+    (victim := tmp_path / "victim").write_text("precious")
+    (link := home / "authorized_keys").symlink_to(victim)
+    with pytest.raises(OSError, match="symbolic link"):
+        create_key(home / "app", "writer")
+    with pytest.raises(OSError, match="symbolic link"):
+        OS_FILE_SYSTEM.open(str(link), truncate=True)
+    assert victim.read_text() == "precious"

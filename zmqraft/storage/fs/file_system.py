@@ -193,7 +193,21 @@ def call_after_fork(function: Callable[[], None]) -> None:
 def _open(path: str, flags: int) -> int:
     """Open a file even if client connections have exhausted the file descriptors."""
     check_platform()
-    return with_descriptor(lambda: os.open(path, flags, 0o666))
+    return with_descriptor(lambda: open_guarded(path, flags))
+
+
+def open_guarded(path: str, flags: int) -> int:
+    """Return a descriptor as `os.open` does, but keep root from writing through a link in another user's directory.
+
+    That user could otherwise make a command that an operator runs with sudo overwrite any file.
+    """
+    if flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT) and _is_root() and Path(path).parent.stat().st_uid != 0:
+        flags |= os.O_NOFOLLOW
+    return os.open(path, flags, 0o666)
+
+
+def _is_root() -> bool:
+    return hasattr(os, "geteuid") and os.geteuid() == 0
 
 
 def inherit_owner(path: str) -> None:
@@ -201,7 +215,7 @@ def inherit_owner(path: str) -> None:
 
     Otherwise, a command that an operator runs with sudo would leave files that the service cannot open.
     """
-    if not hasattr(os, "geteuid") or os.geteuid() != 0:
+    if not _is_root():
         return
     parent_path, name = os.path.split(os.path.abspath(path))
     with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
