@@ -50,6 +50,8 @@ class Lease(LeaseBase):
     async def _cancel_when_lost(self, task: asyncio.Task[Any]) -> None:
         keeper = self._acquired()
         await keeper.wait_lost()
+        if task.done() and not keeper.is_abandoned:
+            logger.error("%s. Its user cannot be cancelled, because the task that entered it has ended", keeper.loss())
         # A cancellation can be swallowed, even by `asyncio.wait_for` before Python 3.12.
         while not keeper.is_abandoned and task.cancel():
             self._cancellations += 1

@@ -17,6 +17,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from zmqraft._logging import get_logger
 from zmqraft.client.io.driver import Signal
 from zmqraft.errors import (
     AccessDeniedError,
@@ -34,6 +35,8 @@ from zmqraft.replicated.store.catalog import codec_for
 from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.keys import encode_key
 from zmqraft.replicated.store.locks import LEASE_ID_LIMIT, LOCKS, LockRequest, Locks
+
+logger = get_logger(__name__)
 
 #: Fractions of the ttl since the last successful renewal was sent: when to send the next one, until when a waiter may
 #: enter, and when a holder gives up. The rest is for the holder to stop, and for clocks that run at different rates.
@@ -302,6 +305,10 @@ class LeaseKeeper:
         while True:
             yield driver.now() + max(self.expires_in - (1 - _RENEW_AT) * ttl, 0)
             if self.is_abandoned and not self._is_stopped:
+                logger.warning(
+                    "releasing %s: its `with` statement was interrupted, or nothing refers to it any more",
+                    self._subject,
+                )
                 self.stop()
             if self.loss() is not None:
                 return

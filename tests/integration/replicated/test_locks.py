@@ -331,6 +331,47 @@ def test_interrupted_asyncio_lock_is_released(peers: Peers, name: str) -> None:
     asyncio.run(main())
 
 
+def test_dropped_lock_is_released_with_warning(peer: Peer, name: str, caplog: pytest.LogCaptureFixture) -> None:
+    peer.lock(name, ttl=SHORT_TTL).__enter__()
+    wait_for(lambda: f"releasing the lock {name!r}" in caplog.text, "the warning")
+    wait_for(lambda: not peer.locks(name), "the release")
+
+
+def test_loss_is_logged_if_entering_task_has_ended(peers: Peers, name: str, caplog: pytest.LogCaptureFixture) -> None:
+    async def main() -> None:
+        async with async_client(peers) as client, contextlib.AsyncExitStack() as stack:
+            await asyncio.create_task(stack.enter_async_context(client.lock(name, ttl=TTL)))
+            await client.close()
+            while "cannot be cancelled" not in caplog.text:
+                await asyncio.sleep(0.01)
+
+    with pytest.raises(LeaseLostError):
+        asyncio.run(main())
+
+
+def test_cancelled_release_completes(peers: Peers, name: str) -> None:
+    async def hold(client: zmqraft.asyncio.Client) -> None:
+        async with client.lock(name, ttl=TTL):
+            task = asyncio.current_task()
+            assert task is not None
+            task.cancel()
+
+    async def main() -> None:
+        async with async_client(peers) as client:
+            await asyncio.wait([task := asyncio.create_task(hold(client))])
+            async with client.lock(name):
+                assert task.cancelled()
+
+    asyncio.run(main())
+
+
+def test_second_attempt_of_holder_fails(peer: Peer, name: str) -> None:
+    with peer.lock(name, ttl=TTL) as lock:
+        with pytest.raises(LockTimeoutError), peer.lock(name, timeout=0):
+            pass
+        assert peer.locks(name)[name].holder.token == lock.token
+
+
 def test_lock_has_holder_until_it_is_left(peer: Peer, name: str) -> None:
     with peer.lock(name, ttl=TTL) as first, contextlib.ExitStack() as stack:
         second = stack.enter_context(peer.lease(ttl=TTL))._acquired()
