@@ -36,10 +36,11 @@ class Leader(InlineLeader):
         members: Sequence[str] = "a",
         down: str = "",
         types: Iterable[type] = (),
+        wall_us: int = 0,
         **limits: Any,
     ) -> None:
         catalog = catalog_of(objects, types)
-        super().__init__(peer_id, catalog, ObjectLimits(**limits), store, store.time_us or START_US)
+        super().__init__(peer_id, catalog, ObjectLimits(**limits), store, wall_us or store.time_us or START_US)
         self.proposals: list[Proposal] = []
         self.executor.members, self.down = members, down
         self.view = View(catalog, lambda: self.store, self.wall_seconds)

@@ -539,3 +539,14 @@ def test_idle_cluster_records_its_time() -> None:
     leader = Leader(Account())
     leader.pass_time(40 * 86_400)
     assert leader.store.time_us == leader.wall_us
+
+
+def test_short_runs_catch_up_with_leap() -> None:
+    """A program that never runs for five minutes must not stay in the past."""
+    month, leader = 31 * 86_400, Leader(Account())
+    # A start with the right clock forgets the earlier leap, and a quick restart does not confirm one.
+    for seconds in (month, 200, month + 1000, month + 1100):
+        leader = Leader(Account(), leader.store, wall_us=START_US + seconds * 10**6)
+        assert leader.store.time_us <= START_US + 200 * 10**6
+    leader = Leader(Account(), leader.store, wall_us=START_US + (month + 86_400) * 10**6)
+    assert leader.store.time_us == leader.wall_us

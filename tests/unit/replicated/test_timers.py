@@ -11,7 +11,7 @@ from support.executors import WRITER, Leader, reloaded
 from zmqraft import AccessDeniedError, CommandError, KeyValue, LeaseLostError, Replicated, SchemaError, command
 from zmqraft.replicated import Queue, Table, Timer
 from zmqraft.replicated.node.executor import Proposal
-from zmqraft.replicated.node.messages import DROP, RETURNED, Commands, OpenSession, decode_result
+from zmqraft.replicated.node.messages import DROP, RESET_TIME, RETURNED, Commands, OpenSession, decode_result
 from zmqraft.replicated.node.worker import Aborted, Job
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.locks import LOCKS
@@ -198,6 +198,16 @@ def test_failing_timer_ends_and_runs_again_only_on_request(caplog: pytest.LogCap
     assert [leader.apply(locks_of(leader).retry_timer, timer_id) for _ in range(2)] == [True, False]
     assert app.events == ["event"]
     assert is_empty(leader.store)
+
+
+def test_retry_runs_failed_timer_after_time_was_set_back() -> None:
+    leader = Leader(app := App())
+    timer_id = leader.apply(app.plan, "fail", 0, ["event"])
+    leader.pass_time(200)
+    leader.wall_us, leader._started_us = leader.wall_us - DAY * 10**6, leader._started_us - DAY * 10**6
+    assert leader.call((RESET_TIME, None, int(leader.wall_seconds()).to_bytes(8), b"")) == RETURNED
+    assert leader.apply(locks_of(leader).retry_timer, timer_id)
+    assert counts(leader) == {"retrying": 1}
 
 
 def test_retry_does_not_run_a_timer_early() -> None:

@@ -38,6 +38,9 @@ _SLOW_RATE: Final = 0.9
 #: timers for good, whereas time synchronization soon corrects the clock of a machine that has just booted.
 _LEAP_MIN: Final = 30 * 86400
 LEAP_DELAY: Final = 300.0
+#: While a leap is pending, one record with an empty key: the wall clock when it was first seen. So the delay continues
+#: after a restart, or a program that only runs briefly would stay in the past.
+LEAP: Final = "#leap"
 #: The most seconds by which the clock of an admin may differ from those of the members, to set the time back.
 _CONFIRMATION_TOLERANCE: Final = 60.0
 
@@ -54,6 +57,7 @@ class LeaderClock:
         #: The leap that the cluster time has not made yet, or 0.
         self.pending_leap_us = 0
         self._leap_at = 0.0
+        self._leap_seen_us = int.from_bytes(store.space(LEAP).get(b"") or b"")
         self._time_us, self._uptime_us = store.time_us, store.uptime_us
         self._read_at = self.started_at = now
         self._is_set = False
@@ -126,9 +130,10 @@ class LeaderClock:
         elapsed_us = max(int((now - self._read_at) * 1e6), 0)
         time_us = self._time_us + elapsed_us
         previous_leap_us, self.pending_leap_us = self.pending_leap_us, 0
+        seen_us, self._leap_seen_us = self._leap_seen_us, 0
         if majority == 1 and self._time_us and wall_us - time_us > _LEAP_MIN * 1e6:
             if not previous_leap_us:
-                self._leap_at = now + LEAP_DELAY
+                self._leap_at = now + LEAP_DELAY - (max(wall_us - seen_us, 0) / 1e6 if seen_us else 0)
             if now < self._leap_at:
                 self.pending_leap_us = wall_us - time_us
             else:

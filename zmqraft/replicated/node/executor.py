@@ -31,7 +31,7 @@ from zmqraft.errors import (
 )
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated.node import manifests, migration, sessions
-from zmqraft.replicated.node.clock import LEAP_DELAY, UPTIME_STEP_MAX, LeaderClock
+from zmqraft.replicated.node.clock import LEAP, LEAP_DELAY, UPTIME_STEP_MAX, LeaderClock
 from zmqraft.replicated.node.invoker import Invoker, Series
 from zmqraft.replicated.node.messages import (
     BATCH_SIZE,
@@ -311,6 +311,8 @@ class Executor:
                     LEAP_DELAY,
                 )
             writes, limits = WriteSet(self._spaces), self._services.limits
+            if bool(leap_us) != bool(self._space(LEAP).length):
+                writes.put(LEAP, b"", (self._time_us + leap_us).to_bytes(8) if leap_us else None)
             if sessions.expire(writes, self._time_us, limits, _CHUNK):
                 self._sweep_at = now + min(_SWEEP_INTERVAL, limits.idempotency_ttl)
             self._keep(writes)

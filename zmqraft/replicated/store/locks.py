@@ -164,7 +164,8 @@ class Locks(Replicated):
     def retry_timer(self, timer_id: int) -> bool:
         """Run a retrying, waiting or failed timer again, and return whether there is one. Requires the admin role."""
         self._require_admin("retry a timer")
-        return timers.retry_now(self._transaction(), timer_id)
+        transaction = self._transaction()
+        return timers.retry_now(transaction, timer_id, transaction.time_us)
 
     @command
     def cancel_timer(self, timer_id: int) -> bool:

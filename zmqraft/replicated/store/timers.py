@@ -262,13 +262,14 @@ def evicted_count(evicted: Space) -> int:
     return int.from_bytes(evicted.get(b"") or b"")
 
 
-def retry_now(writes: WriteSet, timer_id: int) -> bool:
+def retry_now(writes: WriteSet, timer_id: int, now_us: int) -> bool:
     """Make a retrying, waiting or failed timer due as if it had never been tried. Return whether there is one."""
     timer = read_timer(writes.space(TIMERS), timer_id) or read_timer(writes.space(FAILED), timer_id)
     if timer is None or not timer.error:
         return False
     remove_timer(writes, timer_id)
-    add_timer(writes, timer_id, TimerRecord(timer.name, timer.arguments, timer.due_us))
+    # The cluster time may have been set back since the timer failed.
+    add_timer(writes, timer_id, TimerRecord(timer.name, timer.arguments, min(timer.due_us or 0, now_us)))
     return True
 
 
