@@ -137,6 +137,8 @@ def test_operations_commands(pages: Pages) -> None:
         source.write_text(program)
         pages.run(f"{sys.executable} -W error program.py 2>&1")
 
+    pages.run(line("zmqraft member transfer -c cluster.yaml --from a"))
+    pages.run(line("zmqraft member transfer -c cluster.yaml b"))
     assert pages.start(line("zmqraft run -c cluster.yaml -b")).readline().startswith("tcp://")
     pages.run(line("zmqraft member add -c cluster.yaml"))
     pages.run(line("zmqraft member remove -c cluster.yaml"))
