@@ -5,14 +5,20 @@ When it finds a bug, add the input to tests/fuzz/corpus as a regression test.
 
 from __future__ import annotations
 
+import gc
 import time
+import timeit
+import tracemalloc
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from random import Random
+from typing import TypeVar
 
 from zmqraft.protocol import encode_uint
 
-__all__ = ["CORPUS", "corpus_of", "fuzz", "mutated", "mutated_frames"]
+__all__ = ["CORPUS", "check_cost", "corpus_of", "fuzz", "mutated", "mutated_frames"]
+
+T = TypeVar("T")
 
 CORPUS = Path(__file__).parent.parent / "fuzz" / "corpus"
 #: The number of inputs per target, unless a duration is given.
@@ -93,6 +99,52 @@ def fuzz(seed: int, seconds: float | None, draw: Callable[[Random], object], che
             raise AssertionError(f"input {count} of seed {seed}, {value!r:.2000}: {error!r}") from error
         count += 1
     return count
+
+
+def check_cost(
+    call: Callable[[], T], size: int, *, steps_per_byte: int = 1000, memory_per_byte: int = 300, overhead: int = 4096
+) -> T:
+    """Return the result of a call, and fail if its CPU time or peak memory is out of proportion to its input.
+
+    Time is the CPU time of this thread, in steps of a trivial Python loop (about 20 ns), so the limit adapts to a slow
+    or instrumented interpreter. A call that exceeds a limit is repeated, because it may have filled a cache.
+
+    Args:
+        call: Must be repeatable, and catch the exceptions that it expects.
+        size: The size of the input, in bytes.
+        steps_per_byte: The limit of the CPU time.
+        memory_per_byte: The limit of the peak of Python's allocations, in bytes.
+        overhead: Added to ``size``, for the cost that does not depend on the input.
+    """
+    steps_max, memory_max = steps_per_byte * (size + overhead), memory_per_byte * (size + overhead)
+    result, seconds, memory = _measure(call, is_traced=True)
+    if memory > memory_max:
+        memory = min(_measure(call, is_traced=True)[2] for _ in range(2))
+        assert memory <= memory_max, f"{size} bytes of input took {memory} bytes of memory"
+    # Tracing is slow, so the first run can only acquit. No machine takes less than 5 ns for a step.
+    if seconds > steps_max * 5e-9:
+        for _ in range(3):
+            step = timeit.timeit("abs(1)", timer=time.thread_time, number=1_000_000) / 1_000_000
+            if (seconds := _measure(call, is_traced=False)[1]) <= steps_max * step:
+                return result
+        raise AssertionError(f"{size} bytes of input took {seconds:.3f} s of CPU time")
+    return result
+
+
+def _measure(call: Callable[[], T], *, is_traced: bool) -> tuple[T, float, int]:
+    """Return the result, CPU seconds and peak memory of a call. A collection would charge it for the whole heap."""
+    was_collecting = gc.isenabled()
+    gc.disable()
+    if is_traced:
+        tracemalloc.start()
+    try:
+        start = time.thread_time()
+        result = call()
+        return result, time.thread_time() - start, tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+        if was_collecting:
+            gc.enable()
 
 
 def corpus_of(target: str) -> Iterator[bytes]:
