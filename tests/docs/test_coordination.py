@@ -18,7 +18,7 @@ import zmqraft
 import zmqraft.asyncio
 from support.command import WAIT_TIMEOUT_S
 from support.embedded import Cluster
-from zmqraft import KeyValue, Replicated, Table, command
+from zmqraft import KeyValue, LeaseLostError, Replicated, Table, command
 
 PAGE = (Path(__file__).parents[2] / "docs/coordination.md").read_text(encoding="utf-8")
 BLOCKS = re.findall(r"^```(?:python|sql)\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
@@ -103,7 +103,7 @@ def test_blocking_lock_and_fencing(cluster: Cluster) -> None:
 
 def test_inspecting_and_breaking(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
     peer, _ = cluster.start(list)
-    with peer.lock("report", ttl=600, label="me"):
+    with contextlib.suppress(LeaseLostError), peer.lock("report", ttl=600, label="me"):
         run("break_lock", peer=peer)
         holder = peer.locks()["report"].holder
     assert (capsys.readouterr().out, holder.is_broken) == (f"report me {holder.since} []\n", True)

@@ -147,12 +147,12 @@ class Locking(LockingBase):
         """
         return await self._locks(name)
 
-    async def break_lock(self, name: str) -> LockRequest | None:
+    async def break_lock(self, name: str, *, force: bool = False) -> LockRequest | None:
         """Take a lock away from its holder, whose renewals are refused from now on.
 
-        The argument and errors are those of `zmqraft.Peer.break_lock`.
+        The arguments and errors are those of `zmqraft.Peer.break_lock`.
 
         Returns:
             The holder, or None if the lock is free.
         """
-        return await self._break_lock(name)
+        return await self._break_lock(name, force)

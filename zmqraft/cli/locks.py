@@ -46,18 +46,23 @@ def list_locks(cluster: ClusterAddress, name: str | None, as_json: bool) -> None
 
 
 @locks.command("break")
+@click.option("--force", is_flag=True, help="Pass the lock on now. Unsafe if the holder is still running.")
 @click.argument("name", callback=_check_name)
 @cluster_options
-def break_lock(cluster: ClusterAddress, name: str) -> None:
+def break_lock(cluster: ClusterAddress, name: str, force: bool) -> None:
     """Take the lock NAME away from its holder.
 
     The holder's renewals are refused. The next waiter gets the lock once the holder has released it, or its lease has
     expired. Requires the admin role. Exits with 1 if the lock is free.
+
+    With --force, a holder that is still running overlaps with the next one, and only fencing tokens protect your
+    resources. Waiters with the holder's key lose their place in the queue.
     """
     with Client(cluster.urls, timeout=cluster.timeout, **cluster.credentials) as client:
-        if (holder := client.break_lock(name)) is None:
+        if (holder := client.break_lock(name, force=force)) is None:
             raise click.ClickException(f"the lock {name!r} is not held")
-    Output().line(f"broke the lock of {holder.label} (token {holder.token}); it expires within {holder.ttl:g} s")
+    outcome = "the holder may still be running" if force else f"it expires within {holder.ttl:g} s"
+    Output().line(f"broke the lock of {holder.label} (token {holder.token}); {outcome}")
 
 
 def _row(request: LockRequest) -> tuple[str | float, ...]:

@@ -16,7 +16,15 @@ from zmqraft.replicated.calls import BlockingCaller, CallerBase
 from zmqraft.replicated.keeper import LeaseKeeper, Terms, acquire, locks_codec
 from zmqraft.replicated.node.call_queue import Kind
 from zmqraft.replicated.node.messages import decode_result
-from zmqraft.replicated.store.locks import LEASE_ID_LIMIT, LOCKS, LockInfo, LockRequest, check_text, check_ttl
+from zmqraft.replicated.store.locks import (
+    LEASE_ID_LIMIT,
+    LOCK_TTL_MAX,
+    LOCKS,
+    LockInfo,
+    LockRequest,
+    check_text,
+    check_ttl,
+)
 
 #: The default duration of a lease, in seconds.
 TTL: Final = 10.0
@@ -167,7 +175,7 @@ class LockingBase(CallerBase):
         label = f"{socket.gethostname()}:{os.getpid()}" if label is None else label
         check_text("name", name)
         check_text("label", label)
-        check_ttl(ttl)
+        check_ttl(ttl, LOCK_TTL_MAX)
         seconds: object = math.inf if timeout is None else timeout
         if not isinstance(seconds, (int, float)) or not seconds >= 0:
             raise ValueError(f"timeout must be None or a number of seconds from 0 on, not {shown(timeout)}")
@@ -179,9 +187,9 @@ class LockingBase(CallerBase):
             check_text("name", name)
         return cast("dict[str, LockInfo]", await self._call_locks(Kind.QUERY, "describe", name=name))
 
-    async def _break_lock(self, name: str) -> LockRequest | None:
+    async def _break_lock(self, name: str, force: bool) -> LockRequest | None:
         check_text("name", name)
-        return cast("LockRequest | None", await self._call_locks(Kind.COMMAND, "break_lock", name=name))
+        return cast("LockRequest | None", await self._call_locks(Kind.COMMAND, "break_lock", name=name, force=force))
 
     async def _call_locks(self, kind: Kind, method: str, **arguments: Any) -> Any:
         codec = locks_codec()
@@ -247,8 +255,8 @@ class Locking(LockingBase, BlockingCaller):
 
         Args:
             name: The name of the lock.
-            ttl: Seconds after which the lock of a dead holder is released, at least 0.1. A live holder keeps it through
-                an outage of about half this time.
+            ttl: Seconds after which the lock of a dead holder is released, from 0.1 to 600. A live holder keeps it
+                through an outage of about half this time.
             timeout: Seconds to wait for the lock, 0 to try once, or None for no limit.
             label: How `locks` shows this caller. Defaults to ``host:pid``.
 
@@ -268,14 +276,16 @@ class Locking(LockingBase, BlockingCaller):
         """
         return run(self._locks(name))
 
-    def break_lock(self, name: str) -> LockRequest | None:
+    def break_lock(self, name: str, *, force: bool = False) -> LockRequest | None:
         """Take a lock away from its holder, whose renewals are refused from now on.
 
         The next waiter gets the lock once the holder has released it or its lease has expired, so there are never two
-        holders. This can raise the same errors as ``apply``.
+        holders. That takes at most its ttl. This can raise the same errors as ``apply``.
 
         Args:
             name: The name of the lock.
+            force: Pass the lock on now. **A holder that is still running then overlaps with the next one**, and only
+                fencing tokens protect your resources. Waiters with the holder's key lose their place in the queue.
 
         Returns:
             The holder, or None if the lock is free.
@@ -283,4 +293,4 @@ class Locking(LockingBase, BlockingCaller):
         Raises:
             AccessDeniedError: The caller's key lacks the role ``admin``.
         """
-        return run(self._break_lock(name))
+        return run(self._break_lock(name, force))

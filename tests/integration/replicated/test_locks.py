@@ -197,7 +197,7 @@ def test_keys_protect_locks(tmp_path: Path) -> None:
             pass
         with pytest.raises(AccessDeniedError), reader.lease():
             pass
-        with writer.lock("job", ttl=TTL) as lock:
+        with contextlib.suppress(LeaseLostError), writer.lock("job", ttl=TTL) as lock:
             for attacker in (reader.options(object=LOCKS), other.options(object=LOCKS)):
                 for call in ((Locks.release, lock.id), (Locks.renew, lock.id), (Locks.grant, lock.id, 0.1)):
                     with pytest.raises(AccessDeniedError):
@@ -213,6 +213,46 @@ def test_keys_protect_locks(tmp_path: Path) -> None:
         with cluster.peers["a"].lock("a", ttl=TTL), cluster.peers["b"].lock("b", ttl=TTL):
             cluster.elect("b")
         assert reader.locks() == {}
+
+
+@pytest.mark.parametrize("force", [False, True])
+def test_holder_learns_of_break_before_its_next_renewal(peer: Peer, peers: Peers, name: str, force: bool) -> None:
+    with Client(peers, secret="s") as client:
+        with pytest.raises(LeaseLostError, match="an admin"), client.lock(name, ttl=TTL) as lock:  # noqa: PT012
+            peer.break_lock(name, force=force)
+            assert lock.wait_lost(WAIT_TIMEOUT_S)
+        with peer.lock(name, timeout=WAIT_TIMEOUT_S):
+            pass
+
+
+@pytest.mark.slow
+def test_admin_frees_lock_of_revoked_key(tmp_path: Path) -> None:
+    with Cluster(tmp_path, "a", has_keys=True) as cluster:
+        create_key(tmp_path / "keys" / "admin", "admin")
+        cluster.start(list)
+        writer, admin = map(cluster.client, ("writer", "admin"))
+        with pytest.raises(ValueError, match="to 600"):
+            writer.lock("job", ttl=365 * 86400)
+        locks = writer.options(object=LOCKS)
+        _, holder = locks.apply(Locks.acquire, 1, TTL, "job", "holder", True)
+        locks.apply(Locks.acquire, 2, TTL, "job", "waiter", True)
+        path = tmp_path / "keys" / "authorized_keys"
+        lines = path.read_text().splitlines(keepends=True)
+        path.write_text("".join(line for line in lines if not line.startswith("writer")))
+
+        def is_denied() -> bool:
+            with contextlib.suppress(AccessDeniedError):
+                locks.apply(Locks.renew, 1)
+                return False
+            return True
+
+        wait_for(is_denied, "the revocation")
+        # The cluster cannot know whether the holder has stopped.
+        admin.break_lock("job")
+        assert admin.locks()["job"].holder.token == holder.token
+        admin.break_lock("job", force=True)
+        with admin.lock("job", timeout=0) as successor:
+            assert successor.token > holder.token
 
 
 def test_blocking_holder_learns_of_close(peers: Peers, name: str) -> None:

@@ -27,7 +27,7 @@ from zmqraft.cli.keys import create_key
 from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient, ZmqRaftSubscriber
 from zmqraft.errors import AccessDeniedError, ConfigurationError, PeerFailedError, RequestTimeoutError
 from zmqraft.protocol import FramesProtocol, Protocols
-from zmqraft.protocol.keys import AUTHORIZED_NAME, KeyRole, Keys
+from zmqraft.protocol.keys import AUTHORIZED_NAME, KeyRole, Keys, connect
 from zmqraft.protocol.url import split_key, with_key
 from zmqraft.server.config.settings import BroadcastSettings, Settings
 from zmqraft.server.runtime.builder import build_peer
@@ -430,6 +430,46 @@ def test_adds_and_revokes_key(tmp_path: Path) -> None:
                         other.request_update(None, b"more")
                 last = other.request_update(None, b"not for the subscriber")
             assert subscriber.last_index < last
+
+
+@pytest.mark.slow
+def test_revoked_key_cannot_use_earlier_connections(tmp_path: Path) -> None:
+    """Both connections are closed, and one that has not subscribed yet gets no broadcast."""
+    keys = make_keys(tmp_path / "keys")
+    (settings,) = secure_settings(tmp_path, 1, keys)
+    assert settings.keys is not None
+    assert settings.broadcast.url is not None
+    broadcast_url, reader = with_key(settings.broadcast.url, settings.keys.public), Keys(keys / "reader")
+    with running([settings]) as (peer,), contextlib.ExitStack() as stack:
+        context = stack.enter_context(zmq.Context())
+
+        def connected(kind: int, url: str) -> tuple[zmq.Socket[bytes], zmq.Socket[bytes]]:
+            client = stack.enter_context(context.socket(kind))
+            client.linger = 0
+            events = stack.enter_context(
+                client.get_monitor_socket(zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED)
+            )
+            events.rcvtimeo = int(WAIT_TIMEOUT_S * 1000)
+            connect(client, url, reader)
+            events.recv_multipart()
+            return client, events
+
+        early, early_events = connected(zmq.SUB, broadcast_url)
+        late, late_events = connected(zmq.SUB, broadcast_url)
+        dealer, dealer_events = connected(zmq.DEALER, peer.url)
+        early.subscribe(b"")
+        assert early.poll(int(WAIT_TIMEOUT_S * 1000))
+        revoke(keys, "reader")
+        early_events.recv_multipart()
+        late.subscribe(b"")
+        wait_for(lambda: late.poll(0) or late_events.poll(0), "a broadcast or a disconnect")
+        assert not late.poll(0)
+
+        def is_closed() -> bool:
+            dealer.send_multipart([b"\1", constants.REQUEST_CONFIG, b""], zmq.DONTWAIT)
+            return bool(dealer_events.poll(200))
+
+        wait_for(is_closed, "the disconnect")
 
 
 def test_learner_can_write_but_not_vote(keys: Path) -> None:

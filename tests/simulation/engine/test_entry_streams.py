@@ -191,6 +191,17 @@ def test_unread_replies_pause_stream(
     assert len(server.streams) == 0
 
 
+def test_paused_stream_does_not_switch_to_later_snapshot() -> None:
+    """Only requests are authorized, so a client with a revoked key could otherwise wait for new data."""
+    server = Server([10] * 7)
+    server.unread.add_pending(ROUTE[0], CLIENT_SIZE_MAX)
+    assert server.request(0) == []
+    server.streams._log = MemoryLog(snapshot=MemorySnapshot(20, 3, b"later"))
+    server.unread.clear_pending()
+    assert list(server.streams.resume(1.0)) == []
+    assert server.request(0) == [(SNAPSHOT, 20, 0, 5, 3, b"later")]
+
+
 def test_spreads_replies_over_iterations() -> None:
     """Reading 48 MiB at once would delay the leader's heartbeats."""
     size = 1024 * 1024

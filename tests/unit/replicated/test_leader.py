@@ -11,9 +11,10 @@ from support import executors
 from zmqraft import KeyValue
 from zmqraft.constants import REQUEST_ID_NONE
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
+from zmqraft.protocol.keys import KeyRole
 from zmqraft.replicated.node.executor import Request
 from zmqraft.replicated.node.leader import Leader
-from zmqraft.replicated.node.messages import OpenSession, Position, ReadEntries, decode_response
+from zmqraft.replicated.node.messages import OpenSession, Position, ReadEntries, Status, decode_response
 from zmqraft.replicated.node.replica import State
 from zmqraft.server.engine.queues import Wakeup
 
@@ -50,6 +51,24 @@ def test_poll_sees_the_entry_that_is_applied_while_it_awaits_read_index() -> Non
     (confirm,) = harness.engine.begin_read.call_args.args
     confirm(2)
     assert [decode_response([frame]).position.log_index for frame in frames] == [3]
+
+
+def test_pending_read_of_revoked_key_gets_no_data() -> None:
+    harness, frames = Harness(), list[bytes]()
+    harness.leader.receive(Request(ReadEntries(1, TERM), executors.WRITER, (b"client", b"1"), frames.append, 0))
+    harness.peer.identify.return_value = None
+    harness.apply(2)
+    assert [decode_response([frame]).status for frame in frames] == [Status.REFUSED]
+
+
+def test_drops_queued_command_of_downgraded_key(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zmqraft.replicated.node.leader.decode_request", Mock(return_value=OpenSession()))
+    harness = Harness()
+    harness.engine.commands.add(b"client", b"1", b"", b"header", b"", 0.0)
+    harness.peer.identify.return_value = executors.WRITER._replace(role=KeyRole.READER)
+    _, steps = harness.start_worker.call_args.args
+    next(steps)
+    assert harness.engine.dropped == {"not allowed": 1}
 
 
 def test_drops_a_command_after_any_decoding_error(monkeypatch: pytest.MonkeyPatch) -> None:

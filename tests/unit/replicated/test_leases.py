@@ -457,6 +457,28 @@ def test_broken_lock_passes_on_after_release_or_expiry(cluster: Cluster, release
     assert (cluster.run_until(lambda: waiter.is_held, TTL + 1) < TTL / 2) == releases
 
 
+def test_lock_cannot_have_a_long_lease(cluster: Cluster) -> None:
+    cluster.call(WRITER, "grant", lease=1, ttl=601.0)
+    for lease, ttl in ((1, 1.0), (2, 601.0)):
+        with pytest.raises(ValueError, match="to 600"):
+            cluster.call(WRITER, "acquire", lease=lease, ttl=ttl, name="job", label="x", wait=True)
+    assert not cluster.has_lease(2)
+
+
+def test_forced_break_removes_requests_of_holders_key(cluster: Cluster) -> None:
+    for lease, caller in enumerate((WRITER, WRITER, OTHER, WRITER), 1):
+        cluster.call(caller, "acquire", lease=lease, ttl=600.0, name="job", label="x", wait=True)
+    live_waiter = cluster.lock()
+    cluster.run(1)
+    with pytest.raises(AccessDeniedError, match="needs the role admin"):
+        cluster.call(OTHER, "break_lock", name="job", force=True)
+    cluster.call(ADMIN, "break_lock", name="job", force=True)
+    assert [lease for lease in range(1, 5) if cluster.has_lease(lease)] == [3]
+    assert cluster.call(OTHER, "renew", lease=3)[1].is_held
+    cluster.call(OTHER, "release", lease=3)
+    cluster.run_until(lambda: live_waiter.is_held)
+
+
 def test_other_writer_cannot_touch_lease(cluster: Cluster) -> None:
     holder, keeper = cluster.holder()
     for method, arguments in {

@@ -20,8 +20,8 @@ from typing import Any, Final
 import msgpack
 
 from zmqraft.constants import OBJECT_CALL
-from zmqraft.errors import DiskFullError, SchemaError
-from zmqraft.protocol.keys import ANONYMOUS
+from zmqraft.errors import AccessDeniedError, DiskFullError, SchemaError
+from zmqraft.protocol.keys import ANONYMOUS, KeyRole
 from zmqraft.protocol.packing import pack
 from zmqraft.replicated.node import manifests
 from zmqraft.replicated.node.clock import LeaderClock
@@ -74,6 +74,10 @@ _TRANSFER_TTL: Final = 30.0
 _FINISHED_TRANSFER_TTL: Final = 2.0
 #: Seconds after which the reads see a newer state even if none is waiting, so that the old one is freed.
 _REFRESH_INTERVAL: Final = 0.25
+
+_REVOKED: Final = Response(
+    Status.REFUSED, refusal(AccessDeniedError("the key of this client was removed from the authorized keys"))
+)
 
 StartWorker = Callable[[str, Steps[None]], Worker]
 
@@ -316,12 +320,18 @@ class Leader:
     def _respond(self, request: Request, response: Response | bytes, is_last: bool = True) -> None:
         if request not in self._reads:
             return
+        if self._is_revoked(request):
+            response, is_last = _REVOKED, True
         if is_last:
             self._reads.remove(request)
         if request.route is None or self._engine.unread.has_capacity(request.route[0]):
             request.reply(response if isinstance(response, bytes) else response.encode())
         else:
             self._engine.dropped["too many unread replies"] += 1
+
+    def _is_revoked(self, request: Request) -> bool:
+        """Return whether the key of a pending read has been revoked since it arrived. Runs in any thread."""
+        return request.route is not None and self._peer.identify(request.caller.key) is None
 
     def _transfer_leadership(self, successor: str) -> None:
         if successor in dict(self._engine.raft.configuration.peers) and not self._engine.transfer.in_progress:
@@ -374,7 +384,7 @@ class Leader:
             except Exception:
                 self._drop(number, "malformed message")
                 continue
-            if (caller := self._peer.identify(key.decode())) is None:
+            if (caller := self._peer.identify(key.decode())) is None or caller.role < KeyRole.WRITER:
                 self._drop(number, "not allowed")
             else:
                 expires_at = received_at + operation.wait_max if isinstance(operation, Commands) else math.inf
@@ -464,7 +474,8 @@ class Leader:
         while True:
             while self._read_jobs:
                 request, steps = self._read_jobs.popleft()
-                self._peer.call_soon(partial(self._respond, request, (yield from steps)))
+                response = _REVOKED if self._is_revoked(request) else (yield from steps)
+                self._peer.call_soon(partial(self._respond, request, response))
             yield math.inf
 
     def _query(self, request: Request, queries: Queries) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from datetime import datetime
-from itertools import groupby
+from itertools import groupby, islice
 from typing import Final, cast
 
 from zmqraft.errors import AccessDeniedError, CommandError, LeaseLostError, shown
@@ -23,7 +23,12 @@ LOCKS: Final = "_locks"
 #: Lease ids are positive, and below this limit so that they are exact in JSON.
 LEASE_ID_LIMIT: Final = 2**53
 
+#: The longest ttl of a lock, in seconds. Nobody can safely take a lock from an unreachable holder before it expires.
+LOCK_TTL_MAX: Final = 600
+
 _TTL_MIN, _TTL_MAX = 0.1, 365 * 86400
+#: The number of waiters that a forced break examines, so that a long queue cannot make it time out.
+_FORCED_WAITERS_MAX: Final = 1000
 _TEXT_LENGTH_MAX: Final = 1024
 
 
@@ -65,10 +70,10 @@ class LockInfo:
     waiters: tuple[LockRequest, ...]
 
 
-def check_ttl(ttl: object) -> None:
+def check_ttl(ttl: object, ttl_max: float = _TTL_MAX) -> None:
     """Raise ValueError unless this is a valid duration of a lease."""
-    if isinstance(ttl, bool) or not isinstance(ttl, (int, float)) or not _TTL_MIN <= ttl <= _TTL_MAX:
-        raise ValueError(f"ttl must be a number of seconds from {_TTL_MIN} to {_TTL_MAX}, not {shown(ttl)}")
+    if isinstance(ttl, bool) or not isinstance(ttl, (int, float)) or not _TTL_MIN <= ttl <= ttl_max:
+        raise ValueError(f"ttl must be a number of seconds from {_TTL_MIN} to {ttl_max}, not {shown(ttl)}")
 
 
 def check_text(what: str, text: object) -> None:
@@ -115,6 +120,9 @@ class Locks(Replicated):
             return 0, self.requests[holder]
         self.grant(lease, ttl)
         if lease not in self.requests:
+            # A lease that was granted earlier has kept its own ttl.
+            ttl = cast(timers.LeaseRecord, self._lease(lease)).ttl_us / 1e6
+            check_ttl(ttl, LOCK_TTL_MAX)
             key_name = self._transaction().context.caller_name
             self.requests[lease] = LockRequest(name, self.revision, label, key_name, ttl, self.now, holder is None)
             self.queues[name, self.revision] = lease
@@ -126,7 +134,7 @@ class Locks(Replicated):
         """Restart a lease of the caller, and return the revision and its request. Raises LeaseLostError."""
         record, request = self._own_lease(lease), self.requests.get(lease)
         if record is None:
-            raise LeaseLostError("the cluster has expired the lease")
+            raise LeaseLostError("the cluster has expired the lease, or an admin has ended it")
         if request is not None and request.is_broken:
             raise LeaseLostError("an admin has broken the lock")
         self._extend(lease, record.ttl_us)
@@ -136,15 +144,13 @@ class Locks(Replicated):
     def release(self, lease: int) -> None:
         """End a lease of the caller, unless it has already ended."""
         if self._own_lease(lease) is not None:
-            timers.write_lease(self._transaction(), lease, None)
-            # The timer would do this too, but it may have to wait for others.
-            self.dequeue(lease)
+            self._end(lease)
 
     @command
     def dequeue(self, lease: int) -> None:
         """Remove the request of a lease that has ended, and hand the lock to the next waiter."""
         # A float would match a key of the table, but no lease.
-        if type(lease) is not int or timers.read_lease(self._transaction().space(timers.LEASES), lease) is not None:
+        if type(lease) is not int or self._lease(lease) is not None:
             return
         if (request := self.requests.pop(lease, None)) is not None:
             del self.queues[request.name, request.token]
@@ -152,13 +158,20 @@ class Locks(Replicated):
                 self.requests[successor] = replace(self.requests[successor], is_held=True, since=self.now)
 
     @command
-    def break_lock(self, name: str) -> LockRequest | None:
+    def break_lock(self, name: str, force: bool = False) -> LockRequest | None:
         """Refuse further renewals by the holder of a lock, and return that holder. Requires the admin role."""
         self._require_admin("break a lock")
         if (holder := self._holder(name)) is None:
             return None
-        self.requests[holder] = replace(self.requests[holder], is_broken=True)
-        return self.requests[holder]
+        self.requests[holder] = request = replace(self.requests[holder], is_broken=True)
+        if force:
+            # Otherwise, a revoked key's next request would take over. A live waiter simply queues again.
+            if (record := self._lease(holder)) is not None and record.owner:
+                for _, waiter in [*islice(self.queues.prefix((name,)), 1, 1 + _FORCED_WAITERS_MAX)]:
+                    if (other := self._lease(waiter)) is not None and other.owner == record.owner:
+                        self._end(waiter)
+            self._end(holder)
+        return request
 
     @command
     def retry_timer(self, timer_id: int) -> bool:
@@ -193,9 +206,17 @@ class Locks(Replicated):
     def _holder(self, name: str) -> int | None:
         return next((lease for _, lease in self.queues.prefix((name,))), None)
 
+    def _lease(self, lease: int) -> timers.LeaseRecord | None:
+        return timers.read_lease(self._transaction().space(timers.LEASES), lease)
+
+    def _end(self, lease: int) -> None:
+        if self._lease(lease) is not None:
+            timers.write_lease(self._transaction(), lease, None)
+        # The timer would do this too, but it may have to wait for others.
+        self.dequeue(lease)
+
     def _own_lease(self, lease: int) -> timers.LeaseRecord | None:
-        transaction = self._transaction()
-        record = timers.read_lease(transaction.space(timers.LEASES), lease)
+        transaction, record = self._transaction(), self._lease(lease)
         if record is not None and record.owner != transaction.context.caller_key:
             raise AccessDeniedError(f"lease {lease} belongs to another key than {transaction.context.caller_name}")
         return record

@@ -199,7 +199,7 @@ class BroadcastStateMachine(StateMachineBase):
         self._heartbeat_at = time.monotonic() + self._heartbeat_interval
 
     def _accept_subscribers(self, now: float) -> None:
-        """Apply subscriptions that match the secret, and disconnect the senders of anything else.
+        """Apply authorized subscriptions that match the secret, and disconnect the senders of anything else.
 
         libzmq applies a subscription to the connection that it records as the source of the last message. In 4.3.5, a
         message that is not a subscription desynchronizes that record until the queue is drained, so a subscription
@@ -217,7 +217,9 @@ class BroadcastStateMachine(StateMachineBase):
             kind, topic = frame.bytes[:1], frame.bytes[1:]
             if kind not in (_SUBSCRIBE, _UNSUBSCRIBE):
                 self._is_desynchronized = True
-            if self._is_desynchronized or topic != self._peer.secret:
+            # The key may have been revoked since the handshake.
+            is_revoked = self._access is not None and key_of(frame) not in self._access.roles
+            if self._is_desynchronized or topic != self._peer.secret or is_revoked:
                 self.dropped["refused subscription"] += 1
                 limits.disconnect(source_of(frame))
             else:

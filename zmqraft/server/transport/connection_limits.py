@@ -265,10 +265,10 @@ def _clients() -> Iterator[tuple[int, _Client]]:
             yield descriptor, client
 
 
-def disconnect_client(identity: bytes) -> None:
-    """Reset the authenticated connection with this routing id."""
+def disconnect_clients(identities: set[bytes]) -> None:
+    """Reset the authenticated connections with these routing ids."""
     for descriptor, client in _clients():
-        if client.identity == identity:
+        if client.identity in identities:
             disconnect(descriptor)
 
 

@@ -46,6 +46,8 @@ _FLOOD_INTERVAL = 0.005
 _COUNT_INTERVAL = 10.0
 #: Seconds between updates of the accepted keys.
 _KEYS_INTERVAL = 1.0
+#: Seconds for which a connection stays open after its revoked key was denied, so that the client learns the reason.
+_REVOKED_GRACE = 3.0
 #: Entries per batch at which the I/O threads switch to SCHED_BATCH, trading latency for throughput.
 _BUSY_ENTRIES_MIN = 32
 _ALL_ANONYMOUS = itertools.repeat(ANONYMOUS)
@@ -135,6 +137,8 @@ class PeerSockets:
         # Set when memory use has grown, possibly because a client is sending an oversized message.
         self._must_check_sizes = False
         self._is_flooded = False
+        # When to close each connection of a revoked key, by routing id.
+        self._revoked: dict[bytes, float] = {}
         self._next_connection_check = self._next_client_check = self._next_key_check = self._next_count = -math.inf
         # The number of connections per remote address.
         self._connections: dict[str, int] = {}
@@ -273,10 +277,12 @@ class PeerSockets:
                 engine.receive_request(frames, entries, now, caller)
                 if malformed and malformed[frames[0]] >= _MALFORMED_MAX:
                     # Forcing a reconnect throttles the sender.
-                    limits.disconnect_client(frames[0])
+                    limits.disconnect_clients({frames[0]})
             if access is not None:
                 for key, count, frames in reader.denied:
                     engine.deny(frames, access.explain(key, frames[2], count))
+                    if key not in access.roles:
+                        self._revoked.setdefault(frames[0], now + _REVOKED_GRACE)
             if reader.flood_count:
                 engine.dropped["flood"] += reader.flood_count
                 if not limits.is_authenticated(reader.flood_source):
@@ -392,13 +398,16 @@ class PeerSockets:
                 self._engine.dropped["refused connection"] = self._authenticator.rejected
 
     def enforce_limits(self, now: float) -> float:
-        """Evict excess connections and stalled clients. Return the next check time in a flood, else math.inf."""
+        """Evict excess, stalled and revoked clients. Return the next check time in a flood, else math.inf."""
         if now >= self._next_connection_check:
             self._is_flooded = limits.limit_connections()
             self._next_connection_check = now + (_FLOOD_INTERVAL if self._is_flooded else _LIMITS_INTERVAL)
         if now >= self._next_client_check:
             self._next_client_check = now + _LIMITS_INTERVAL
             self._engine.malformed.clear()
+            if due := {identity for identity, close_at in self._revoked.items() if now >= close_at}:
+                self._revoked = {identity: self._revoked[identity] for identity in self._revoked.keys() - due}
+                limits.disconnect_clients(due)
             if self._engine.unread.is_full:
                 limits.disconnect_stalled()
         return self._next_connection_check if self._is_flooded else math.inf

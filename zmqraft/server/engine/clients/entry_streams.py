@@ -134,7 +134,12 @@ class EntryStreams:
         paused, self._paused, self._resume_at = self._paused, {}, math.inf
         for route in paused:
             stream = self._streams.get(route)
-            if stream is not None:
+            if stream is None:
+                continue
+            if stream.snapshot is None and stream.previous_index < self._log.snapshot.index:
+                # The snapshot may have data from after the client's key was revoked, so the client must ask again.
+                self._remove(route)
+            else:
                 self._renew(route, stream, now)
                 yield from self._pump(route, stream, now)
 
