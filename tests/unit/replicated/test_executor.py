@@ -209,6 +209,25 @@ def test_rejects_key_for_another_call() -> None:
     assert account.balance == 1
 
 
+@pytest.mark.parametrize(
+    ("first", "second", "runs"),
+    [
+        (Caller("1", "web", KeyRole.WRITER), Caller("2", "admin", KeyRole.ADMIN), 2),
+        (Caller("1", "web", KeyRole.WRITER), Caller("2", "a", KeyRole.PEER), 2),
+        (Caller("1", "", KeyRole.WRITER), Caller("2", "", KeyRole.WRITER), 2),
+        (Caller("old", "web", KeyRole.WRITER), Caller("rotated", "web", KeyRole.WRITER), 1),
+        (Caller("1", "a", KeyRole.PEER), Caller("2", "b", KeyRole.PEER), 1),
+        (Caller("1", "a", KeyRole.PEER), Caller("learner", "b", KeyRole.WRITER), 1),
+    ],
+)
+def test_keys_are_scoped_by_caller_name(first: Caller, second: Caller, runs: int) -> None:
+    leader = Leader(account := Account(), members=("a", "b"))
+    for caller in (first, second, first, second):
+        session_id = leader.request(OpenSession(), caller)[1]
+        leader.request(Commands(session_id, 1, None, [leader.invocation(account.add, 1, key="k")]), caller)
+    assert account.balance == runs
+
+
 def test_failed_call_does_not_use_up_its_key() -> None:
     leader = Leader(account := Account())
     with pytest.raises(ValueError, match="overdrawn"):

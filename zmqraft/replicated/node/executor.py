@@ -402,7 +402,8 @@ class Executor:
     def _run_batch(self, batch: list[Invocation], caller: Caller, deadline: float) -> Steps[list[bytes]]:
         results: list[bytes] = []
         services, capacity = self._services, self._size + BATCH_SIZE
-        for (name, key, code), group in groupby(batch, _all_but_arguments):
+        for (name, sent_key, code), group in groupby(batch, _all_but_arguments):
+            key = sent_key and sessions.scoped(sent_key, caller, self.members)
             calls = [*map(_arguments, group)]
             while calls:
                 if results and (self._size >= capacity or services.now() >= deadline):

@@ -8,13 +8,15 @@ Both kinds of records start with the cluster time of their last write.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import hashlib
+from collections.abc import Mapping, Sequence
 from itertools import islice
 from typing import Any, Final, TypeAlias
 
 import msgpack
 
 from zmqraft.errors import DecodeError, IdempotencyKeyError, SchemaError
+from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated.node.messages import KEY_SIZE, returned, split_returned
 from zmqraft.replicated.store.codec import DIGEST_SIZE, Census, defaults_for
 from zmqraft.replicated.store.kernel import pack_tuple, read_record
@@ -80,6 +82,17 @@ def shift(writes: WriteSet, name: str, step_us: int) -> None:
     """Preserve the age of each record of a space when the cluster time is set back. They must start with a time."""
     for key, record in writes.space(name).items():
         writes.put(name, key, max(_written_us(record) - step_us, 0).to_bytes(_TIME_SIZE) + record[_TIME_SIZE:])
+
+
+def scoped(key: bytes, caller: Caller, members: Sequence[str]) -> bytes:
+    """Return an idempotency key in the namespace of its caller, where no other caller can have used it first.
+
+    The namespace is the name of the caller's key, which survives a rotation. All members share one, because a retry may
+    reach another host. That includes learners, whose keys have the writer role.
+    """
+    if caller.role is KeyRole.PEER or (name := caller.name or caller.key) in members:
+        return key
+    return hashlib.blake2b(key[:KEY_SIZE] + name.encode(), digest_size=KEY_SIZE).digest() + key[KEY_SIZE:]
 
 
 def recall(spaces: Mapping[str, Space], key: bytes, name: str, code: bytes, limits: ObjectLimits) -> bytes | None:
