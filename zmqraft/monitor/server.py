@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import ipaddress
 import logging
+import re
 import socket
 import threading
 import weakref
 from collections.abc import Callable, Iterator
 
 import uvicorn
+from starlette.datastructures import Headers
+from starlette.responses import PlainTextResponse
+from starlette.types import ASGIApp, Receive, Scope, Send
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from zmqraft._logging import LOG_QUEUE, get_logger
@@ -72,6 +77,31 @@ def _limited_protocol() -> type[asyncio.Protocol]:
     return Limited
 
 
+def _ip_address(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    try:
+        return ipaddress.ip_address(host.strip("[]"))
+    except ValueError:
+        return None
+
+
+def _check_host(app: ASGIApp, public_host: str, bind_host: str) -> ASGIApp:
+    """Refuse requests for unknown host names, through which a web page could read the monitor (DNS rebinding)."""
+    # A request without the header is not from a browser.
+    names = {"", "localhost", *(host.lower().removesuffix(".") for host in (public_host, bind_host))}
+    address = _ip_address(bind_host)
+    is_loopback = bind_host == "localhost" if address is None else address.is_loopback
+    # Probes and remote scrapers use whatever name their service discovery has.
+    open_paths = {"/livez", "/readyz"} if is_loopback else {"/livez", "/readyz", "/metrics"}
+    refusal = "unknown host name; use the monitor's IP address, or set www or webmonitor.host to this name\n"
+
+    async def checked(scope: Scope, receive: Receive, send: Send) -> None:
+        host = re.sub(r"\.?(:\d*)?$", "", Headers(scope=scope).get("host", "").lower())
+        is_allowed = scope["path"] in open_paths or host in names or _ip_address(host) is not None
+        await (app if is_allowed else PlainTextResponse(refusal, 403))(scope, receive, send)
+
+    return checked
+
+
 @contextlib.contextmanager
 def serving(settings: WebMonitorSettings, get_source: Callable[[], Source]) -> Iterator[None]:
     """Serve the monitor in a background thread while the context is active.
@@ -90,7 +120,7 @@ def serving(settings: WebMonitorSettings, get_source: Callable[[], Source]) -> I
         reason = "is missing; set it, and webmonitor.bind.key, or set webmonitor.bind.proto to http behind a proxy"
         raise bind.error("cert", reason)
     config = uvicorn.Config(
-        make_app(get_source),
+        _check_host(make_app(get_source), settings.host, host),
         loop="asyncio",
         lifespan="off",
         http=_limited_protocol(),

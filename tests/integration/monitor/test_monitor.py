@@ -43,10 +43,10 @@ def _wait_for_status(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Source, "timeout", WAIT_TIMEOUT_S)
 
 
-def get(url: str) -> tuple[int, str]:
+def get(url: str, **headers: str) -> tuple[int, str]:
     """Return the HTTP status and body."""
     try:
-        with urllib.request.urlopen(url, timeout=WAIT_TIMEOUT_S) as response:
+        with urllib.request.urlopen(urllib.request.Request(url, headers=headers), timeout=WAIT_TIMEOUT_S) as response:
             return response.status, response.read().decode()
     except urllib.error.HTTPError as error:
         with error:
@@ -241,6 +241,20 @@ def test_run_serves_monitor(tmp_path: Path) -> None:
     with running_peer(write_config(tmp_path, [["a", f"tcp://127.0.0.1:{peer}"]]), "--www", url, "a"):
         wait_for(lambda: get(f"{url}/readyz") == (200, "ok\n"), "readiness")
         assert values(get(f"{url}/metrics")[1])["zmqraft_is_leader"] == 1
+
+
+@pytest.mark.parametrize(("bind", "metrics_status"), [("127.0.0.1", 403), ("0.0.0.0", 200)])
+def test_refuses_unknown_host_names(bind: str, metrics_status: int) -> None:
+    settings = WebMonitorSettings(host="raft.example", port=free_ports(1)[0])
+    url = f"http://127.0.0.1:{settings.port}"
+    with serving(replace(settings, bind=replace(settings.bind, host=bind)), Source):
+        for host in ("localhost:1", "10.0.0.1:8050", "[::1]:8050", "[::1]", "Raft.example.:80", "raft.example"):
+            assert get(url, Host=host)[0] == 200, host
+        for host in ("evil.example", "127.0.0.1.evil.example:80", "localhost.evil.example"):
+            assert {get(url + path, Host=host)[0] for path in ("/", "/status", "/peer", "/cluster")} == {403}
+        assert get(f"{url}/metrics", Host="pod.svc:8050")[0] == metrics_status
+        for path in ("/livez", "/readyz"):
+            assert get(url + path, Host="pod.svc:8050") == get(url + path)
 
 
 def test_standby_worker_reports_peer_metrics(tmp_path: Path) -> None:
