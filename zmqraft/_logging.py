@@ -2,6 +2,8 @@
 
 Records go through one bounded queue per process. They reach the same filters and handlers as without it, in order.
 Queuing takes no lock, so it is safe in a signal handler and in a thread that is aborted.
+
+Records may quote untrusted data, so their control characters are escaped before any handler sees them.
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ import contextvars
 import logging
 import math
 import os
+import re
 import sys
 import threading
 import time
@@ -27,6 +30,24 @@ _MAIN_THREAD_WAIT: Final = 0.1
 #: Seconds to wait for queued records when a peer or client stops or the process forks, and when it exits.
 _CLOSE_WAIT: Final = 1.0
 EXIT_WAIT: Final = 5.0
+#: The C0 and C1 controls other than tab and newline, the Unicode line separators, and the bidirectional overrides.
+_CONTROLS: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
+
+
+def escape_controls(text: str) -> str:
+    """Escape the characters that a terminal would interpret, other than tab and newline. JSON remains valid."""
+    return _CONTROLS.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
+
+
+def _escape_record(record: logging.LogRecord) -> None:
+    """Escape the message and the traceback. Indent further lines of the message, so that none passes for a record."""
+    # If formatting fails, the handler reports that.
+    with contextlib.suppress(Exception):
+        message = record.getMessage()
+        if (escaped := re.sub(r"\n(?=\S)", "\n  ", escape_controls(message))) != message:
+            record.msg, record.args = escaped, ()
+        if record.exc_info and _CONTROLS.search(text := logging.Formatter().formatException(record.exc_info)):
+            record.exc_text = escape_controls(text)
 
 
 class LogQueue:
@@ -51,6 +72,7 @@ class LogQueue:
     def defer(self, target: logging.Logger | logging.Handler, record: logging.LogRecord) -> bool:
         """Act as a filter of ``target``: reject a record now, and accept it when the queue's thread passes it again."""
         if not self._can_defer():
+            _escape_record(record)
             return True
         if len(self._jobs) >= _QUEUE_LENGTH_MAX * (2 if record.levelno >= logging.CRITICAL else 1):
             self.dropped += 1

@@ -184,3 +184,9 @@ def test_all_modules_use_the_queue() -> None:
     assert [path for path in sources if re.search(r"= logging\.getLogger\(", path.read_text("utf-8"))] == [
         Path(zmqraft._logging.__file__)
     ]
+
+
+def test_records_are_escaped(caplog: pytest.LogCaptureFixture) -> None:
+    logger.error("the key %s", "\x1b[2J%s\nERROR forged", exc_info=ValueError("\x9b"))
+    wait_for(LOG_QUEUE.flush, "the record")
+    assert caplog.text.endswith("the key \\u001b[2J%s\n  ERROR forged\nValueError: \\u009b\n")

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 import click
 
-from zmqraft.cli.output import Output, describe_version
+from zmqraft.cli.output import Output, describe_version, print_error
 from zmqraft.errors import ConfigurationError, ZmqRaftError
 
 _STATUS_FAILED = 1
@@ -97,8 +97,7 @@ def run_command(arguments: Sequence[str] | None) -> int:
 
 
 def _fail(message: str, status: int, command: str = "zmqraft") -> int:
-    # Unlike print, click.echo does not fall back to standard output if standard error is closed.
-    click.echo(f"{command}: {' '.join(message.split())}", err=True)
+    print_error(f"{command}: {' '.join(message.split())}")
     return status
 
 

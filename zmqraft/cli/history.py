@@ -131,6 +131,6 @@ def _readings(key: str) -> tuple[Any, ...]:
 def _print(output: Output, fields: dict[str, Any], changes: list[dict[str, Any]]) -> None:
     output.line("  ".join(str(value or "-") for value in fields.values()))
     for change in changes:
-        for sign, field in ((b"  - ", "old"), (b"  + ", "new")):
+        for sign, field in (("  - ", "old"), ("  + ", "new")):
             if field in change:
                 output.line(sign + describe(change, change[field]))

@@ -1,4 +1,8 @@
-"""Command output: lines, tables, JSON or raw bytes on standard output, and notices and logs on standard error."""
+"""Command output: lines, tables, JSON or raw bytes on standard output, and notices and logs on standard error.
+
+Data may contain terminal escape sequences. So control characters are always escaped in text, and in raw bytes if they
+go to a terminal.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +16,17 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 import msgpack
 
 from zmqraft._accel import EXTENSIONS, PURE_REASON
-from zmqraft._logging import LOG_QUEUE
+from zmqraft._logging import LOG_QUEUE, escape_controls
 from zmqraft.constants import VERSION
+
+if TYPE_CHECKING:
+    from rich.text import Text
 
 #: The standard attributes of a log record. Other attributes come from ``extra`` and become JSON fields.
 _LOG_ATTRIBUTES = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
@@ -47,21 +54,25 @@ class Output:
         if sys.stdout is None:
             raise click.ClickException("standard output is closed")
         self._stream = sys.stdout.buffer
+        self._is_terminal = is_terminal()
 
     def write(self, data: bytes) -> None:
-        """Write raw bytes."""
+        """Write bytes: unchanged to a pipe or file, and escaped to a terminal."""
+        self._write(escape_controls(data.decode(errors="backslashreplace")).encode() if self._is_terminal else data)
+
+    def _write(self, data: bytes) -> None:
         with _writing():
             self._stream.write(data)
 
     def line(self, data: bytes | str) -> None:
-        """Write a line, adding the newline if it is missing. Non-UTF-8 paths keep their bytes."""
+        """Write a line, adding the newline if it is missing. In a pipe, non-UTF-8 paths keep their bytes."""
         if isinstance(data, str):
-            data = data.encode("utf-8", "surrogateescape")
+            data = escape_controls(data).encode("utf-8", "surrogateescape")
         self.write(data if data.endswith(b"\n") else data + b"\n")
 
     def json(self, record: Mapping[str, Any]) -> None:
         """Write one line of JSON."""
-        self.write(json.dumps(record, ensure_ascii=False).encode("utf-8", "backslashreplace") + b"\n")
+        self.line(to_json(record))
 
     def table(self, columns: Sequence[str], rows: Sequence[Sequence[str]], right_align_from: int | None = None) -> None:
         """Write a table: styled on a terminal, plain aligned columns otherwise.
@@ -71,24 +82,35 @@ class Output:
         from rich.box import SIMPLE_HEAD
         from rich.console import Console
         from rich.table import Table
-        from rich.text import Text
 
-        styled = is_terminal()
+        styled = self._is_terminal
         table = Table(box=SIMPLE_HEAD if styled else None, pad_edge=False)
         for position, name in enumerate(columns):
             is_number = right_align_from is not None and position >= right_align_from
             table.add_column(name, justify="right" if is_number else "left", overflow="fold", no_wrap=position > 0)
         for row in rows:
-            table.add_row(*map(Text, row))
+            table.add_row(*map(literal, row))
         buffer = io.StringIO()
         Console(file=buffer, force_terminal=styled, width=None if styled else _TABLE_WIDTH_MAX).print(table)
         for line in buffer.getvalue().splitlines():
-            self.line(line.rstrip())
+            self._write(line.rstrip().encode("utf-8", "backslashreplace") + b"\n")
 
     def flush(self) -> None:
         """Flush the buffer."""
         with _writing():
             self._stream.flush()
+
+
+def literal(text: str, style: str = "") -> Text:
+    """Return one line of text for rich, in which neither markup nor control characters take effect."""
+    from rich.text import Text
+
+    return Text(escape_controls(text).replace("\n", "\\n"), style)
+
+
+def to_json(value: object) -> str:
+    """Return one line of JSON, with readable non-ASCII text."""
+    return json.dumps(value, ensure_ascii=False).encode(errors="backslashreplace").decode()
 
 
 def is_terminal() -> bool:
@@ -100,7 +122,13 @@ def notice(text: str) -> None:
     """Print a message on standard error, after any pending output."""
     if sys.stdout is not None:
         Output().flush()
-    click.echo(f"zmqraft: {text}", err=True)
+    print_error(f"zmqraft: {text}")
+
+
+def print_error(text: str) -> None:
+    """Print text on standard error."""
+    # Unlike print, click.echo does not fall back to standard output if standard error is closed.
+    click.echo(escape_controls(text), err=True)
 
 
 def describe_version() -> str:

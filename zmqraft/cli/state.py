@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
@@ -10,7 +9,7 @@ import click
 
 from zmqraft.cli.archive import backup_option, before_option, open_history, state_before
 from zmqraft.cli.options import ClusterAddress, cluster_options, json_option
-from zmqraft.cli.output import Output
+from zmqraft.cli.output import Output, to_json
 from zmqraft.replicated.store import codec
 from zmqraft.replicated.store.keys import decode_key
 from zmqraft.replicated.store.records import EMPTY, MARKERS, QUEUE, TABLE, Space, Store
@@ -105,7 +104,7 @@ def render_value(record: bytes) -> Any:
     return [] if record == QUEUE else {} if record in MARKERS else codec.inspect(record)
 
 
-def describe(place: Mapping[str, Any], value: Any) -> bytes:
+def describe(place: Mapping[str, Any], value: Any) -> str:
     """Format a record as an assignment."""
-    key = f"[{json.dumps(place['key'], ensure_ascii=False)}]" if "key" in place else ""
-    return f"{place['path']}{key} = {json.dumps(value, ensure_ascii=False)}".encode(errors="backslashreplace")
+    key = f"[{to_json(place['key'])}]" if "key" in place else ""
+    return f"{place['path']}{key} = {to_json(value)}"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
@@ -11,7 +10,7 @@ import click
 
 from zmqraft.cli.archive import backup_option, open_history, state_before
 from zmqraft.cli.options import ClusterAddress, OrderedGroup, cluster_options, json_option
-from zmqraft.cli.output import Output
+from zmqraft.cli.output import Output, to_json
 from zmqraft.cli.state import render_value
 from zmqraft.replicated import Client
 from zmqraft.replicated.client import reset_time
@@ -133,7 +132,6 @@ def _fields(timer_id: int, state: str, timer: TimerRecord) -> dict[str, Any]:
 
 def _describe(fields: dict[str, Any]) -> str:
     due = fields["due"] or f"lease {fields['lease']}"
-    call = f"{fields['command']} {json.dumps(fields['arguments'], ensure_ascii=False)}"
+    call = f"{fields['command']} {to_json(fields['arguments'])}"
     line = f"{fields['id']}  {fields['state']:9}  {due:24}  {call}  {fields['error'] or ''}".rstrip()
-    # Arguments and errors come from writers, who must not control the terminal.
-    return line if line.isprintable() else "".join(each if each.isprintable() else ascii(each)[1:-1] for each in line)
+    return line.replace("\n", "\\n")

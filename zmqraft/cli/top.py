@@ -22,7 +22,7 @@ from rich.table import Table
 from rich.text import Text
 
 from zmqraft.cli.options import ClusterAddress, cluster_options
-from zmqraft.cli.output import Output, is_terminal
+from zmqraft.cli.output import Output, is_terminal, literal
 from zmqraft.monitor.dashboard import INTERVAL, TIMEOUT, Dashboard, role
 from zmqraft.monitor.probe import Cluster
 from zmqraft.protocol.url import split_key
@@ -116,18 +116,18 @@ class _Screen(Dashboard):
             # On a narrow terminal, only the URL column shrinks.
             table.add_column(Text(name, style), justify=justify, no_wrap=name != "url", overflow="ellipsis")
         for row in self.rows():
-            table.add_row(*map(Text, row))
+            table.add_row(*map(literal, row))
         parts: list[RenderableType] = [
-            Text(self.title() + (" (paused)" if self.is_paused else ""), "bold"),
+            literal(self.title() + (" (paused)" if self.is_paused else ""), "bold"),
             Text(_HELP, "dim"),
             Text(),
             table,
             Text(),
         ]
         if peer := next((peer for peer in self.cluster.peers if peer.id == self.inspected), None):
-            details = [Text(line) for line in _details(peer.status or {"error": peer.error})]
+            details = [literal(line) for line in _details(peer.status or {"error": peer.error})]
             parts += [Columns(details, padding=(0, 3), column_first=True), Text()]
-        return Group(*parts, *map(Text, self.history()))
+        return Group(*parts, *map(literal, self.history()))
 
 
 def _details(status: Mapping[str, Any]) -> Iterator[str]:

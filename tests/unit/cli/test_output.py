@@ -1,14 +1,45 @@
-"""JSON encoding of data and log records."""
+"""Escaping, and JSON encoding of data and log records."""
 
 from __future__ import annotations
 
 import io
 import json
 import logging
+import sys
 
 import pytest
 
-from zmqraft.cli.output import JsonFormatter, encode_data
+from zmqraft.cli.commands import run_command
+from zmqraft.cli.output import JsonFormatter, Output, encode_data, notice
+
+HOSTILE = "ü\x1b]0;owned\x07\x9d\r\u202e[red]"
+ESCAPED = r"ü\u001b]0;owned\u0007\u009d\u000d\u202e[red]"
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_only_piped_bytes_keep_control_characters(is_terminal: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(buffer := io.BytesIO()))
+    monkeypatch.setattr("zmqraft.cli.output.is_terminal", lambda: is_terminal)
+    monkeypatch.setenv("COLUMNS", "100")
+    output = Output()
+    output.line(data := HOSTILE.encode() + b"\t\x9b")
+    output.line(HOSTILE)
+    output.json({"key": HOSTILE})
+    output.table(["name"], [[f"{HOSTILE}\nforged"]])
+    raw, text, record, table = buffer.getvalue().split(b"\n", 3)
+    assert raw == (f"{ESCAPED}\t\\x9b".encode() if is_terminal else data)
+    assert text.decode() == ESCAPED
+    assert record.decode().isprintable()
+    assert json.loads(record) == {"key": HOSTILE}
+    assert rf"{ESCAPED}\nforged" in table.decode()
+
+
+def test_messages_are_escaped(capsys: pytest.CaptureFixture[str]) -> None:
+    notice(HOSTILE)
+    assert run_command(["status", "-c", "missing\x1b[2J"])
+    first, second = capsys.readouterr().err.splitlines()
+    assert first == f"zmqraft: {ESCAPED}"
+    assert r"missing\u001b[2J" in second
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ import click
 
 from zmqraft.cli.member.changes import describe_peers, parse_peers
 from zmqraft.cli.options import json_option, peer_options
-from zmqraft.cli.output import Output, notice
+from zmqraft.cli.output import Output, notice, print_error
 from zmqraft.errors import ConfigurationError, RequestError
 from zmqraft.server.config.settings import Settings
 
@@ -137,7 +137,7 @@ def recover(settings: Settings, peers: tuple[str, ...], yes: bool, as_json: bool
 
 def _confirm(plan: RecoveryPlan, yes: bool) -> bool:
     """Print the risks, and prompt for confirmation."""
-    click.echo(_warning(plan), err=True)
+    print_error(_warning(plan))
     if yes:
         return True
     if sys.stdin is None:
