@@ -21,18 +21,40 @@ from rich.progress import Progress
 
 from zmqraft.cli.options import ClusterAddress
 from zmqraft.client import SnapshotChunk, ZmqRaftSubscriber
-from zmqraft.errors import ConfigurationError, CorruptionError, ReplicaFailedError
+from zmqraft.errors import ConfigurationError, CorruptionError, DecodeError, ReplicaFailedError
 from zmqraft.protocol import EntryType
 from zmqraft.protocol.url import parse_url, split_key
 from zmqraft.replicated.node.restore import RESTORED
 from zmqraft.replicated.store import entries, gaps
-from zmqraft.replicated.store.records import SNAPSHOT_MAGIC, SnapshotLoader, Store, apply_writes, snapshot_header
+from zmqraft.replicated.store.records import (
+    SNAPSHOT_MAGIC,
+    SnapshotLoader,
+    Store,
+    apply_writes,
+    skip_value,
+    snapshot_header,
+)
 from zmqraft.storage.fs.failure import wrap_os_errors
 
 _MAGIC: Final = b"zmqraft backup 2\n"
 _OBSOLETE_MAGIC: Final = b"zmqraft backup 1\n"
 _DIGEST_SIZE: Final = hashlib.sha256().digest_size
 _READ_SIZE: Final = 1024 * 1024
+_MEMBER_COUNT_MAX: Final = 256
+#: Terms, revisions and times beyond this would overflow in a restored cluster. As a time, it is in the year 6536.
+_NUMBER_MAX: Final = 2**57
+#: What malformed data raises in the code that decodes it.
+_MALFORMED: Final = (
+    ArithmeticError,
+    AttributeError,
+    DecodeError,
+    LookupError,
+    RecursionError,
+    ReplicaFailedError,
+    TypeError,
+    ValueError,
+    msgpack.UnpackException,
+)
 _NO_OBJECTS: Final = "the cluster has no replicated objects; to read its log, use zmqraft log read"
 
 before_option = click.option(
@@ -125,9 +147,21 @@ def _digest(file: IO[bytes], size: int) -> bytes:
 
 @contextlib.contextmanager
 def open_history(cluster: ClusterAddress, backup: str | None) -> Iterator[Iterator[Step]]:
-    """`replay` a backup file, or else the history of the cluster."""
-    with _download_temporary(cluster) if backup is None else open(backup, "rb") as file:
-        yield replay(file, backup or "the history of the cluster")
+    """`replay` a backup file, or else the history of the cluster.
+
+    Decode records inside the context, which raises CorruptionError if they turn out to be malformed.
+    """
+    name = backup or "the history of the cluster"
+    with _download_temporary(cluster) if backup is None else open(backup, "rb") as file, _decoding(name):
+        yield replay(file, name)
+
+
+@contextlib.contextmanager
+def _decoding(name: str) -> Iterator[None]:
+    try:
+        yield
+    except _MALFORMED as error:
+        raise CorruptionError(f"{name} is invalid: {error!s:.500}") from error
 
 
 def _download_temporary(cluster: ClusterAddress) -> IO[bytes]:
@@ -162,23 +196,39 @@ def replay(file: IO[bytes], name: str) -> Iterator[Step]:
     """
     values, loader = _read_values(file, name), SnapshotLoader()
     _next_members(values, name)
-    try:
+    with _decoding(name):
         value = next(values, None)
         store = Store({})
         if isinstance(value, bytes):
             loader.feed(value.removeprefix(SNAPSHOT_MAGIC))
             while isinstance(value := next(values, None), bytes):
                 loader.feed(value)
-            store = loader.finish()
+            store = _checked(loader.finish())
         yield Step(store, [], store)
         while value is not None:
             term, payload = value
-            before, store = store, entries.apply(store, term, payload)
-            if (entry := entries.assemble(before.fragments, payload)[1]) is not None:
+            if (entry := entries.assemble(store.fragments, payload)[1]) is not None:
+                _check_complete(entry[len(entries.MAGIC) :])
+            before, store = store, _checked(entries.apply(store, term, payload))
+            if entry is not None:
                 yield Step(before, [*entries.decode(entry)[1]], store)
             value = next(values, None)
-    except (ReplicaFailedError, ValueError, TypeError, msgpack.UnpackException) as error:
-        raise CorruptionError(f"{name} is invalid: {error}") from error
+
+
+def _checked(store: Store) -> Store:
+    for field in ("term", "revision", "time_us", "uptime_us"):
+        if type(value := getattr(store, field)) is not int or not 0 <= value <= _NUMBER_MAX:
+            raise ValueError(f"{field} is out of range: {value}")
+    return store
+
+
+def _check_complete(data: bytes) -> None:
+    """Raise ValueError if an entry ends within a value. Unpacking would allocate the arrays that it only announces."""
+    scanner = msgpack.Unpacker(max_buffer_size=len(data))
+    scanner.feed(data)
+    while scanner.tell() < len(data):
+        if not skip_value(scanner):
+            raise ValueError("an entry is incomplete")
 
 
 def _read_values(file: IO[bytes], name: str) -> Iterator[Any]:
@@ -192,7 +242,7 @@ def _read_values(file: IO[bytes], name: str) -> Iterator[Any]:
         raise CorruptionError(f"{name} is not a file from zmqraft backup, or its first bytes are damaged")
     if _digest(file, size) != file.read():
         raise CorruptionError(f"{name} is damaged or incomplete: its checksum does not match; use another backup")
-    unpacker = msgpack.Unpacker(use_list=False, max_buffer_size=0, max_array_len=2)
+    unpacker = msgpack.Unpacker(use_list=False, max_buffer_size=0, max_array_len=2, max_map_len=_MEMBER_COUNT_MAX)
     for data in _read(file, len(_MAGIC), size):
         unpacker.feed(data)
         yield from unpacker

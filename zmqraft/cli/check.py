@@ -72,7 +72,7 @@ def check(
         raise click.ClickException(str(error)) from None
     with open_history(cluster, backup) as steps:
         store = state_before(steps, None)
-    errors, warnings = _findings(catalog, store, ObjectLimits(**limits))
+        errors, warnings = _findings(catalog, store, ObjectLimits(**limits))
     output = Output()
     for line in (*(f"error: {text}" for text in errors), *(f"warning: {text}" for text in warnings)):
         output.line(line)

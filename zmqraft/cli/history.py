@@ -78,8 +78,8 @@ def history(
                         output.json({**fields, "writes": changes})
                     else:
                         _print(output, fields, changes)
-    if is_empty and not is_known:
-        raise unknown_path(after, path or "")
+        if is_empty and not is_known:
+            raise unknown_path(after, path or "")
     if is_empty:
         notice("no retained transaction matches; zmqraft state lists the current objects, attributes and keys")
 
@@ -98,8 +98,9 @@ def _changes(
     """Apply writes to ``spaces``, and yield the JSON of the selected ones."""
     # What a dropped space was is recorded in its parent, which may have been dropped before it.
     initial = spaces.copy()
+    changes: dict[object, tuple[dict[str, Any], bytes | None, bytes | None]] = {}
     for write in writes:
-        name, record_key, _ = write
+        name, record_key, data = write
         if name.startswith("#"):
             continue
         old = spaces.get(name, EMPTY)
@@ -109,8 +110,12 @@ def _changes(
         for each in old.keys() if record_key is None else [record_key]:
             place = locate(initial if record_key is None else spaces, name, each)
             if _is_selected(place, path, key):
-                records = {"old": old.get(each), "new": new.get(each)}
-                yield place | {field: render_value(data) for field, data in records.items() if data is not None}
+                # The splices of a record are one change. Otherwise, each few bytes would cost two copies of it.
+                slot = (name, each) if isinstance(data, tuple) else len(changes)
+                changes[slot] = place, changes[slot][1] if slot in changes else old.get(each), new.get(each)
+    for place, *records in changes.values():
+        fields = zip(("old", "new"), records, strict=True)
+        yield place | {field: render_value(record) for field, record in fields if record is not None}
 
 
 def _is_selected(place: dict[str, Any], path: str | None, key: str | None) -> bool:

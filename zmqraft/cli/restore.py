@@ -94,7 +94,7 @@ def listening(urls: Sequence[str]) -> list[str]:
         try:
             # The kernel accepts the connection even if the peer is busy.
             socket.create_connection(host_and_port(url), _CONNECT_TIMEOUT_S).close()
-        except OSError:
+        except (OSError, UnicodeError):
             return False
         return True
 

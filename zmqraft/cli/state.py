@@ -33,19 +33,19 @@ def state(cluster: ClusterAddress, path: str | None, backup: str | None, before:
     """
     with open_history(cluster, backup) as steps:
         store = state_before(steps, before)
-    if path is None:
-        paths = _objects(store)
-    elif has_path(store, path):
-        paths = [path]
-    else:
-        raise unknown_path(store, path)
-    output = Output()
-    for each in paths:
-        for place, record in _walk(store, each):
-            if as_json:
-                output.json({**place, "value": render_value(record)})
-            else:
-                output.line(describe(place, render_value(record)))
+        if path is None:
+            paths = _objects(store)
+        elif has_path(store, path):
+            paths = [path]
+        else:
+            raise unknown_path(store, path)
+        output, visited = Output(), set[str]()
+        for each in paths:
+            for place, record in _walk(store, each, visited):
+                if as_json:
+                    output.json({**place, "value": render_value(record)})
+                else:
+                    output.line(describe(place, render_value(record)))
 
 
 def has_path(store: Store, path: str) -> bool:
@@ -74,7 +74,11 @@ def _attribute(spaces: Mapping[str, Space], path: str) -> bytes | None:
     return None if parent.startswith("#") else spaces.get(parent, EMPTY).get(name.encode(errors="replace"))
 
 
-def _walk(store: Store, path: str) -> Iterator[tuple[dict[str, Any], bytes]]:
+def _walk(store: Store, path: str, visited: set[str]) -> Iterator[tuple[dict[str, Any], bytes]]:
+    # Attribute names with dots would give exponentially many routes to a path.
+    if path in visited:
+        raise ValueError(f"{path} is stored twice")
+    visited.add(path)
     record, space = _attribute(store.spaces, path), store.space(path)
     if record is not None and not (record in MARKERS and space.length):
         yield {"path": path}, record
@@ -83,7 +87,7 @@ def _walk(store: Store, path: str) -> Iterator[tuple[dict[str, Any], bytes]]:
         if "key" in place:
             yield place, space.get(key) or b""
         else:
-            yield from _walk(store, place["path"])
+            yield from _walk(store, place["path"], visited)
 
 
 def locate(spaces: Mapping[str, Space], name: str, key: bytes) -> dict[str, Any]:

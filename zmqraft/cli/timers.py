@@ -45,14 +45,14 @@ def list_command(cluster: ClusterAddress, states: Sequence[str], backup: str | N
     """
     with open_history(cluster, backup) as steps:
         store = state_before(steps, None)
-    selected = [each for each in _timers_of(store) if not states or each[1] in states]
-    selected.sort(key=lambda each: (each[2].due_us is None, each[2].due_us or 0, each[0]))
-    output = Output()
-    for fields in (_fields(*each) for each in selected):
-        if as_json:
-            output.json(fields)
-        else:
-            output.line(_describe(fields))
+        selected = [each for each in _timers_of(store) if not states or each[1] in states]
+        selected.sort(key=lambda each: (each[2].due_us is None, each[2].due_us or 0, each[0]))
+        output = Output()
+        for fields in (_fields(*each) for each in selected):
+            if as_json:
+                output.json(fields)
+            else:
+                output.line(_describe(fields))
 
 
 @timers.command()

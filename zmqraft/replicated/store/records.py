@@ -89,7 +89,7 @@ EMPTY_ORDERED: Final = Space(order=tree.EMPTY)
 
 
 def apply_writes(spaces: dict[str, Space], writes: Iterable[Write], revision: int) -> None:
-    """Replace the spaces that the writes change."""
+    """Replace the spaces that the writes change. Raises ValueError if a splice does not fit its record."""
     for name, key, data in writes:
         if key is None:
             spaces.pop(name, None)
@@ -99,6 +99,9 @@ def apply_writes(spaces: dict[str, Space], writes: Iterable[Write], revision: in
         space = spaces.get(name, EMPTY)
         if type(data) is tuple:
             old, (head, front, middle, back) = space.get(key) or b"", data
+            # Overlapping parts would let a few bytes double the record.
+            if front < 0 or back < 0 or _HEAD_SIZE + front + back > len(old):
+                raise ValueError(f"a splice does not fit its record of {len(old)} bytes")
             data = b"".join((head, old[_HEAD_SIZE : _HEAD_SIZE + front], middle, old[len(old) - back :]))
         spaces[name] = write_record(space, key, data, revision)  # type: ignore[arg-type]
 
@@ -240,6 +243,15 @@ def snapshot_header(chunks: Iterator[bytes]) -> tuple[dict[str, Any], bytes, int
     return {}, b"", 0
 
 
+def skip_value(unpacker: msgpack.Unpacker) -> bool:
+    """Skip the next value without allocating it. Return whether it is complete."""
+    try:
+        unpacker.skip()
+    except msgpack.OutOfData:
+        return False
+    return True
+
+
 class _LoadedTree:
     """The items of one tree that a `SnapshotLoader` has received."""
 
@@ -267,7 +279,8 @@ class SnapshotLoader:
     def __init__(self) -> None:
         #: The space and key of the last record, or None before the header.
         self.cursor: tuple[str, bytes] | None = None
-        # An array is allocated before its items arrive, so a corrupt length must not be trusted.
+        # An array is allocated before its items arrive, so a part is unpacked only once the scanner has found its end.
+        self._scanner = msgpack.Unpacker(max_buffer_size=0)
         self._unpacker = msgpack.Unpacker(use_list=False, max_buffer_size=0, max_array_len=_PART_SIZE)
         self._header: tuple[Any, ...] = ()
         self._trees: defaultdict[str, _LoadedTree] = defaultdict(_LoadedTree)
@@ -275,8 +288,10 @@ class SnapshotLoader:
     def feed(self, data: bytes) -> None:
         """Add the next bytes. Raises CorruptionError."""
         try:
+            self._scanner.feed(data)
             self._unpacker.feed(data)
-            for part in self._unpacker:
+            while skip_value(self._scanner):
+                part = self._unpacker.unpack()
                 if self.cursor is None:
                     self._header, self.cursor = part, ("", b"")
                     continue
@@ -291,7 +306,7 @@ class SnapshotLoader:
         """Return the store. Raises CorruptionError."""
         try:
             spaces, *fields = self._header
-            if [*map(type, fields)] != [bytes, bytes, int, int, int, int, tuple]:
+            if [*map(type, fields)] != [bytes, bytes, int, int, int, int, tuple] or {*map(type, fields[-1])} - {bytes}:
                 raise ValueError("invalid header")
             return Store({name: self._build(name, *header) for name, header in spaces.items()}, *fields)
         except (ValueError, TypeError, AttributeError) as error:
