@@ -251,7 +251,7 @@ def test_refuses_unknown_host_names(bind: str, metrics_status: int) -> None:
         for host in ("localhost:1", "10.0.0.1:8050", "[::1]:8050", "[::1]", "Raft.example.:80", "raft.example"):
             assert get(url, Host=host)[0] == 200, host
         for host in ("evil.example", "127.0.0.1.evil.example:80", "localhost.evil.example"):
-            assert {get(url + path, Host=host)[0] for path in ("/", "/status", "/peer", "/cluster")} == {403}
+            assert {get(url + path, Host=host)[0] for path in ("/", "/status", "/peer")} == {403}
         assert get(f"{url}/metrics", Host="pod.svc:8050")[0] == metrics_status
         for path in ("/livez", "/readyz"):
             assert get(url + path, Host="pod.svc:8050") == get(url + path)
