@@ -34,11 +34,22 @@ cdef enum:
     OBJECT = 0xAC
     DEPTH_MAX = 64
     SIZE_MAX_BYTES = 64 * 1024 * 1024
+    ITEMS_MAX = 1000000
+    CONTAINERS_MAX = 250000
+    KEYS_MAX = 100000
+    INT_SIZE_MAX = 128
+    # The loops call `Registry.pause` after this many values, because compiled code never releases the GIL by itself.
+    PAUSE_INTERVAL = 256
     SMALL_TABLE = 1024
     PROBES_PER_KEY_MAX = 100
     RECENT_COUNT = 64
     SHARD_SIZE = 65536
 
+cdef struct Budget:
+    Py_ssize_t items, containers
+
+# The error handler that layout.py registers.
+cdef const char *SURROGATES = b"zmqraft.surrogatepass"
 cdef str UNKNOWN = "__zmqraft_unknown__"
 cdef object new_object = object.__new__
 cdef object missing = object()
@@ -236,6 +247,29 @@ cdef too_large():
     return ValueError(f"the value is larger than {<int> SIZE_MAX_BYTES} bytes")
 
 
+cdef too_many(subject, limit, unit):
+    return ValueError(f"{subject} has more than {limit} {unit}; split it up, for example into the items of a Table")
+
+
+cdef inline int charge(Budget *budget, int tag, Py_ssize_t count) except -1:
+    """Count a container with ``count`` values."""
+    budget.items += count
+    budget.containers += 1
+    if budget.items > ITEMS_MAX:
+        raise too_many("the value", ITEMS_MAX, "items")
+    if budget.containers > CONTAINERS_MAX:
+        raise too_many("the value", CONTAINERS_MAX, "containers and instances")
+    if tag >= SET and count > (2 * KEYS_MAX if tag == DICT else KEYS_MAX):
+        raise too_many("a dict or set", KEYS_MAX, "keys")
+    return 0
+
+
+cdef int check_integer(Py_ssize_t size) except -1:
+    if size > INT_SIZE_MAX:
+        raise ValueError(f"an integer has more than {8 * <int> INT_SIZE_MAX} bits; convert it to bytes")
+    return 0
+
+
 cdef int check_keys(registry, keys, container, bint is_set) except -1:
     """Refuse keys that would take quadratic time to insert in this order."""
     cdef int overflow = 0
@@ -252,9 +286,9 @@ cdef int check_keys(registry, keys, container, bint is_set) except -1:
             break
     else:
         return 0
+    registry.check_keys(container)
     if is_large and is_clustered([hash(key) for key in keys], is_set):
         raise registry.colliding(container)
-    registry.check_keys(container)
     return 0
 
 
@@ -331,6 +365,8 @@ cdef list plain_parts(value, _Plan plan):
 cdef class _Writer:
     cdef unsigned char *data
     cdef Py_ssize_t size, capacity
+    cdef size_t steps
+    cdef Budget budget
     cdef object registry
     cdef _Plans plans
     cdef dict seen, unknown
@@ -368,6 +404,8 @@ cdef class _Writer:
         return 0
 
     cdef int head(self, int tag, Py_ssize_t number) except -1:
+        if tag >= LIST:
+            charge(&self.budget, tag, number)
         self.byte(tag)
         while number >= 0x80:
             self.byte(number & 0x7F | 0x80)
@@ -406,6 +444,7 @@ cdef class _Writer:
         cdef bytes encoded
         if overflow:
             encoded = value.to_bytes((~value if overflow < 0 else value).bit_length() // 8 + 1, "little", signed=True)
+            check_integer(len(encoded))
             return self.blob(INT, encoded, len(encoded))
         if 0 <= number < 128:
             return self.byte(number)
@@ -417,6 +456,9 @@ cdef class _Writer:
     cdef int write(self, value, int depth) except -1:
         cdef double real
         cdef uint64_t bits = 0
+        self.steps += 1
+        if self.steps % PAUSE_INTERVAL == 0:
+            self.registry.pause()
         if type(value) is str:
             return self.text(value)
         if type(value) is int:
@@ -489,6 +531,7 @@ cdef class _Writer:
             encodings.append(self.since(position))
         if len(items) > SMALL_TABLE:  # otherwise, the order does not matter for the check
             items = tuple([items[index] for index in sorted(range(len(items)), key=encodings.__getitem__)])
+            self.registry.pause()
         encodings.sort()
         self.size = start
         for encoded in encodings:
@@ -505,13 +548,13 @@ cdef class _Writer:
         else:
             unknown = self.unknown.get(PyLong_FromVoidPtr(<void *> value)) if self.unknown else None
         if unknown is not None:
-            header, parts, encoded = unknown.split(plan.kind, value, depth)
+            header, parts, encoded = unknown.split(plan.kind, value)
             self.head(OBJECT, 1 + len(parts) + len(encoded))
             self.text(header)
             for part in parts:
                 self.write(part, depth)
             for data in encoded:
-                self.append(data, len(data))
+                self.encoded(data, depth)
             return 0
         if plan.members is not None:
             name = value._name_
@@ -529,6 +572,17 @@ cdef class _Writer:
         for part in parts:
             self.write(part, depth)
         return 0
+
+    cdef int encoded(self, bytes data, int depth) except -1:
+        """Append an encoded value, which counts toward the limits."""
+        cdef _Reader reader = _Reader.__new__(_Reader)
+        reader.data = <const unsigned char *> PyBytes_AsString(data)
+        reader.size = len(data)
+        reader.registry = self.registry
+        reader.budget, reader.steps = self.budget, self.steps
+        reader.skip(depth)
+        self.budget, self.steps = reader.budget, reader.steps
+        return self.append(data, len(data))
 
     cdef inline int header(self, _Plan plan, Py_ssize_t count) except -1:
         self.head(OBJECT, 1 + count)
@@ -557,6 +611,8 @@ cdef class _Writer:
 cdef class _Reader:
     cdef const unsigned char *data
     cdef Py_ssize_t size, position
+    cdef size_t steps
+    cdef Budget budget
     cdef object registry, adapt, scope
     cdef _Plans plans
     cdef list instances
@@ -571,6 +627,9 @@ cdef class _Reader:
     cdef inline int head(self, Py_ssize_t *count) except -1:
         """Return a tag, and set the number of bytes or values that follow it."""
         cdef int tag = self.take(1)[0], byte, i
+        self.steps += 1
+        if self.steps % PAUSE_INTERVAL == 0:
+            self.registry.pause()
         count[0] = 0
         if tag < INT:
             if SHORT_STR <= tag < NONE:
@@ -602,7 +661,7 @@ cdef class _Reader:
         if tag < SHORT_STR:
             return tag
         if tag < NONE or tag == STR:
-            return PyUnicode_DecodeUTF8(<char *> self.take(size), size, "surrogatepass")
+            return PyUnicode_DecodeUTF8(<char *> self.take(size), size, SURROGATES)
         if tag == NONE:
             return None
         if tag == FALSE_ or tag == TRUE_:
@@ -613,6 +672,8 @@ cdef class _Reader:
             return real
         if tag == INT and size <= 8:
             return <int64_t> self.little_endian(size)
+        if tag == INT:
+            check_integer(size)
         data = PyBytes_FromStringAndSize(<char *> self.take(size), size)
         return data if tag == BYTES else int.from_bytes(data, "little", signed=True)
 
@@ -623,7 +684,7 @@ cdef class _Reader:
             raise ValueError("a key has no value")
         if tag == OBJECT and not count:
             raise ValueError("an object has no header")
-        return 0
+        return charge(&self.budget, tag, count)
 
     cdef list items(self, Py_ssize_t count, int depth):
         cdef list items
@@ -683,7 +744,7 @@ cdef class _Reader:
         cdef Py_ssize_t slot = (size + 5 * text[size >> 1] + 11 * text[size - 1]) % RECENT_COUNT if size else 0
         cdef _Plan plan = self.plans.recent[slot]
         if plan is None or len(plan.header) != size or memcmp(<const char *> plan.header, text, size):
-            header = PyUnicode_DecodeUTF8(<char *> text, size, "surrogatepass")
+            header = PyUnicode_DecodeUTF8(<char *> text, size, SURROGATES)
             plan = self.plans.by_header.get(header)
             if plan is None:
                 return self.keep(self.adapted(header, count, depth))

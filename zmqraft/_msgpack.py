@@ -27,6 +27,8 @@ SIZE_MAX: Final = 1024 * 1024
 VALUES_MAX: Final = 65_536
 #: The maximum depth of nested lists and maps. The protocol's own messages have at most 3 levels.
 DEPTH_MAX: Final = 16
+#: Data with up to this many arrays of more than 15 items is unpacked without checking their lengths first.
+_UNCHECKED_ARRAYS_MAX: Final = 8
 
 #: Node.js writes integers outside of this range as float64.
 _INT_MIN: Final = -(2**31)
@@ -67,7 +69,7 @@ def decode(data: bytes) -> Any:
     """Decode exactly one value.
 
     Returns:
-        None, a bool, number, str or bytes, or a list or dict of these.
+        None, a bool, number, str or bytes, or a list or dict of these. The keys of a dict are strings.
 
     Raises:
         RemoteProtocolError: The data is malformed, has an extension type, or exceeds `DEPTH_MAX` or `VALUES_MAX`.
@@ -78,8 +80,6 @@ def decode(data: bytes) -> Any:
         raise RemoteProtocolError("not MessagePack: the data ends within a value") from None
     except UnicodeDecodeError:
         raise RemoteProtocolError("not MessagePack: a string is not UTF-8") from None
-    except TypeError:
-        raise RemoteProtocolError("the key of a map cannot be a list or a map") from None
     if end != len(data):
         raise RemoteProtocolError(f"{len(data) - end} bytes follow the MessagePack value")
     return value
@@ -97,7 +97,7 @@ def _decode_first(data: bytes) -> tuple[Any, int]:
         while len(items) == length_wanted:
             if not stack:
                 return items[0], position
-            complete = dict(zip(items[::2], items[1::2], strict=True)) if is_map else items
+            complete = _to_map(items) if is_map else items
             items, length_wanted, is_map = stack.pop()
             items.append(complete)
         kind, value, read, size = _TYPES[data[position]]
@@ -124,6 +124,27 @@ def _decode_first(data: bytes) -> tuple[Any, int]:
                 raise RemoteProtocolError(f"lists and maps can be nested at most {DEPTH_MAX} deep")
             stack.append((items, length_wanted, is_map))
             items, length_wanted, is_map = [], length, kind == _MAP
+
+
+def _to_map(items: list[Any]) -> dict[str, Any]:
+    # This comes first, because numbers can be chosen so that inserting them takes quadratic time.
+    for key in items[::2]:
+        if type(key) is not str:
+            raise RemoteProtocolError(f"the keys of a map must be strings, not {shown(key)}")
+    return dict(zip(items[::2], items[1::2], strict=True))
+
+
+def unpack_untrusted(data: bytes, **options: Any) -> Any:
+    """Like ``msgpack.unpackb``, but with memory in proportion to the data. Raises ValueError if it is malformed."""
+    try:
+        # The library allocates an array before it reads the items, and 1,000 nested ones can each claim a huge length.
+        if data.count(0xDC) + data.count(0xDD) > _UNCHECKED_ARRAYS_MAX:
+            unpacker = msgpack.Unpacker(max_buffer_size=len(data))
+            unpacker.feed(data)
+            unpacker.skip()
+        return msgpack.unpackb(data, **options)
+    except msgpack.UnpackException as error:
+        raise ValueError(str(error) or type(error).__name__) from None
 
 
 def pack(value: object) -> bytes:
@@ -185,8 +206,5 @@ def _from_node(value: object) -> object:
     if isinstance(value, list):
         return [_from_node(item) for item in value]
     if isinstance(value, dict):
-        for key in value:
-            if not isinstance(key, str):
-                raise RemoteProtocolError(f"the keys of a map must be strings, not {shown(key)}")
         return {key: _from_node(item) for key, item in value.items()}
     raise RemoteProtocolError(f"JSON cannot represent {type(value).__name__}")

@@ -6,6 +6,8 @@ Each message states what is wrong (with the value), where (file, offset, peer or
 from __future__ import annotations
 
 import reprlib
+from itertools import islice
+from typing import Any
 
 #: The remedy for a peer whose data is unusable. It never deletes, because the diagnosis may be wrong. And it requires a
 #: leader, because an empty peer whose cluster has no other data starts a new one.
@@ -271,11 +273,22 @@ _SHOWN_LENGTH_MAX = 100
 class _Shown(reprlib.Repr):
     repr_bytes = repr_bytearray = reprlib.Repr.repr_str
 
+    def __init__(self) -> None:
+        super().__init__()
+        self.maxstring = self.maxlong = self.maxother = _SHOWN_LENGTH_MAX
+        self.maxlist = self.maxtuple = 5
+        self.maxlevel = 9
+        self._count = 0
 
-_shown = _Shown()
-_shown.maxstring = _shown.maxlong = _shown.maxother = _SHOWN_LENGTH_MAX
-_shown.maxlist = _shown.maxtuple = 5
-_shown.maxlevel = 9
+    def repr1(self, x: Any, level: int) -> str:
+        # Each value takes at least one character, so any further ones would be cut off.
+        self._count += 1
+        if self._count > _SHOWN_LENGTH_MAX:
+            return "..."
+        # reprlib would sort all keys, or format all of a subclass.
+        if isinstance(x, (dict, set, frozenset)) and len(x) > _SHOWN_LENGTH_MAX:
+            x = dict(islice(x.items(), 10)) if isinstance(x, dict) else set(islice(x, 10))
+        return super().repr1(x, level)
 
 
 def shown(value: object) -> str:
@@ -284,7 +297,7 @@ def shown(value: object) -> str:
     The value may be untrusted, so only part of a long or deeply nested value is formatted.
     """
     try:
-        text = _shown.repr(value)
+        text = _Shown().repr(value)
     except Exception:  # an int with thousands of digits, or a failing __repr__
         text = f"<{type(value).__name__}>"
     return text if len(text) <= _SHOWN_LENGTH_MAX else f"{text[: _SHOWN_LENGTH_MAX - 3]}..."

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from support.builds import BUILDS, build_module, module_over
-from support.fuzzing import corpus_of, fuzz, mutated, mutated_frames
+from support.fuzzing import check_cost, corpus_of, fuzz, mutated, mutated_frames
 from support.golden import golden_frames, load
 from zmqraft.client.session.requests import decode_cluster_info
 from zmqraft.errors import RemoteProtocolError
@@ -68,6 +68,9 @@ def test_scalars(name: str, seed: int, fuzz_seconds: float | None) -> None:
 
     def check(frame: object) -> None:
         assert len({str(outcome(lambda d=decode: d(frame))) for decode in decoders}) == 1
+        if name == "decode_json":
+            assert isinstance(frame, bytes)
+            check_cost(lambda: outcome(lambda: decoders[0](frame)), len(frame), overhead=500)
 
     for frame in corpus_of("scalars"):
         check(frame)

@@ -7,23 +7,27 @@ from __future__ import annotations
 
 import contextlib
 from concurrent.futures import Future
+from decimal import Decimal
 from random import Random
 from typing import Any
 
 import msgpack
+import pytest
 
 from support.executors import NO_DATA, START_US, WRITER, Leader, contents, reloaded
-from support.fuzzing import fuzz, mutated
+from support.fuzzing import check_cost, fuzz, mutated
 from zmqraft import Replicated, command
+from zmqraft.constants import OBJECT_QUERY
 from zmqraft.errors import CorruptionError, DiskFullError, RemoteProtocolError, ReplicaFailedError, ZmqRaftError
 from zmqraft.protocol.keys import KeyRole
-from zmqraft.replicated import Queue, Table
+from zmqraft.replicated import KeyValue, Queue, Table
 from zmqraft.replicated.node import messages
 from zmqraft.replicated.node.call_queue import Call, Kind
 from zmqraft.replicated.node.member import Route
 from zmqraft.replicated.node.messages import Announce, Commands, OpenSession, Position, Response, Status
 from zmqraft.replicated.node.requests import CallSession
 from zmqraft.replicated.store import entries
+from zmqraft.replicated.store.keys import key_range
 from zmqraft.replicated.store.records import SnapshotLoader, Store
 
 ADMIN = WRITER._replace(role=KeyRole.PEER)
@@ -83,6 +87,49 @@ def use(store: Store) -> None:
         space.write(b"new", b"")
 
 
+def decoded_cheaply(message_type: bytes, frames: list[bytes]) -> messages.Operation | None:
+    """Return a request, or None if it is malformed. The peer's thread decodes it, so that must be cheap."""
+
+    def decode() -> messages.Operation | None:
+        with contextlib.suppress(RemoteProtocolError):
+            return messages.decode_request(message_type, frames)
+        return None
+
+    return check_cost(decode, sum(map(len, frames)), steps_per_byte=20, memory_per_byte=100)
+
+
+def test_nested_lengths_allocate_nothing() -> None:
+    caller = b"\xdc\x75\x30" * 1000 + bytes(30_000)
+    for header in (b"\xdc\1\0" * 1000, msgpack.packb(("Queries", [], [caller], 1.0))):
+        assert decoded_cheaply(OBJECT_QUERY, [header, b""]) is None
+
+
+def test_error_message_for_large_request_is_cheap() -> None:
+    fields: Any = 0
+    for _ in range(7):
+        fields = [fields] * 5
+    assert decoded_cheaply(OBJECT_QUERY, [msgpack.packb(fields), b""]) is None
+
+
+def test_bound_with_many_elements_is_refused() -> None:
+    assert key_range((None,) * 64, None)
+    with pytest.raises(ValueError, match="more than 64 elements"):
+        key_range((None,) * 65, None)
+
+
+def test_scan_compares_only_strings() -> None:
+    Leader(store := KeyValue())
+    with pytest.raises(TypeError, match="must be strings"):
+        store.scan((2**1000,), start=(Decimal(1),))  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(("value", "reason"), [(1 << 2_000_000, "1024 bits"), ([set()] * 300_000, "Table")], ids="ab")
+def test_caller_refuses_value_that_is_costly_to_decode(value: object, reason: str) -> None:
+    leader = Leader(shop := Shop())
+    with pytest.raises(ValueError, match=f"arguments of Shop.put: .*{reason}"):
+        leader.invocation(shop.put, "key", value)
+
+
 def test_no_request_stops_the_executor(seed: int, fuzz_seconds: float | None) -> None:
     first = Leader(shop := Shop())
     session_id, manifest = first.request(OpenSession(), ADMIN)[1], first.services.manifest
@@ -114,10 +161,7 @@ def test_no_request_stops_the_executor(seed: int, fuzz_seconds: float | None) ->
         return message_type, [header, mutated(random, body).ljust(len(body))[: len(body)]]
 
     def check(request: Any) -> None:
-        try:
-            operation = messages.decode_request(*request)
-        except RemoteProtocolError:
-            return
+        operation = decoded_cheaply(*request)
         if not isinstance(operation, (Commands, OpenSession, Announce)):
             return
         for leader in leaders:

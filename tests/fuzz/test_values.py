@@ -1,6 +1,6 @@
 """Fuzz the decoder of values, in both builds, and give it input that is crafted to be slow.
 
-It may raise only DecodeError. Slow input must be refused, so no test here measures time.
+It may raise only DecodeError, and its CPU time and memory must be in proportion to the input.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import make_dataclass
 from decimal import Decimal
+from enum import IntFlag
 from functools import partial
 from random import Random
 from typing import Any
@@ -22,7 +23,7 @@ import pytest
 
 from support import values
 from support.builds import BUILDS
-from support.fuzzing import fuzz, mutated
+from support.fuzzing import check_cost, fuzz, mutated
 from zmqraft.errors import DecodeError
 from zmqraft.replicated.store.codec import Codec, inspect, layout
 from zmqraft.replicated.store.codec.registry import Registry
@@ -41,8 +42,12 @@ each_codec = pytest.mark.parametrize("codec", CODECS, ids=BUILDS)
 def container(tag: int, children: Iterable[bytes]) -> bytes:
     """Encode a container without the checks of the encoder."""
     items = list(children)
-    head = encode([0] * len(items))
+    head = encode(bytes(len(items)))
     return bytes([tag]) + head[1 : len(head) - len(items)] + b"".join(items)
+
+
+def integer(size: int) -> bytes:
+    return container(layout.INT, [b"\1"] * size)
 
 
 def instance(*parts: Any) -> bytes:
@@ -66,6 +71,22 @@ def random_tree(random: Random, depth: int = 3) -> bytes:
     return scrambled(layout.Cursor(random.choice(RECORDS)).parse())
 
 
+def repeated(random: Random) -> bytes:
+    """Return a value with many copies of one part. Only large input shows a cost that grows faster than its size."""
+    tag, part = random.randrange(layout.INT, layout.OBJECT + 1), random.choice([random_tree(random), b"\1", b"\xa9\0"])
+    data = container(tag, [part] * (2000 // len(part) * 2))
+    header = random.choice([None, None, ":Decimal", ":deque", ":Counter", "=Bits", "Box\nother"])
+    return data if header is None else container(layout.OBJECT, [encode(header), data])
+
+
+def check_decoding_cost(codec: Codec, data: bytes) -> None:
+    def decode() -> None:
+        with suppress(DecodeError):
+            codec.scope().decode_arguments(data)
+
+    check_cost(decode, len(data), overhead=500)
+
+
 def outcome(codec: Codec, data: bytes) -> object:
     try:
         scope = codec.scope()
@@ -84,9 +105,13 @@ def outcome(codec: Codec, data: bytes) -> object:
 @pytest.mark.parametrize("codecs", [CODECS, OTHER_CODECS], ids=["same classes", "other versions"])
 def test_values(codecs: list[Codec], seed: int, fuzz_seconds: float | None) -> None:
     def draw(random: Random) -> bytes:
+        if random.random() < 0.005:
+            return repeated(random)
         return random_tree(random) if random.random() < 0.5 else mutated(random, random.choice(RECORDS), RECORDS)
 
     def check(data: Any) -> None:
+        for codec in codecs:
+            check_decoding_cost(codec, data)
         assert len({outcome(codec, data) for codec in codecs}) == 1
         with suppress(DecodeError):
             json.dumps(inspect(data), allow_nan=False)
@@ -114,9 +139,13 @@ def test_exceptions(seed: int, fuzz_seconds: float | None) -> None:
 @pytest.mark.parametrize(
     "data",
     [
-        pytest.param(instance(":Decimal", 2**80_000), id="Decimal of an integer"),
+        pytest.param(instance(":Decimal", 2**1000), id="Decimal of an integer"),
         pytest.param(instance(":bytearray", 2**40), id="bytearray of a size"),
-        pytest.param(instance("=Bits", 2**80_000), id="huge flag"),
+        pytest.param(instance("=Bits", 2**1000), id="huge flag"),
+        pytest.param(integer(layout.INT_SIZE_MAX + 1), id="huge integer"),
+        pytest.param(instance(":Decimal", "1e1001"), id="huge Decimal"),
+        pytest.param(instance(":Decimal", "1e-1001"), id="tiny Decimal"),
+        pytest.param(instance(":Decimal", "1." + "1" * 999), id="long Decimal"),
         pytest.param(instance(":defaultdict", "exit", {}), id="factory"),
         *(
             pytest.param(instance(":time", "01:00", 0, None, key), id=f"zone {key}")
@@ -134,6 +163,81 @@ def test_refuses_hostile_value(codec: Codec, data: bytes) -> None:
 
 
 @each_codec
+@pytest.mark.parametrize("value", [2**1023, -(2**1023) - 1, Decimal("1e1001"), Decimal("1." + "1" * 999)], ids=range(4))
+def test_refuses_to_encode_huge_number(codec: Codec, value: object) -> None:
+    with pytest.raises(ValueError, match=r"more than 1024 bits|exceeds 1000"):
+        codec.encode(value)
+    largest = [2**1023 - 1, -(2**1023), Decimal("1e1000"), Decimal("1." + "1" * 998), Decimal(sys.float_info.min)]
+    assert codec.decode(codec.encode(largest)) == largest
+
+
+@each_codec
+@pytest.mark.parametrize(
+    ("tag", "limit", "item"),
+    [
+        (layout.LIST, layout.ITEMS_MAX, lambda _: None),
+        (layout.LIST, layout.CONTAINERS_MAX - 1, lambda _: ()),
+        (layout.SET, layout.KEYS_MAX, str),
+        (layout.DICT, layout.KEYS_MAX, str),
+    ],
+    ids=["items", "containers", "set", "dict"],
+)
+@pytest.mark.slow
+def test_encoder_and_decoder_have_same_limits(codec: Codec, tag: int, limit: int, item: Callable[[int], Any]) -> None:
+    build: Any = {layout.LIST: list, layout.SET: set, layout.DICT: dict.fromkeys}[tag]
+    items = [item(number) for number in range(limit + 1)]
+    assert len(codec.decode(codec.encode(build(items[1:])))) == limit
+    with pytest.raises(ValueError, match="split it up"):
+        codec.encode(build(items))
+    with pytest.raises(DecodeError, match="split it up"):
+        codec.decode(table(tag, items))
+
+
+@pytest.mark.parametrize("codec", OTHER_CODECS, ids=BUILDS)
+def test_unknown_fields_count_toward_limits(codec: Codec) -> None:
+    box = codec.decode(instance("Box\ncontent\nother", 1, [0] * 1000))
+    padding = [b""] * (layout.ITEMS_MAX - 1000)
+    with pytest.raises(ValueError, match="split it up"):
+        codec.encode([box, padding])
+
+
+@pytest.mark.parametrize("codec", OTHER_CODECS, ids=BUILDS)
+def test_many_unknown_fields_are_cheap(codec: Codec) -> None:
+    names = [f"{number:x}" for number in range(20_000)]
+    data = instance("\n".join(["Box", "content", *names]), 0, *[0] * len(names))
+    check_cost(partial(codec.decode, data), len(data), steps_per_byte=200)
+
+
+@each_codec
+@pytest.mark.parametrize("value", [[[]] * 2000, "\ud800" * 2000], ids=["items", "surrogates"])
+def test_long_loop_returns_to_interpreter(codec: Codec, value: Any) -> None:
+    """Only there can another thread take the GIL."""
+
+    def count_calls(function: Callable[[Any], Any], argument: Any) -> int:
+        events: list[str] = []
+        sys.setprofile(lambda _frame, event, _: events.append(event))
+        try:
+            function(argument)
+        finally:
+            sys.setprofile(None)
+        return events.count("call")
+
+    assert count_calls(codec.decode, encode(value)) > count_calls(codec.decode, encode(value[:1])) + 5
+    if type(value) is list:
+        assert count_calls(codec.encode, value) > count_calls(codec.encode, value[:1]) + 5
+
+
+def test_decoded_flags_do_not_accumulate() -> None:
+    class Wide(IntFlag):
+        ONE = 1
+
+    codec = Codec([], [Wide])
+    header = next(iter(codec.fields))
+    assert all(codec.decode(instance(header, bits)) == bits for bits in range(2, 6000, 2))
+    assert len(Wide._value2member_map_) < 1100
+
+
+@each_codec
 @pytest.mark.parametrize("tag", [layout.DICT, layout.SET, layout.FROZENSET])
 @pytest.mark.parametrize("wrap", [int, Decimal, values.Point, lambda n: (n,), lambda n: UUID(int=n)])
 def test_refuses_many_equal_hashes(codec: Codec, tag: int, wrap: Callable[[int], Any]) -> None:
@@ -147,7 +251,8 @@ def test_refuses_many_equal_hashes(codec: Codec, tag: int, wrap: Callable[[int],
 @each_codec
 def test_refuses_equal_hashes_of_keys_that_are_slow_to_compare(codec: Codec) -> None:
     sets = [frozenset({0, n * MODULUS}) for n in (1, 2)]
-    for keys in (sets, [Decimal(0), MODULUS << 8000]):
+    tuples = [(*[Decimal(1) if n % 2 else 1.0] * 100, n * MODULUS) for n in range(20)]
+    for keys in (sets, tuples):
         with pytest.raises(DecodeError, match="collide"):
             codec.decode(table(layout.SET, keys))
 
@@ -195,7 +300,8 @@ def test_builds_count_probes_alike(tag: int, count: int, monkeypatch: pytest.Mon
 
 @each_codec
 @pytest.mark.parametrize(
-    "key", [int, lambda n: n << 48, lambda n: n / 1024, lambda n: 1 << n, lambda n: (n % 7 - 3, n)]
+    "key",
+    [int, lambda n: n << 48, lambda n: n / 1024, lambda n: (1 + n // 1000 * 2) << n % 1000, lambda n: (n % 7 - 3, n)],
 )
 def test_accepts_regular_keys(codec: Codec, key: Callable[[int], Any]) -> None:
     keys = [key(n) for n in range(1500)]

@@ -303,8 +303,10 @@ def test_reader_freezes_peers(tmp_path: Path) -> None:
         cpu_seconds = cluster.evaluate("a", "time.process_time()")
         with RawClient(cluster.urls["a"], keys=Keys(cluster.keys / "reader")) as reader:
             # The largest arguments that are decoded, and then larger ones, which are dropped.
-            largest, dropped = (prefix + codec.encode(1 << 8 * size) for size in (messages.QUERY_SIZE_MAX - 99, 10**6))
-            assert largest[len(prefix)] == layout.INT
+            largest, dropped = (
+                prefix + bytes([layout.INT]) + codec.encode(b"\1" * size)[1:]
+                for size in (messages.QUERY_SIZE_MAX - 99, 10**6)
+            )
             _, frames = messages.encode_request(Queries([("KeyValue.get", None, dropped, b"")]))
             reader.send(b"\2", OBJECT_QUERY, SECRET.encode(), *frames)
             for _ in range(5):

@@ -143,14 +143,14 @@ def test_limits_apply_to_pack_and_unpack() -> None:
 
 MESSAGES = st.recursive(
     st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | st.floats(allow_nan=False) | st.text() | st.binary(),
-    lambda inner: st.lists(inner) | st.dictionaries(st.text() | st.integers(0, 1000) | st.binary(), inner),
+    lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner),
     max_leaves=50,
 )
 
 
 @given(MESSAGES)
 @example([[0] * size for size in (15, 16, 0xFFFF - 100)])
-@example([dict.fromkeys(range(size)) for size in (15, 16)])
+@example([dict.fromkeys(map(str, range(size))) for size in (15, 16)])
 @example([bytes(size) for size in (0xFF, 0x100, 0xFFFF, 0x10000)])
 @example(["x" * size for size in (31, 32, 0xFF, 0x100, 0xFFFF, 0x10000)])
 def test_decode_reads_what_msgpack_writes(value: Any) -> None:
@@ -158,11 +158,14 @@ def test_decode_reads_what_msgpack_writes(value: Any) -> None:
 
 
 def test_decode_agrees_with_msgpack_on_any_bytes(seed: int) -> None:
+    def string_map(pairs: Any) -> dict[str, Any]:
+        return dict(**dict(pairs))  # Keywords must be strings.
+
     rng = random.Random(seed)
     for _ in range(50_000):
-        data = rng.choice((b"", b"\x92", b"\x82")) + rng.randbytes(rng.randrange(1, 12))
+        data = rng.choice((b"", b"\x92", b"\x82", b"\x81\xa1a")) + rng.randbytes(rng.randrange(1, 12))
         try:
-            expected = repr(msgpack.unpackb(data, strict_map_key=False))
+            expected = repr(msgpack.unpackb(data, strict_map_key=False, object_pairs_hook=string_map))
         except (ValueError, TypeError, msgpack.UnpackException):
             expected = "refused"
         try:

@@ -77,9 +77,10 @@ def test_examples_round_trip(codec: Codec) -> None:
         assert codec.decode(check_round_trip(codec, value)) == value
 
 
+DECIMALS = st.decimals().filter(lambda each: not each.is_snan() and max(len(str(each)), abs(each.adjusted())) <= 1000)
 SCALARS = st.one_of(
     *(st.none(), st.booleans(), st.integers(), st.floats(), st.text(st.characters()), st.binary(), st.uuids()),
-    *(st.decimals().filter(lambda number: not number.is_snan()), st.dates(), st.timedeltas(), st.times()),
+    *(DECIMALS, st.dates(), st.timedeltas(), st.times()),
     st.datetimes(timezones=st.none() | st.sampled_from(["UTC", "Europe/Paris", "Asia/Kathmandu"]).map(ZoneInfo)),
     st.integers(0, 7).map(values.Access),
     st.integers(-2, 2**40).map(values.Bits),
@@ -177,7 +178,7 @@ def test_inspect_needs_no_classes(codec: Codec) -> None:
             [[[1], "nan"]],
         ],
     }
-    assert json.dumps(inspect(codec.encode(10**5000)))
+    assert json.dumps(inspect(codec.encode(10**300)))
 
 
 # --- refusals ---------------------------------------------------------------------------------------------------------

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 import msgpack
 
+from zmqraft._msgpack import unpack_untrusted
 from zmqraft.errors import shown
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import EMPTY, Space, WriteSet, within
@@ -47,7 +48,7 @@ def encode(catalog: Catalog) -> bytes:
 @functools.lru_cache(maxsize=16)
 def decode(manifest: bytes) -> dict[str, Interface]:
     """Return the objects of a manifest, by name. Raises ValueError if it is malformed."""
-    if not isinstance(objects := msgpack.unpackb(manifest), dict):
+    if not isinstance(objects := unpack_untrusted(manifest), dict):
         raise ValueError("a manifest must be a map")
     return {name: _decode_interface(name, fields) for name, fields in objects.items()}
 

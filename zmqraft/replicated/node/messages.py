@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import msgpack
 
 from zmqraft import errors
+from zmqraft._msgpack import unpack_untrusted
 from zmqraft.constants import OBJECT_ANNOUNCE, OBJECT_CALL, OBJECT_QUERY
 from zmqraft.errors import RemoteProtocolError
 from zmqraft.replicated.node import manifests
@@ -173,8 +174,8 @@ def decode_request(message_type: bytes, frames: Sequence[bytes]) -> Operation:
         header, body = frames
         if len(header) > _HEADER_SIZE_MAX:
             raise ValueError("the header is too large")
-        fields = msgpack.unpackb(header, use_list=False, max_array_len=CALLS_MAX, max_map_len=0)
-    except (ValueError, msgpack.UnpackException) as error:
+        fields = unpack_untrusted(header, use_list=False, max_array_len=CALLS_MAX, max_map_len=0)
+    except ValueError as error:
         raise RemoteProtocolError(f"malformed request for replicated objects: {error}") from None
     if message_type == OBJECT_CALL:
         match fields:

@@ -101,14 +101,17 @@ class KeyValue(Replicated):
             prefix: The start of every key.
             start: The lowest key. For the next page, pass the ``next_key`` of the previous one.
             stop: The key after the last one, or None for no bound.
-            limit: The maximum number of items. Through a `Client`, they must fit in 8 MiB.
+            limit: The maximum number of items. Through a `Client`, they must fit in the limits of one result.
 
         Returns:
             The items with their revisions, all from one revision of the store.
 
         Raises:
+            TypeError: The prefix or the start is not a string.
             ValueError: The limit is not positive.
         """
+        if not all(isinstance(bound, str) for bound in (prefix, start)):
+            raise TypeError(f"prefix and start must be strings, not {type(prefix).__name__} and {type(start).__name__}")
         if limit < 1:
             raise ValueError(f"limit must be positive, not {limit!r}")
         items: list[Item] = []

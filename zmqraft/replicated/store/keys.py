@@ -28,6 +28,8 @@ from zmqraft.errors import shown
 #: The maximum size of an encoded key.
 KEY_BYTES_MAX: Final = 64 * 1024
 _DEPTH_MAX: Final = 32
+#: Checking the types in a bound takes its size in memory for each of its elements.
+_BOUND_ELEMENTS_MAX: Final = 64
 _INT_BYTES_MAX: Final = 127
 _INT_LIMIT: Final = 1 << 8 * _INT_BYTES_MAX
 
@@ -183,9 +185,11 @@ def prefix_range(prefix: str | bytes | tuple[Any, ...]) -> KeyRange:
 
 def _incomparable(bound: object, data: bytes, *, is_prefix: bool = False) -> Iterator[Incomparable]:
     """Yield the keys that equal an encoded bound up to one of its tags, and have another tag there."""
-    offset = 0
+    offset = count = 0
     while offset < len(data):
         head, tag = data[:offset], data[offset : offset + 1]
+        if (count := count + (tag != _END)) > 1 + _BOUND_ELEMENTS_MAX:
+            raise ValueError(f"a bound or prefix has more than {_BOUND_ELEMENTS_MAX} elements: shorten it")
         # The elements of a prefix are only tested for equality, so an index may have an optional one.
         allows_none = is_prefix and offset > 0
         if tag != _END and not (allows_none and tag == _NONE):

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 import msgpack
 
+from zmqraft._msgpack import unpack_untrusted
 from zmqraft.errors import SchemaError
 from zmqraft.replicated.store import tree
 from zmqraft.replicated.store.codec import Census, Codec, Versioning
@@ -160,7 +161,7 @@ def describe_caller(versions: Mapping[str, int], codec: Codec) -> bytes:
 @functools.lru_cache(maxsize=64)
 def decode_caller(caller: bytes) -> tuple[dict[str, int], dict[str, tuple[str, ...]]]:
     """Decode the result of `describe_caller`. Raises ValueError if it is malformed."""
-    match msgpack.unpackb(caller, use_list=False) if caller else ({}, {}):
+    match unpack_untrusted(caller, use_list=False) if caller else ({}, {}):
         case dict(versions), dict(fields) if all(type(each) is int for each in versions.values()):
             if all(type(names) is tuple and {*map(type, names)} <= {str} for names in fields.values()):
                 return versions, fields

@@ -232,6 +232,7 @@ class Codec:
         if not unknown:
             return value, None, filled
         decode = partial(self.decode, defaults=defaults)
+        given = {name for name in given if type(name) is str}
         carried = UnknownFields(unknown, tuple(name for name in unknown if name in given), decode, is_upgrade)
         if shape.can_carry:
             vars(value)[UNKNOWN] = carried

@@ -7,7 +7,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from zmqraft.replicated.store.codec import layout
-from zmqraft.replicated.store.codec.layout import DEPTH_MAX, SIZE_MAX, UNKNOWN, Cursor, check_container
+from zmqraft.replicated.store.codec.layout import DEPTH_MAX, SIZE_MAX, UNKNOWN, Budget, Cursor, check_integer
 from zmqraft.replicated.store.codec.registry import Registry, UnknownFields
 from zmqraft.replicated.store.codec.shapes import Shape
 
@@ -148,6 +148,7 @@ class _Writer:
         self._registry = registry
         self._seen = seen
         self._unknown = unknown
+        self._budget = Budget()
 
     def write(self, value: Any, depth: int) -> None:
         cls, output = type(value), self.output
@@ -163,6 +164,7 @@ class _Writer:
                 output.append(value)
             else:
                 size = (~value if value < 0 else value).bit_length() // 8 + 1
+                check_integer(size)
                 self._blob(layout.INT, value.to_bytes(size, "little", signed=True))
         elif value is None:
             output.append(layout.NONE)
@@ -185,6 +187,8 @@ class _Writer:
             raise ValueError(f"the value is larger than {SIZE_MAX} bytes")
 
     def _head(self, tag: int, number: int) -> None:
+        if tag >= layout.LIST:
+            self._budget.charge(tag, number)
         self.output.append(tag)
         while number >= 0x80:
             self.output.append(number & 0x7F | 0x80)
@@ -228,11 +232,13 @@ class _Writer:
         if unknown is None:
             header, parts, encoded = kind.header, kind.split(value), ()
         else:
-            header, parts, encoded = unknown.split(kind, value, depth)
+            header, parts, encoded = unknown.split(kind, value)
         self._head(layout.OBJECT, 1 + len(parts) + len(encoded))
         for part in (header, *parts):
             self.write(part, depth)
-        self.output += b"".join(encoded)
+        for data in encoded:
+            Cursor(data, self._budget).parse(depth)
+            self.output += data
 
 
 class _Reader(Cursor):
@@ -249,7 +255,7 @@ class _Reader(Cursor):
         tag, count = self.head()
         if tag < layout.LIST:
             return self.scalar(tag, count)
-        check_container(tag, count, depth)
+        self.check_container(tag, count, depth)
         if tag == layout.OBJECT:
             instance = self._object(count - 1, depth - 1)
             if self._instances is not None:
@@ -289,12 +295,12 @@ def _check_keys(registry: Registry, keys: Collection[Any], container: Any, *, is
     # The hashes of strings are salted, and only a few 64-bit integers can have the same one.
     if len(keys) < 2 or all(type(key) is str for key in keys):
         return
-    if len(keys) > _SMALL_TABLE:
-        if _is_clustered([hash(key) % 2**64 for key in keys], is_set=is_set):
-            raise registry.colliding(container)
-    elif all(type(key) is str or (type(key) is int and -(2**63) <= key < 2**63) for key in keys):
+    is_large = len(keys) > _SMALL_TABLE
+    if not is_large and all(type(key) is str or (type(key) is int and -(2**63) <= key < 2**63) for key in keys):
         return
     registry.check_keys(container)
+    if is_large and _is_clustered([hash(key) % 2**64 for key in keys], is_set=is_set):
+        raise registry.colliding(container)
 
 
 def _is_clustered(hashes: list[int], *, is_set: bool) -> bool:

@@ -35,8 +35,6 @@ def render(node: Any) -> Any:
     """Convert a result of `parse` to JSON-compatible data."""
     if type(node) is bytes or (type(node) is float and not math.isfinite(node)):
         return repr(node)
-    if type(node) is int and node.bit_length() > 2000:  # Python limits the conversion to decimal digits
-        return hex(node)
     if type(node) is not layout.Node:
         return node
     if node.tag == layout.OBJECT:

@@ -27,6 +27,10 @@ FACTORIES: Final[dict[str, Any]] = {
     )
     for cls in group
 }
+#: The maximum length and exponent of a Decimal. ``int(Decimal("1e9999999"))`` would hold the GIL for minutes.
+_DECIMAL_DIGITS_MAX: Final = 1000
+#: The number of values of an IntFlag beyond which decoding adds no more to the cache of its class.
+_CACHED_FLAGS_MAX: Final = 1024
 
 
 class RefusedError(Exception):
@@ -127,7 +131,12 @@ class EnumKind(Kind):
             raise ValueError(f"malformed {self.name}")
         for name in names:
             bits |= self._member(name)._value_
-        return self.cls(bits)
+        cached = self.cls._value2member_map_
+        is_new, value = bits not in cached, self.cls(bits)
+        # Other flags than IntFlag are compared by identity, so they must stay in the cache.
+        if is_new and len(cached) > _CACHED_FLAGS_MAX and int in self.cls.__mro__:
+            cached.pop(bits, None)
+        return value
 
     def _member(self, name: object) -> Any:
         if name not in self.cls.__members__:
@@ -187,6 +196,22 @@ def _clock(cls: Any) -> Kind:
     return _Standard(cls, (str, int, int | None, str | None), split, join)
 
 
+def _split_decimal(value: Decimal) -> Sequence[Any]:
+    if len(text := str(value)) > _DECIMAL_DIGITS_MAX or abs(value.adjusted()) > _DECIMAL_DIGITS_MAX:
+        reason = f"the length or the exponent of a Decimal exceeds {_DECIMAL_DIGITS_MAX}; round it, or use a string"
+        raise RefusedError(ValueError, value, reason)
+    return (text,)
+
+
+def _join_decimal(text: str) -> Decimal:
+    if len(text) > _DECIMAL_DIGITS_MAX:
+        raise ValueError("malformed Decimal")
+    _split_decimal(value := Decimal(text))
+    if value.is_finite():
+        hash(value)  # It is slow, and cached. A set would compute all hashes without releasing the GIL.
+    return value
+
+
 def _split_defaultdict(value: defaultdict[Any, Any]) -> Sequence[Any]:
     factory = value.default_factory
     name = getattr(factory, "__name__", None)
@@ -210,7 +235,7 @@ STANDARD_KINDS: Final = (
         _split_defaultdict,
         lambda name, items: defaultdict(None if name is None else FACTORIES[name], items),
     ),
-    _Standard(Decimal, (str,), lambda value: (str(value),), Decimal),
+    _Standard(Decimal, (str,), _split_decimal, _join_decimal),
     _Standard(UUID, (bytes,), lambda value: (value.bytes,), lambda data: UUID(bytes=data)),
     _Standard(date, (str,), lambda value: (value.isoformat(),), date.fromisoformat),
     _Standard(timedelta, (int, int, int), lambda value: (value.days, value.seconds, value.microseconds), timedelta),

@@ -22,6 +22,7 @@ MessagePack is not used because it would need an extension for nearly everything
 
 from __future__ import annotations
 
+import codecs
 import struct
 from typing import Any, Final, NamedTuple
 
@@ -32,6 +33,13 @@ NONE, FALSE, TRUE, FLOAT, INT, STR, BYTES, LIST, TUPLE, SET, FROZENSET, DICT, OB
 DEPTH_MAX: Final = 64
 #: The maximum size of an encoded value, in bytes.
 SIZE_MAX: Final = 64 * 1024 * 1024
+#: The maximum numbers of items and of containers in a value, at all levels. An empty set takes 216 bytes of memory.
+ITEMS_MAX: Final = 1_000_000
+CONTAINERS_MAX: Final = 250_000
+#: The maximum number of keys of one dict, set or object. Python holds the GIL while it sorts or inserts them.
+KEYS_MAX: Final = 100_000
+#: The maximum size of an integer, in bytes. Printing one, or comparing it with a Decimal, takes quadratic time.
+INT_SIZE_MAX: Final = 128
 
 STANDARD_PREFIX: Final = ":"
 ENUM_PREFIX: Final = "="
@@ -44,6 +52,10 @@ UNKNOWN: Final = "__zmqraft_unknown__"
 DOUBLE: Final = struct.Struct("<d")
 _CONSTANTS: Final = {NONE: None, FALSE: False, TRUE: True}
 
+# The built-in handler would hold the GIL for a whole string of surrogates. A Python function lets other threads run.
+_SURROGATES: Final = "zmqraft.surrogatepass"
+codecs.register_error(_SURROGATES, lambda error: codecs.lookup_error("surrogatepass")(error))
+
 
 class Node(NamedTuple):
     """A container that was parsed without building it."""
@@ -52,14 +64,43 @@ class Node(NamedTuple):
     children: list[Any]
 
 
+class Budget:
+    """Counts the content of one value. Encoding and decoding count alike, so whatever was written can be read."""
+
+    def __init__(self) -> None:
+        self._items = self._containers = 0
+
+    def charge(self, tag: int, count: int) -> None:
+        """Count a container with ``count`` values. Raises ValueError if that exceeds a limit."""
+        self._items += count
+        self._containers += 1
+        if self._items > ITEMS_MAX:
+            raise _too_many("the value", ITEMS_MAX, "items")
+        if self._containers > CONTAINERS_MAX:
+            raise _too_many("the value", CONTAINERS_MAX, "containers and instances")
+        if tag >= SET and count > (2 * KEYS_MAX if tag == DICT else KEYS_MAX):
+            raise _too_many("a dict or set", KEYS_MAX, "keys")
+
+
+def _too_many(subject: str, limit: int, unit: str) -> ValueError:
+    return ValueError(f"{subject} has more than {limit} {unit}; split it up, for example into the items of a Table")
+
+
+def check_integer(size: int) -> None:
+    """Raise ValueError if an integer of ``size`` bytes is too large."""
+    if size > INT_SIZE_MAX:
+        raise ValueError(f"an integer has more than {8 * INT_SIZE_MAX} bits; convert it to bytes")
+
+
 class Cursor:
     """Reads the format without any class. All methods raise ValueError for malformed data."""
 
-    def __init__(self, data: bytes) -> None:
+    def __init__(self, data: bytes, budget: Budget | None = None) -> None:
         self.data = data if type(data) is bytes else bytes(memoryview(data))
         if len(data) > SIZE_MAX:
             raise ValueError(f"the value is larger than {SIZE_MAX} bytes")
         self.position = 0
+        self._budget = budget or Budget()
 
     def take(self, size: int) -> bytes:
         start = self.position
@@ -89,8 +130,9 @@ class Cursor:
         if tag < SHORT_STR:
             return tag
         if tag < NONE or tag == STR:
-            return self.take(size).decode("utf-8", "surrogatepass")
+            return self.take(size).decode("utf-8", _SURROGATES)
         if tag == INT:
+            check_integer(size)
             return int.from_bytes(self.take(size), "little", signed=True)
         if tag == FLOAT:
             return DOUBLE.unpack(self.take(size))[0]
@@ -101,7 +143,7 @@ class Cursor:
         tag, count = self.head()
         if tag < LIST:
             return self.scalar(tag, count)
-        check_container(tag, count, depth)
+        self.check_container(tag, count, depth)
         children = [self.parse(depth - 1) for _ in range(min(count, 1))]
         if tag == OBJECT and type(children[0]) is not str:
             raise ValueError("an object has no header")
@@ -112,12 +154,12 @@ class Cursor:
         if self.position != len(self.data):
             raise ValueError("the value is followed by other data")
 
-
-def check_container(tag: int, count: int, depth: int) -> None:
-    """Raise ValueError if a container is malformed, or if ``depth`` levels are not enough for it."""
-    if depth <= 0:
-        raise ValueError(f"the value is nested more than {DEPTH_MAX} levels deep")
-    if tag == DICT and count % 2:
-        raise ValueError("a key has no value")
-    if tag == OBJECT and not count:
-        raise ValueError("an object has no header")
+    def check_container(self, tag: int, count: int, depth: int) -> None:
+        """Raise ValueError if a container is malformed or too large, or if ``depth`` levels are not enough for it."""
+        if depth <= 0:
+            raise ValueError(f"the value is nested more than {DEPTH_MAX} levels deep")
+        if tag == DICT and count % 2:
+            raise ValueError("a key has no value")
+        if tag == OBJECT and not count:
+            raise ValueError("an object has no header")
+        self._budget.charge(tag, count)

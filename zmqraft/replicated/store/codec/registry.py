@@ -16,11 +16,14 @@ from zmqraft.errors import shown
 from zmqraft.replicated.store.codec.discovery import name_clash, stored_name
 from zmqraft.replicated.store.codec.frozen import ReadOnly, freeze
 from zmqraft.replicated.store.codec.kinds import STANDARD_KINDS, EnumKind, Kind, RefusedError
-from zmqraft.replicated.store.codec.layout import DEPTH_MAX, ENUM_PREFIX, SEPARATOR, Cursor
+from zmqraft.replicated.store.codec.layout import DEPTH_MAX, ENUM_PREFIX, SEPARATOR
 from zmqraft.replicated.store.codec.shapes import UNSET, ModelShape, Shape, shape_of
 
 #: The maximum number of keys with the same hash in one dict or set. Inserting them takes quadratic time.
 COLLISIONS_MAX: Final = 64
+#: The maximum number of comparisons between their items, and how many of them one with a Decimal counts as.
+_COMPARISONS_MAX: Final = 1_000_000
+_DECIMAL_WEIGHT: Final = 100
 _BUILT_IN: Final = (int, float, str, bytes, list, tuple, set, frozenset, dict)
 _ADD_TYPE: Final = "name it in an annotation of a command, or pass it as in Peer(..., types=[{}])"
 
@@ -46,15 +49,13 @@ class UnknownFields:
     def __reduce__(self) -> tuple[Any, ...]:
         return UnknownFields, (self.fields, self.given)
 
-    def split(self, shape: Any, value: Any, depth: int) -> tuple[str, Sequence[Any], Sequence[bytes]]:
-        """Return the header, the known parts and the encoded parts, which may have ``depth`` levels."""
+    def split(self, shape: Any, value: Any) -> tuple[str, Sequence[Any], Sequence[bytes]]:
+        """Return the header, the known parts and the encoded parts."""
         parts = list(shape.split(value))
         if self.is_dropped:
             return shape.header, parts, []
         # After a round trip through pickle, the class may have gained some of the fields.
         fields = {name: data for name, data in self.fields.items() if name not in shape.stored_names}
-        for data in fields.values():
-            Cursor(data).parse(depth)
         if isinstance(shape, ModelShape):
             # The short form would mark all unknown fields as set.
             given, *rest = shape.state(value)
@@ -87,7 +88,7 @@ class Registry:
 
     def parse_header(self, header: str, count: int) -> tuple[Shape, list[str]]:
         """Return the shape and the field names for a header that is not in `by_header`, or raise ValueError."""
-        name, *names = header.split(SEPARATOR)
+        name, *names = header.split(SEPARATOR, count + 1)
         if name not in self.shapes:
             name = name.removeprefix(ENUM_PREFIX)
             if len(self._classes.get(name, ())) > 1:
@@ -118,6 +119,9 @@ class Registry:
             remedy = "use built-in types, a dataclass, NamedTuple, enum, attrs class or pydantic model"
         raise RefusedError(TypeError, value, f"a value of type {cls.__name__} cannot be stored: {remedy}")
 
+    def pause(self) -> None:
+        """Let other threads run. The interpreter hands over the GIL only in Python code, which this is."""
+
     def too_deep(self, value: Any) -> RefusedError:
         return RefusedError(ValueError, value, f"the value contains itself, or has more than {DEPTH_MAX} levels")
 
@@ -135,16 +139,16 @@ class Registry:
         """Raise `RefusedError` if keys are equal, or if equal hashes make a dict or set slow to build."""
         if not _have_equal_hashes(keys):
             return
+        comparisons = 0
         for _, (*group,) in groupby(sorted(keys, key=hash), key=hash):
             if len(group) == 1:
                 continue
             if len(group) > COLLISIONS_MAX:
                 raise self.colliding(keys)
-            # These keys get compared. That takes quadratic time for sets with collisions of their own, and between
-            # a Decimal and a huge integer.
+            # These keys get compared. That takes quadratic time for sets with collisions of their own.
             inside = [value for _, value in self.walk(group)]
-            has_huge_integer = any(type(each) is int and each.bit_length() > 1024 for each in inside)
-            if (has_huge_integer and Decimal in map(type, inside)) or any(
+            comparisons += (len(group) - 1) * sum(_DECIMAL_WEIGHT if type(each) is Decimal else 1 for each in inside)
+            if comparisons > _COMPARISONS_MAX or any(
                 type(each) is frozenset and _have_equal_hashes(each) for each in inside
             ):
                 raise self.colliding(keys)
