@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
+from collections.abc import Callable
+from functools import partial
 from unittest.mock import Mock
 
 import pytest
@@ -11,10 +14,18 @@ from support import executors
 from zmqraft import KeyValue
 from zmqraft.constants import REQUEST_ID_NONE
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
-from zmqraft.protocol.keys import KeyRole
+from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated.node.executor import Request
 from zmqraft.replicated.node.leader import Leader
-from zmqraft.replicated.node.messages import OpenSession, Position, ReadEntries, Status, decode_response
+from zmqraft.replicated.node.messages import (
+    OpenSession,
+    Operation,
+    Position,
+    ReadEntries,
+    ReadTable,
+    Status,
+    decode_response,
+)
 from zmqraft.replicated.node.replica import State
 from zmqraft.server.engine.queues import Wakeup
 
@@ -31,7 +42,7 @@ class Harness:
         self.start_worker.return_value.wakeup = Wakeup()
         self.engine = self.peer.engine
         self.engine.raft.configuration.urls, self.engine.dropped = ["a"], Counter()
-        self.engine.clients.rejection_reason = None
+        self.engine.clients.rejection_reason, self.engine.written_at = None, {}
         self.engine.log.term_at.return_value, self.engine.log.read.return_value = TERM, EntryBatch.from_entries([ENTRY])
         self.replica = Mock(state=State(Position(inline.store.origin, TERM, 1), inline.store))
         self.leader = Leader(inline.services, self.peer, self.start_worker, self.replica)
@@ -83,3 +94,59 @@ def test_drops_a_command_after_any_decoding_error(monkeypatch: pytest.MonkeyPatc
     next(steps)
     assert harness.engine.dropped == {"malformed message": 1}
     assert harness.engine.commands.next_proposal() is not None
+
+
+def remote(operation: Operation, key: str, number: int, reply: Callable[[bytes], None]) -> Request:
+    return Request(operation, Caller(key, key, KeyRole.READER), (key.encode(), b"%d" % number), reply, 0)
+
+
+def test_pending_reads_of_one_key_leave_room_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zmqraft.replicated.node.leader._PENDING_COUNT_MAX", 4)
+    harness, frames = Harness(), list[bytes]()
+    for number, key in enumerate("aaaaab"):
+        harness.leader.receive(remote(ReadEntries(1, TERM), key, number, frames.append))
+    harness.apply(3)
+    assert (len(frames), harness.engine.dropped) == (5, {"too many pending calls": 1})
+
+
+def test_entries_are_not_read_for_a_caller_that_reads_no_replies() -> None:
+    harness = Harness()
+    harness.engine.unread.has_capacity.return_value = False
+    harness.leader.receive(remote(ReadEntries(0, TERM), "a", 0, Mock()))
+    harness.engine.log.read.assert_not_called()
+
+
+def test_keys_take_turns_on_the_worker_and_one_in_debt_waits() -> None:
+    harness, served = Harness(), list[str]()
+    harness.engine.begin_read = lambda confirm: confirm(1)
+    now = harness.leader._services.now()
+    harness.engine.written_at["writer"] = now
+    harness.leader._budget.charge(Caller("c", "c", KeyRole.READER), 1.0, now)
+    for number, key in enumerate("caaab"):
+        reply = partial(lambda key, _: served.append(key), key)
+        harness.leader.receive(remote(ReadTable("KeyValue._items", b"", None), key, number, reply))
+    _, steps = harness.start_worker.call_args.args
+    assert now < next(steps) < math.inf
+    assert served == [*"abaa"]
+
+
+def test_worker_waits_until_its_responses_are_taken(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zmqraft.replicated.node.leader._UNSENT_SIZE_MAX", 1)
+    harness = Harness()
+    harness.engine.begin_read, harness.peer.call_soon = lambda confirm: confirm(1), Mock()
+    for number in range(3):
+        harness.leader.receive(remote(ReadTable("KeyValue._items", b"", None), "a", number, Mock()))
+    _, steps = harness.start_worker.call_args.args
+    for count in (1, 2, 3):
+        next(steps)
+        assert harness.peer.call_soon.call_count == count
+        harness.peer.call_soon.call_args.args[0]()
+
+
+def test_command_counts_as_a_write_of_its_key(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zmqraft.replicated.node.leader.decode_request", Mock(return_value=OpenSession()))
+    harness = Harness()
+    harness.peer.identify.return_value = executors.WRITER
+    harness.engine.commands.add(b"client", b"id", b"", b"header", b"", 0.0)
+    next(harness.start_worker.call_args.args[1])
+    assert [*harness.engine.written_at] == [executors.WRITER.key]

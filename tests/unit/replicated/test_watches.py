@@ -19,6 +19,7 @@ from zmqraft import Change, CommandError, DecodeError, HistoryLostError, KeyValu
 from zmqraft.constants import RECOVERY_TERM_MARGIN
 from zmqraft.errors import RemoteProtocolError
 from zmqraft.protocol import LogEntry
+from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated.calls import BlockingCaller, Channel
 from zmqraft.replicated.hosting import catalog_of
 from zmqraft.replicated.node import messages, watches
@@ -29,9 +30,11 @@ from zmqraft.replicated.store import entries, gaps
 from zmqraft.replicated.store.keys import encode_key
 from zmqraft.replicated.store.records import SNAPSHOT_MAGIC, TABLE, Store, WriteSet
 from zmqraft.replicated.watch import Selection, key_bounds, open_watch
+from zmqraft.server.engine.clients.read_budget import ReadBudget
 from zmqraft.storage import MemoryLog, MemorySnapshot
 
 SPACE = "App.table"
+READER = Caller("r", "dashboard", KeyRole.READER)
 CODEC = catalog_of(KeyValue()).definitions["KeyValue"].codec
 
 
@@ -43,6 +46,7 @@ class Cluster(BlockingCaller):
         self.log = MemoryLog()
         self.now = 0.0
         self.term = 1
+        self.budget = ReadBudget({})
         #: The state after each entry, by index.
         self.states = [State()]
         #: Every write to the table, as ``(revision, key, value)``.
@@ -123,7 +127,13 @@ class Cluster(BlockingCaller):
         self._steps: Any = None
         self._wake_at = math.inf
         self._watches = watches.Watches(
-            self.log, self.states[-1], lambda: self.now, self._callbacks.append, self._respond, self._start_worker
+            self.log,
+            self.states[-1],
+            self.budget,
+            lambda: self.now,
+            self._callbacks.append,
+            self._respond,
+            self._start_worker,
         )
         pending, self._pending = self._pending, []
         for call in pending:
@@ -163,7 +173,7 @@ class Cluster(BlockingCaller):
         self._pending.append(call)
         self.request_count += 1
         operation = messages.decode_request(*messages.encode_request(call.operation()))
-        request = SimpleNamespace(operation=operation, call=call)
+        request = SimpleNamespace(operation=operation, call=call, caller=READER)
         if isinstance(operation, ReadTable):
             with pytest.raises(StopIteration) as end:
                 next(watches.read_table(self.states[-1], operation))
@@ -517,3 +527,41 @@ def test_idle_watchers_advance_as_one(cluster: Cluster) -> None:
 def test_rejects_malformed_request(fields: tuple[Any, Any]) -> None:
     with pytest.raises(RemoteProtocolError):
         messages.decode_request(*messages.encode_request(messages.Watch(SPACE, b"", None, *fields)))
+
+
+def add_watches(cluster: Cluster, caller: Caller, stops: list[bytes], revision: int) -> None:
+    for stop in stops:
+        watch = messages.Watch(SPACE, b"", stop, revision)
+        cluster._watches.add(cast(Any, SimpleNamespace(caller=caller)), watch)
+
+
+@pytest.mark.parametrize("range_count", [1, 100])
+def test_responses_are_built_a_few_at_a_time(range_count: int) -> None:
+    """Otherwise, a few KiB of requests for one large value would take gigabytes."""
+    cluster, sizes, peak = Cluster(entry_size_max=10**6), list[int](), 0
+    revision = cluster.revision
+    cluster.write({"large": bytes(300_000)})
+    cluster._watches._respond = lambda request, frame, is_last: sizes.append(len(frame))
+    add_watches(cluster, READER, [b"\xff%d" % (number % range_count) for number in range(100)], revision)
+    while len(sizes) < 100:
+        next(cluster._steps)
+        count = len(sizes)
+        cluster._callbacks.popleft()()
+        peak = max(peak, sum(sizes[count:]))
+    assert min(sizes) > 300_000
+    assert peak < 3_000_000
+
+
+def test_watches_of_a_key_in_debt_wait_while_others_continue(cluster: Cluster) -> None:
+    revision, served = cluster.revision, list[Caller]()
+    cluster.write({"a": 1})
+    cluster._watches._respond = lambda request, frame, is_last: served.append(request.caller)
+    cluster.budget.written_at["writer"] = cluster.now
+    cluster.budget.charge(READER, 1.0, cluster.now)
+    for caller in (READER, other := READER._replace(key="other")):
+        add_watches(cluster, caller, [b"\xff"], revision)
+    cluster.run()
+    assert served == [other]
+    cluster.now = cluster._wake_at
+    cluster.run()
+    assert served == [other, READER]

@@ -2,7 +2,7 @@
 
 Commands bypass that thread's Python code: the executor takes them from a `CommandQueue` or from a local caller, and
 puts its proposals into that queue, together with their replies. Reads are confirmed with ReadIndex, and then run on a
-second worker against the committed state, so that a reader can never delay a write.
+second worker against the committed state, within the `ReadBudget` of their key.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import math
 import threading
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable
 from functools import partial
 from itertools import groupby
@@ -51,13 +51,15 @@ from zmqraft.replicated.node.watches import Watches, read_table
 from zmqraft.replicated.node.worker import Steps, Worker
 from zmqraft.replicated.store.records import Store
 from zmqraft.replicated.store.view import QueryView
+from zmqraft.server.engine.clients.read_budget import ReadBudget, transfer_seconds
 from zmqraft.server.engine.queues import CommandQueue
 from zmqraft.server.runtime.host import Host
 
 #: Seconds for which a request for entries waits for new ones. Clients retransmit after 0.5 s.
 POLL_TIMEOUT: Final = 0.4
 
-#: The limits for pending requests and their bytes, for reads and writes each. Further requests are dropped and retried.
+#: The limits for the pending requests of one key and their bytes, for reads and writes each. All keys together may have
+#: twice as much. Further requests are dropped and retried.
 _PENDING_COUNT_MAX: Final = 8192
 _PENDING_SIZE_MAX: Final = 64 * 1024 * 1024
 #: The part of those bytes that is reserved for small requests, so that a bulk load does not starve lease renewals.
@@ -67,6 +69,13 @@ _SMALL_SIZE: Final = 16 * 1024
 _RESTART_DELAY: Final = 0.02
 #: Seconds after which the rest of a batch of queries must let others go first.
 _SLICE_SECONDS: Final = 0.05
+#: Seconds after which the peer's thread leaves the remaining requests for entries to its next iteration.
+_POLL_SLICE_SECONDS: Final = 0.005
+#: The worker builds no more responses while the peer's thread has yet to take this many bytes of them.
+_UNSENT_SIZE_MAX: Final = 4 * 1024 * 1024
+#: After a job of this many seconds, the worker pauses for that many. While it runs, the peer's thread must wait for the
+#: GIL after every system call, so consecutive long jobs could delay the heartbeats until the followers time out.
+_LONG_JOB_SECONDS, _JOB_PAUSE = 0.02, 0.003
 #: The number of states that are kept for replicas that are copying them, and for how many idle seconds.
 _TRANSFERS_MAX: Final = 4
 _TRANSFER_TTL: Final = 30.0
@@ -80,6 +89,7 @@ _REVOKED: Final = Response(
 )
 
 StartWorker = Callable[[str, Steps[None]], Worker]
+_ReadJob = tuple[Request, Callable[[], Steps[Response]]]
 
 
 class _Pending:
@@ -88,17 +98,23 @@ class _Pending:
     def __init__(self) -> None:
         self.requests: dict[object, Request] = {}
         self._size = 0
+        # By key.
+        self._counts, self._sizes = defaultdict[str, int](int), defaultdict[str, int](int)
 
     def add(self, request: Request) -> str | None:
         """Add a request, or return why it must be dropped. A retransmission gets the response of the original."""
+        key = request.caller.key
         if request.route is not None:
             if request.route in self.requests:
                 return "retransmitted call"
             size_max = _PENDING_SIZE_MAX - (_RESERVED_SIZE if request.size > _SMALL_SIZE else 0)
-            if len(self.requests) >= _PENDING_COUNT_MAX or self._size >= size_max:
+            count, size = max(self._counts[key], len(self.requests) // 2), max(self._sizes[key], self._size // 2)
+            if count >= _PENDING_COUNT_MAX or size >= size_max:
                 return "too many pending calls"
         self.requests[request.route or request] = request
         self._size += request.size
+        self._counts[key] += 1
+        self._sizes[key] += request.size
         return None
 
     def __contains__(self, request: Request) -> bool:
@@ -108,6 +124,8 @@ class _Pending:
         """Remove a pending request."""
         del self.requests[request.route or request]
         self._size -= request.size
+        self._counts[request.caller.key] -= 1
+        self._sizes[request.caller.key] -= request.size
 
 
 class Leader:
@@ -145,9 +163,17 @@ class Leader:
         self._polls: deque[tuple[float, Request]] = deque()
         # By index: the states that replicas are copying, and when each expires.
         self._transfers: dict[int, tuple[State, float]] = {}
-        self._read_jobs: deque[tuple[Request, Steps[Response]]] = deque()
+        self._budget = ReadBudget(peer.engine.written_at)
+        # The reads for the worker: the new ones, and those that it has sorted by key. Each takes the state only when it
+        # starts, because an old state keeps replaced records in memory.
+        self._new_jobs: deque[_ReadJob] = deque()
+        self._jobs: dict[str, deque[_ReadJob]] = {}
+        # The total bytes of the responses that the worker has built, and that the peer's thread has taken.
+        self._built_size = self._taken_size = 0
         self._reader: Worker | None = None
-        self._watches = Watches(self._engine.log, state, services.now, peer.call_soon, self._respond, start_worker)
+        self._watches = Watches(
+            self._engine.log, state, self._budget, services.now, peer.call_soon, self._respond, start_worker
+        )
         self._start_executor()
 
     @property
@@ -216,7 +242,7 @@ class Leader:
         elif isinstance(operation, ReadState):
             self._read(request, partial(self._send_state, request, operation))
         elif isinstance(operation, ReadTable):
-            self._read(request, lambda: self._in_background(request, read_table(self._state, operation)))
+            self._read(request, lambda: self._in_background(request, lambda: read_table(self._state, operation)))
         elif isinstance(operation, Watch):
             watch = partial(self._watches.add, request, operation)
             if self._watches.is_ahead(operation):
@@ -303,9 +329,9 @@ class Leader:
         self._watches.on_applied(state)
         while self._confirmed and self._confirmed[0][0] <= applied and state.store.origin:
             self._confirmed.popleft()[1]()
-        polls, self._polls = self._polls, deque()
-        for deadline, request in polls:
-            self._poll(request, deadline)
+        if self._polls:
+            polls, self._polls = self._polls, deque()
+            self._serve_polls(polls)
 
     def tick(self, now: float) -> float:
         """Run what is due, and return the next deadline."""
@@ -324,8 +350,10 @@ class Leader:
             response, is_last = _REVOKED, True
         if is_last:
             self._reads.remove(request)
-        if request.route is None or self._engine.unread.has_capacity(request.route[0]):
-            request.reply(response if isinstance(response, bytes) else response.encode())
+        frame = response if isinstance(response, bytes) else response.encode()
+        self._budget.charge(request.caller, transfer_seconds(len(frame)), self._services.now())
+        if request.route is None or self._engine.unread.has_capacity(request.route[0], len(frame)):
+            request.reply(frame)
         else:
             self._engine.dropped["too many unread replies"] += 1
 
@@ -377,6 +405,7 @@ class Leader:
                     for request in self._take_local():
                         self._writes.add(request)
                         inbox.append(request)
+                        self._budget.written_at[request.caller.key] = self._services.now()
         for number, key, header, body, received_at in self._commands.take(generation):
             try:
                 operation = decode_request(OBJECT_CALL, (header, body))
@@ -387,6 +416,7 @@ class Leader:
             if (caller := self._peer.identify(key.decode())) is None or caller.role < KeyRole.WRITER:
                 self._drop(number, "not allowed")
             else:
+                self._budget.written_at[caller.key] = self._services.now()
                 expires_at = received_at + operation.wait_max if isinstance(operation, Commands) else math.inf
                 inbox.append(Request(operation, caller, None, lambda _: None, 0, expires_at, number))
         return bool(inbox)
@@ -465,22 +495,45 @@ class Leader:
 
         self._engine.begin_read(on_confirmed)
 
-    def _in_background(self, request: Request, steps: Steps[Response]) -> None:
-        self._read_jobs.append((request, steps))
+    def _in_background(self, request: Request, start: Callable[[], Steps[Response]]) -> None:
+        self._new_jobs.append((request, start))
         self._reader = self._reader or self._start_worker("queries", self._run_read_jobs())
         self._reader.wake()
 
     def _run_read_jobs(self) -> Steps[None]:
+        """Run one job of each key in turn, as far as the keys have budget."""
+        jobs, budget, now = self._jobs, self._budget, self._services.now
         while True:
-            while self._read_jobs:
-                request, steps = self._read_jobs.popleft()
-                response = _REVOKED if self._is_revoked(request) else (yield from steps)
-                self._peer.call_soon(partial(self._respond, request, response))
-            yield math.inf
+            while self._new_jobs:
+                job = self._new_jobs.popleft()
+                jobs.setdefault(job[0].caller.key, deque()).append(job)
+            started_at = now()
+            if self._built_size - self._taken_size >= _UNSENT_SIZE_MAX:
+                yield math.inf
+            elif (key := next((each for each in jobs if budget.ready_at(each) <= started_at), None)) is None:
+                yield min(map(budget.ready_at, jobs), default=math.inf)
+            else:
+                request, start = (queue := jobs.pop(key)).popleft()
+                if queue:
+                    jobs[key] = queue
+                frame = (_REVOKED if self._is_revoked(request) else (yield from start())).encode()
+                ended_at = now()
+                budget.charge(request.caller, ended_at - started_at, ended_at)
+                self._built_size += len(frame)
+                self._peer.call_soon(partial(self._finish_job, request, frame))
+                del request, start, frame
+                while ended_at >= started_at + _LONG_JOB_SECONDS and now() < ended_at + _JOB_PAUSE:
+                    yield ended_at + _JOB_PAUSE
+
+    def _finish_job(self, request: Request, frame: bytes) -> None:
+        self._respond(request, frame)
+        self._taken_size += len(frame)
+        if self._reader is not None and self._jobs:
+            self._reader.wake()
 
     def _query(self, request: Request, queries: Queries) -> None:
         if any(name for name, *_ in queries.calls):
-            self._in_background(request, self._run_queries(queries, self._state, request.expires_at))
+            self._in_background(request, lambda: self._run_queries(queries, self._state, request.expires_at))
         else:
             self._respond(request, Response(Status.OK, [RETURNED] * len(queries.calls), self._state.position))
 
@@ -522,7 +575,12 @@ class Leader:
     def _send_state(self, request: Request, operation: ReadState) -> None:
         def on_last() -> None:
             if index in self._transfers:
-                self._transfers[index] = (state, self._services.now() + _FINISHED_TRANSFER_TTL)
+                self._transfers[index] = (self._transfers[index][0], self._services.now() + _FINISHED_TRANSFER_TTL)
+
+        def start() -> Steps[Response]:
+            if (transfer := self._transfers.get(index)) is None:
+                return Response(Status.OK)
+            return (yield from _read_parts(transfer[0], operation.cursor, partial(self._peer.call_soon, on_last)))
 
         index, transfers = operation.log_index, self._transfers
         if operation.cursor is None:
@@ -533,12 +591,19 @@ class Leader:
                     del transfers[min(transfers)]
                 index = self._state.position.log_index
                 transfers[index] = (self._state, 0.0)
-        if index not in transfers:
-            self._respond(request, Response(Status.OK))
-            return
-        state, _ = transfers[index]
-        transfers[index] = (state, self._services.now() + _TRANSFER_TTL)
-        self._in_background(request, _read_parts(state, operation.cursor, partial(self._peer.call_soon, on_last)))
+        if index in transfers:
+            transfers[index] = (transfers[index][0], self._services.now() + _TRANSFER_TTL)
+        self._in_background(request, start)
+
+    def _serve_polls(self, polls: deque[tuple[float, Request]]) -> None:
+        """Respond to requests that have waited for entries. Thousands at once would delay the heartbeats."""
+        end = self._services.now() + _POLL_SLICE_SECONDS
+        while polls and not self._is_closed:
+            deadline, request = polls.popleft()
+            self._poll(request, deadline)
+            if polls and self._services.now() >= end:
+                self._peer.call_soon(partial(self._serve_polls, polls))
+                return
 
     def _poll(self, request: Request, deadline: float | None = None) -> None:
         """Respond with the entries that a replica lacks. If there are none, wait for some until the deadline."""
@@ -549,6 +614,10 @@ class Leader:
         if index > position.log_index or log.term_at(index) != term:
             value = None
         elif index < position.log_index:
+            if request.route is not None and not self._engine.unread.has_capacity(request.route[0]):
+                self._reads.remove(request)
+                self._engine.dropped["too many unread replies"] += 1
+                return
             value = pack(log.read(index + 1, position.log_index, BATCH_SIZE))
         elif deadline != -math.inf:
             self._polls.append((deadline or self._services.now() + POLL_TIMEOUT, request))

@@ -2,6 +2,9 @@
 
 The peer's thread only reads the log, one bounded piece at a time. The worker decodes each piece once for all watchers
 that need it. Watchers of a table that has not changed need no log at all, because a space knows its last revision.
+
+The worker proceeds in rounds. In each, a key gets a slice of time and builds a bounded amount of responses, however
+many watches it has. The watches of a key that has used up its `ReadBudget` are set aside until it has recovered.
 """
 
 from __future__ import annotations
@@ -9,8 +12,8 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
 from functools import partial
 from operator import attrgetter, itemgetter
 from typing import Final, TypeAlias, TypeVar
@@ -18,6 +21,7 @@ from typing import Final, TypeAlias, TypeVar
 from zmqraft.api import LogBase
 from zmqraft.errors import HistoryLostError
 from zmqraft.protocol import EntryBatch, EntryType
+from zmqraft.protocol.keys import Caller
 from zmqraft.replicated.node.executor import Request
 from zmqraft.replicated.node.messages import (
     PAGE_SIZE,
@@ -36,11 +40,22 @@ from zmqraft.replicated.store import entries, gaps
 from zmqraft.replicated.store.codec import Defaults, defaults_for
 from zmqraft.replicated.store.records import TABLE, Store, changed_at_in_snapshot
 from zmqraft.replicated.store.schema import NO_SCHEMA, read_schema
+from zmqraft.server.engine.clients.read_budget import ReadBudget
 
 _T = TypeVar("_T")
 
 #: The minimum bytes that a response counts toward the page of a stream. This bounds what a slow reader has to queue.
 _RESPONSE_SIZE_MIN: Final = 2048
+#: The bytes of responses after which the worker hands them to the peer's thread, before it builds more.
+_OUTBOX_SIZE: Final = 1024 * 1024
+#: The number of responses that the peer's thread sends in one iteration.
+_RESPONSES_MAX: Final = 256
+#: The bytes of memory that a selected change takes besides its key and record.
+_CHANGE_OVERHEAD: Final = 64
+#: Seconds after which the remaining groups of a key wait for the next round.
+_SLICE_SECONDS: Final = 0.01
+#: The estimated seconds that a round spends on a group even if it has no changes.
+_GROUP_SECONDS: Final = 5e-6
 #: The number of revisions after which an earlier state is released, because it keeps replaced records in memory.
 _STATE_AGE_MAX: Final = 10_000
 
@@ -62,8 +77,9 @@ class _Watcher:
 
 @dataclass(eq=False, slots=True)
 class _Group:
-    """Watchers of one space at the same log position. They advance together, so an idle one costs almost nothing."""
+    """One key's watchers of a space at one position. They advance together, so an idle one costs almost nothing."""
 
+    caller: Caller
     space: str
     wait: bool
     #: When the earliest watcher needs a response. The others then get theirs, too.
@@ -73,6 +89,8 @@ class _Group:
     #: ... nor up to this position, which is None until the entry of the revision is found.
     position: Position | None
     watchers: dict[_Range, list[_Watcher]]
+    #: The number of rounds for which it has waited, because other groups have used up the slice of its key.
+    skip_count: int = 0
 
     @property
     def index(self) -> int:
@@ -83,7 +101,7 @@ class _Group:
             self.position, self.revision = position, max(revision, self.revision)
 
     def absorb(self, other: _Group) -> None:
-        self.deadline = min(self.deadline, other.deadline)
+        self.deadline, self.skip_count = min(self.deadline, other.deadline), max(self.skip_count, other.skip_count)
         for keys, watchers in other.watchers.items():
             self.watchers.setdefault(keys, []).extend(watchers)
 
@@ -92,6 +110,8 @@ class _Group:
 class _Piece:
     """The writes of consecutive, whole entries."""
 
+    #: The index of the entry before them.
+    after: int
     end: Position = field(default_factory=Position)
     revision: int = 0
     #: By space: the last write of each transaction to each key.
@@ -112,17 +132,30 @@ class _Piece:
                 elif not record:
                     self.drops[name] = revision
 
-    def select(self, space: str, ranges: Iterable[_Range], after: int) -> dict[_Range, list[RecordChange]]:
-        """Return the changes after a revision in each range that has any, ordered by revision and then by key."""
+    def select(
+        self, space: str, ranges: dict[_Range, list[_Watcher]], after: int
+    ) -> tuple[dict[_Range, list[RecordChange]], dict[_Range, list[_Watcher]]]:
+        """Return the changes after a revision in each range that has any, ordered by revision and then by key.
+
+        The watchers whose responses would exceed `_OUTBOX_SIZE` are removed from ``ranges``, and also returned.
+        """
         if not (changes := self.changes[space]):
-            return {}
+            return {}, {}
         keys = self._sorted.get(space) or self._sorted.setdefault(space, sorted(changes))
-        first, last, selected = keys[0][0], keys[-1][0], {}
+        first, last, selected, rest, room = keys[0][0], keys[-1][0], {}, {}, _OUTBOX_SIZE
         for start, stop in [each for each in ranges if each[0] <= last and (each[1] is None or first < each[1])]:
+            if room <= 0:
+                rest[start, stop] = ranges.pop((start, stop))
+                continue
             found = keys[bisect_left(keys, (start,)) : len(keys) if stop is None else bisect_left(keys, (stop,))]
             if later := [(revision, key, changes[key, revision]) for key, revision in found if revision > after]:
-                selected[start, stop] = sorted(later, key=itemgetter(0))
-        return selected
+                selected[start, stop], watchers = sorted(later, key=itemgetter(0)), ranges[start, stop]
+                size = _size_of(later) + _CHANGE_OVERHEAD
+                if len(watchers) > (count := room // size + 1):
+                    ranges[start, stop], rest[start, stop] = watchers[:count], watchers[count:]
+                room -= size * len(watchers)
+            room -= len(found) * _CHANGE_OVERHEAD
+        return selected, rest
 
 
 class Watches:
@@ -131,6 +164,7 @@ class Watches:
     Args:
         log: The log, which only the peer's thread may use.
         state: The applied state.
+        budget: Is charged with the worker's time.
         now: Returns the monotonic time in seconds.
         call_soon: Runs a function in the peer's thread.
         respond: Sends an encoded response, in the peer's thread. Its last argument is whether that ends the request.
@@ -141,12 +175,14 @@ class Watches:
         self,
         log: LogBase,
         state: State,
+        budget: ReadBudget,
         now: Callable[[], float],
         call_soon: Callable[[Callable[[], None]], object],
         respond: Callable[[Request, bytes, bool], None],
         start_worker: Callable[[str, Steps[None]], Worker],
     ) -> None:
         self._log = log
+        self._budget = budget
         self._now = now
         self._call_soon = call_soon
         self._respond = respond
@@ -159,7 +195,12 @@ class Watches:
         self._recent: EntryBatch | None = None
         self._inbox: deque[_Group] = deque()
         self._groups: list[_Group] = []
+        # By key: the groups that wait for its budget.
+        self._paused: dict[str, list[_Group]] = {}
         self._outbox: list[tuple[Request, bytes, bool]] = []
+        self._outbox_size = 0
+        # The total seconds for which the worker has waited for the peer's thread, which are not charged to any key.
+        self._waited_seconds = 0.0
         self._spaces: set[str] = set()
 
     def close(self) -> None:
@@ -190,7 +231,9 @@ class Watches:
         else:
             watcher = _Watcher(request, watch.revision, PAGE_SIZE if watch.is_stream else 0)
             deadline, watchers = self._now() + WATCH_WAIT * watch.wait, {(watch.start, watch.stop): [watcher]}
-            self._inbox.append(_Group(watch.space, watch.wait, deadline, watch.revision, seen, watchers))
+            self._inbox.append(
+                _Group(request.caller, watch.space, watch.wait, deadline, watch.revision, seen, watchers)
+            )
             self._worker = self._worker or self._start_worker("watches", self._steps())
             self._worker.wake()
 
@@ -216,8 +259,7 @@ class Watches:
 
     def _steps(self) -> Steps[None]:
         while True:
-            while self._inbox:
-                self._groups.append(self._inbox.popleft())
+            self._admit()
             # In this order, `on_applied` either reports a change, or the state includes it.
             self._spaces, self._has_changes = {each.space for each in self._groups}, False
             before = self._state_before
@@ -228,18 +270,33 @@ class Watches:
                 if group.watchers and group.deadline <= now and group.position is not None:
                     self._send(group, {keys: [] for keys in group.watchers}, may_continue=False)
             self._merge_groups()
-            if self._outbox:
-                responses, self._outbox = self._outbox, []
-                # Wait, so that a busy peer sends fewer and larger responses instead of falling behind.
-                yield from self._in_peer_thread(partial(self._respond_all, responses))
+            yield from self._flush()
             is_behind = any(each.index < state.position.log_index for each in self._groups)
             if not (self._inbox or self._has_changes or is_behind):
-                yield min((each.deadline for each in self._groups), default=math.inf)
+                deadlines = [*(each.deadline for each in self._groups), *map(self._budget.ready_at, self._paused)]
+                yield min(deadlines, default=math.inf)
+
+    def _admit(self) -> None:
+        """Choose the groups for the next round: those whose keys have budget."""
+        budget, now, groups, self._groups = self._budget, self._now(), self._groups, []
+        while self._inbox:
+            groups.append(self._inbox.popleft())
+        for group in groups:
+            self._paused.setdefault(group.caller.key, []).append(group)
+        for key in [each for each in self._paused if budget.ready_at(each) <= now]:
+            self._groups += (groups := self._paused.pop(key))
+            budget.charge(groups[0].caller, len(groups) * _GROUP_SECONDS, now)
+
+    def _flush(self) -> Steps[None]:
+        responses, self._outbox, self._outbox_size = self._outbox, [], 0
+        for start in range(0, len(responses), _RESPONSES_MAX):
+            # Wait, so that a busy peer sends fewer and larger responses instead of falling behind.
+            yield from self._in_peer_thread(partial(self._respond_all, responses[start : start + _RESPONSES_MAX]))
 
     def _merge_groups(self) -> None:
         merged: dict[object, _Group] = {}
         for group in filter(attrgetter("watchers"), self._groups):
-            first = merged.setdefault((group.space, group.wait, group.revision, group.position), group)
+            first = merged.setdefault((group.caller, group.space, group.wait, group.revision, group.position), group)
             if first is not group:
                 first.absorb(group)
         self._groups = [*merged.values()]
@@ -252,31 +309,48 @@ class Watches:
                 if space is not None and space.revision <= group.revision <= store.revision:
                     group.advance(position, store.revision)
         self._merge_groups()
-        for group in self._groups:
+        behind = [each for each in self._groups if each.position is None or each.index < state.position.log_index]
+        spent = defaultdict[str, float](float)
+        piece: _Piece | None = None
+        for group in sorted(behind, key=lambda each: (-each.skip_count, each.index)):
+            if spent[group.caller.key] >= _SLICE_SECONDS:
+                group.skip_count += 1
+                continue
+            group.skip_count, started_at = 0, self._now() - self._waited_seconds
             if group.position is None:
                 group.position = yield from self._locate(group.revision, state)
-        behind = [each for each in self._groups if each.index < state.position.log_index]
-        piece: _Piece | None = None
-        for group in sorted(behind, key=attrgetter("index")):
-            if piece is None or group.index >= piece.end.log_index:
-                piece = yield from self._read_piece(group.index, state.position, PAGE_SIZE)
-            if piece is None:
-                yield from self._skip_snapshot(group, state.position.origin)
-            elif (dropped_at := piece.drops.get(group.space, 0)) > group.revision:
-                self._refuse(group, f"the table was dropped at revision {dropped_at}")
+            if group.index < state.position.log_index:
+                if piece is None or not piece.after <= group.index < piece.end.log_index:
+                    piece = yield from self._read_piece(group.index, state.position, PAGE_SIZE)
+                yield from self._advance(group, piece, state)
+            seconds = self._now() - self._waited_seconds - started_at
+            spent[group.caller.key] += seconds
+            self._budget.charge(group.caller, seconds, self._now())
+            if self._outbox_size >= _OUTBOX_SIZE:
+                yield from self._flush()
+
+    def _advance(self, group: _Group, piece: _Piece | None, state: State) -> Steps[None]:
+        """Send a group its changes in a piece, which is None if it is compacted."""
+        if piece is None:
+            yield from self._skip_snapshot(group, state.position.origin)
+        elif (dropped_at := piece.drops.get(group.space, 0)) > group.revision:
+            self._refuse(group, f"the table was dropped at revision {dropped_at}")
+        else:
+            changes, rest = piece.select(group.space, group.watchers, group.revision)
+            schema = read_schema(state.store.spaces, group.space.partition(".")[0]) or NO_SCHEMA
+            if rest:
+                # They stay at the old position, and continue in the next round.
+                self._inbox.append(replace(group, watchers=rest, skip_count=1))
+            if any(selected[0][0] < schema.upgraded_at for selected in changes.values()):
+                self._refuse(group, f"its next changes predate the upgrade at revision {schema.upgraded_at}")
             else:
-                changes = piece.select(group.space, group.watchers, group.revision)
-                schema = read_schema(state.store.spaces, group.space.partition(".")[0]) or NO_SCHEMA
-                if any(selected[0][0] < schema.upgraded_at for selected in changes.values()):
-                    self._refuse(group, f"its next changes predate the upgrade at revision {schema.upgraded_at}")
-                    continue
                 group.advance(piece.end, piece.revision)
                 self._send(group, changes, may_continue=True)
 
     def _send(self, group: _Group, changes: dict[_Range, list[RecordChange]], *, may_continue: bool) -> None:
         assert group.position is not None
         for keys, selected in changes.items():
-            size = max(sum(len(key) + len(record or b"") for _, key, record in selected), _RESPONSE_SIZE_MIN)
+            size = max(_size_of(selected), _RESPONSE_SIZE_MIN)
             schema = _schema_for(self._state.store, group.space, [record for _, _, record in selected if record])
             frames: dict[tuple[int, bool], bytes] = {}
             for watcher in group.watchers.pop(keys):
@@ -285,6 +359,7 @@ class Watches:
                 if (after, is_last) not in frames:
                     status, value = Status.OK if is_last else Status.PARTIAL, (after, group.revision, selected, schema)
                     frames[after, is_last] = Response(status, value, group.position).encode()
+                    self._outbox_size += size
                 self._outbox.append((watcher.request, frames[after, is_last], is_last))
                 if not is_last:
                     watcher.revision = group.revision
@@ -297,9 +372,11 @@ class Watches:
 
     def _in_peer_thread(self, function: Callable[[], _T]) -> Steps[_T]:
         results: list[_T] = []
+        called_at = self._now()
 
         def run() -> None:
             if self._worker is not None:
+                self._waited_seconds += self._now() - called_at
                 results.append(function())
                 self._worker.wake()
 
@@ -343,7 +420,7 @@ class Watches:
         index = after + 1
         while (batch := (yield from self._read(index, head.log_index))) is not None and _continues(batch):
             index -= 1
-        piece, size = _Piece(), 0
+        piece, size = _Piece(after), 0
         fragments: tuple[bytes, ...] = ()
         while batch is not None:
             for offset in range(len(batch)):
@@ -398,6 +475,10 @@ def _schema_for(store: Store, path: str, records: list[bytes]) -> tuple[dict[str
     """Return what a watcher, which may have no replica, needs to decode records of an object."""
     schema = read_schema(store.spaces, path.partition(".")[0]) or NO_SCHEMA
     return schema.versions, defaults_for(records, schema.defaults)
+
+
+def _size_of(changes: list[RecordChange]) -> int:
+    return sum(len(key) + len(record or b"") for _, key, record in changes)
 
 
 def _continues(batch: EntryBatch) -> bool:

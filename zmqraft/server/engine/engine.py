@@ -33,6 +33,7 @@ from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, encode_
 from zmqraft.protocol.keys import ANONYMOUS, Caller
 from zmqraft.server.config.settings import Limits, Settings
 from zmqraft.server.engine.clients._router import split_entries
+from zmqraft.server.engine.clients.backpressure import COUNTED_SIZE_MIN
 from zmqraft.server.engine.clients.config_updates import ConfigChange
 from zmqraft.server.engine.clients.requests import ClientRequests, ReadCallback
 from zmqraft.server.engine.clients.router import ReplyQueue, RequestReader
@@ -134,6 +135,8 @@ class Engine:
         self.needs_iteration = False
         #: The queue to the executor of an exclusive state machine, which sets it while it serves as the leader.
         self.commands: CommandQueue | None = None
+        #: When each key has last written, for `ReadBudget`. The empty key stands for unknown writers.
+        self.written_at: dict[str, float] = {}
         self._random = random
         # Even with a seeded ``random``, two processes must not share an incarnation or a routing id.
         self._nonces = Random(run_id + random.randbytes(8))
@@ -479,7 +482,9 @@ class Engine:
         """Pass a message to a handler of the host, unless its sender has too many unread replies."""
         identity, message_id, message_type = frames[:3]
         # The status is exempt from flow control: it is small, and operators need it most during an incident.
-        if message_type == constants.PEER_STATUS or self.unread.has_capacity(identity):
+        # The replies for objects are checked again once their size is known.
+        reply_size = 0 if message_type in constants.OBJECT_TYPES else COUNTED_SIZE_MIN
+        if message_type == constants.PEER_STATUS or self.unread.has_capacity(identity, reply_size):
             try:
                 handler((identity, message_id), message_type, frames[_FRAMES_MIN:], *arguments)
             except RemoteProtocolError as error:
@@ -782,7 +787,7 @@ class Engine:
         replies = ReplyQueue()
         if (commands := self.open_commands) is not None:
             for frames in commands.release(self.raft.commit_index):
-                if self.unread.has_capacity(frames[0]):
+                if self.unread.has_capacity(frames[0], len(frames[-1])):
                     self.unread.add_pending(frames[0], len(frames[-1]))
                     replies.append(frames)
                 else:

@@ -8,13 +8,14 @@ import itertools
 import math
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, cast
 
 import zmq
 
 from zmqraft._logging import get_logger
+from zmqraft.constants import OBJECT_QUERY
 from zmqraft.core.raft import Role
 from zmqraft.protocol.connections import source_of
 from zmqraft.protocol.keys import ANONYMOUS, Caller, KeyRole
@@ -27,6 +28,7 @@ from zmqraft.server.engine.queues import Wakeup
 from zmqraft.server.transport import connection_limits as limits
 from zmqraft.server.transport.auth import Access, ZapAuthenticator
 from zmqraft.server.transport.binding import bind
+from zmqraft.server.transport.read_queue import ReadQueue
 from zmqraft.server.transport.rpc_socket import ZmqRpcSocket
 
 logger = get_logger(__name__)
@@ -127,6 +129,7 @@ class PeerSockets:
             # The commit loop has a copy of the roles, so it must leave.
             self._access.on_change = self.wake
         self._message_size_max = settings.message_size_max
+        self._reads = ReadQueue(engine, self.identify, self._serve_read, time.monotonic)
         #: Milliseconds that closing the ROUTER waits for unsent replies.
         self.linger_ms = 0
         self._authenticator: ZapAuthenticator | None = None
@@ -255,6 +258,8 @@ class PeerSockets:
             self._maintain_links(now, started_at)
         if self.router in readable or self._must_check_sizes or engine.clients.reader.held_count:
             self._drain_router()
+        if self._reads.deadline <= time.monotonic():
+            self._reads.serve()
 
     def _drain_router(self) -> None:
         """Pass the ROUTER's messages to the engine."""
@@ -274,7 +279,10 @@ class PeerSockets:
                 if malformed and malformed[frames[0]] >= _MALFORMED_MAX:
                     engine.dropped["flood"] += 1
                     continue
-                engine.receive_request(frames, entries, now, caller)
+                if caller and caller.key and (caller.role is KeyRole.READER or OBJECT_QUERY in frames[2:3]):
+                    self._reads.add(caller.key, frames)
+                else:
+                    engine.receive_request(frames, entries, now, caller)
                 if malformed and malformed[frames[0]] >= _MALFORMED_MAX:
                     # Forcing a reconnect throttles the sender.
                     limits.disconnect_clients({frames[0]})
@@ -295,6 +303,11 @@ class PeerSockets:
             # could start an election. A leader must return to send its own heartbeats.
             if engine.raft.is_leader:
                 return
+
+    def _serve_read(self, frames: Sequence[bytes], now: float, caller: Caller) -> None:
+        self._engine.receive_request(frames, None, now, caller)
+        if self._engine.malformed.get(frames[0], 0) >= _MALFORMED_MAX:
+            limits.disconnect_clients({frames[0]})
 
     # --- links ------------------------------------------------------------------------------------------------------
 
@@ -398,7 +411,7 @@ class PeerSockets:
                 self._engine.dropped["refused connection"] = self._authenticator.rejected
 
     def enforce_limits(self, now: float) -> float:
-        """Evict excess, stalled and revoked clients. Return the next check time in a flood, else math.inf."""
+        """Evict excess, stalled and revoked clients. Return when an iteration is due, or math.inf."""
         if now >= self._next_connection_check:
             self._is_flooded = limits.limit_connections()
             self._next_connection_check = now + (_FLOOD_INTERVAL if self._is_flooded else _LIMITS_INTERVAL)
@@ -410,7 +423,7 @@ class PeerSockets:
                 limits.disconnect_clients(due)
             if self._engine.unread.is_full:
                 limits.disconnect_stalled()
-        return self._next_connection_check if self._is_flooded else math.inf
+        return min(self._reads.deadline, self._next_connection_check if self._is_flooded else math.inf)
 
     def status(self, now: float) -> dict[str, Any]:
         """Return the transport's fields of the peer status."""

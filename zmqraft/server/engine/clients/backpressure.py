@@ -96,13 +96,13 @@ class UnreadReplies:
         self._sent_size += backlog.untracked_size
         backlog.untracked_size = 0
 
-    def has_capacity(self, identity: bytes) -> bool:
-        """Return whether a client may be sent another reply, of any size."""
+    def has_capacity(self, identity: bytes, reply_size: int = COUNTED_SIZE_MIN) -> bool:
+        """Return whether a client may be sent another reply. The total limit does not apply to a small one."""
         size = self._pending.get(identity, 0)
         if (backlog := self._backlogs.get(identity)) is not None:
             self._poll(backlog)
             size += backlog.size
-        return size < CLIENT_SIZE_MAX and not self.is_full
+        return size < CLIENT_SIZE_MAX and (reply_size < COUNTED_SIZE_MIN or not self.is_full)
 
     @property
     def is_low(self) -> bool:
@@ -111,7 +111,7 @@ class UnreadReplies:
 
     @property
     def is_full(self) -> bool:
-        """Whether the total limit is reached, which blocks replies to all clients."""
+        """Whether the total limit is reached, which blocks large replies to all clients."""
         return self._exceeds(self._total_factor * TOTAL_SIZE_MAX)
 
     def _exceeds(self, size_max: int) -> bool:

@@ -1,0 +1,61 @@
+"""Limits the time that the reads of one key may take while other keys write. See docs/protocol.md, "Read budget"."""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+from zmqraft.protocol.keys import Caller, KeyRole
+
+#: The fraction of the time that the reads of one key may take.
+SHARE: Final = 0.2
+#: Seconds of unused budget that a key can save up, so that occasional reads never wait.
+_BURST: Final = 0.1
+#: Seconds after its last write for which a key counts as writing.
+WRITE_WINDOW: Final = 0.1
+#: Seconds that a key in debt waits in addition. Its reads then run in batches, which interrupt the writes less often.
+_PAUSE: Final = 0.04
+#: The longest wait that carries over to the next read, in seconds. Reads continue between writes, even in debt.
+_DEBT_MAX: Final = 1.0
+#: The estimated seconds per message and per byte that cannot be measured, mostly for encryption in libzmq's thread.
+_MESSAGE_SECONDS: Final = 100e-6
+_BYTE_SECONDS: Final = 5e-9
+
+
+def transfer_seconds(size: int) -> float:
+    """Return the estimated time for receiving or sending a message of ``size`` bytes."""
+    return _MESSAGE_SECONDS + size * _BYTE_SECONDS
+
+
+class ReadBudget:
+    """A token bucket of time for each key. Members are exempt, and without keys, all callers count as one.
+
+    Any thread may use it. There is no lock, so a concurrent charge can be lost.
+
+    Args:
+        written_at: When each key has last written, in monotonic seconds. The owner keeps it up to date.
+    """
+
+    def __init__(self, written_at: dict[str, float]) -> None:
+        self.written_at = written_at
+        # By key: when its debt is paid, and when it was last charged.
+        self._accounts: dict[str, tuple[float, float]] = {}
+
+    def charge(self, caller: Caller, seconds: float, now: float) -> None:
+        """Count a read that has just ended, if it may have delayed the write of another key."""
+        if caller.role is not KeyRole.PEER and self._last_other_write(caller.key) + WRITE_WINDOW > now - seconds:
+            paid_at, _ = self._accounts.get(caller.key, (-math.inf, now))
+            self._accounts[caller.key] = (min(max(paid_at, now - _BURST), now + _DEBT_MAX) + seconds / SHARE, now)
+
+    def ready_at(self, key: str) -> float:
+        """Return until when the reads of a key must wait. Ask again then, because further writes extend the wait."""
+        if (account := self._accounts.get(key)) is None:
+            return -math.inf
+        paid_at, charged_at = account
+        if paid_at <= charged_at:
+            return paid_at
+        # The last read may have kept the writers from running, so their silence during it does not count.
+        return min(paid_at + _PAUSE, max(charged_at, self._last_other_write(key)) + WRITE_WINDOW)
+
+    def _last_other_write(self, key: str) -> float:
+        return max([time for writer, time in self.written_at.copy().items() if writer != key], default=-math.inf)
