@@ -76,6 +76,8 @@ _UNSENT_SIZE_MAX: Final = 4 * 1024 * 1024
 #: After a job of this many seconds, the worker pauses for that many. While it runs, the peer's thread must wait for the
 #: GIL after every system call, so consecutive long jobs could delay the heartbeats until the followers time out.
 _LONG_JOB_SECONDS, _JOB_PAUSE = 0.02, 0.003
+#: The estimated seconds by which confirming the leadership for a read delays the replication of writes.
+_CONFIRMATION_SECONDS: Final = 0.0004
 #: The number of states that are kept for replicas that are copying them, and for how many idle seconds.
 _TRANSFERS_MAX: Final = 4
 _TRANSFER_TTL: Final = 30.0
@@ -493,6 +495,7 @@ class Leader:
                 self._peer.hurry()
                 self.refresh()
 
+        self._budget.charge(request.caller, _CONFIRMATION_SECONDS, self._services.now())
         self._engine.begin_read(on_confirmed)
 
     def _in_background(self, request: Request, start: Callable[[], Steps[Response]]) -> None:
