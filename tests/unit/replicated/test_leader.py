@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import math
 from collections import Counter
 from collections.abc import Callable
@@ -21,12 +22,15 @@ from zmqraft.replicated.node.messages import (
     OpenSession,
     Operation,
     Position,
+    Queries,
     ReadEntries,
     ReadTable,
     Status,
     decode_response,
 )
 from zmqraft.replicated.node.replica import State
+from zmqraft.replicated.store.keys import encode_key
+from zmqraft.replicated.store.records import WriteSet
 from zmqraft.server.engine.queues import Wakeup
 
 TERM = 1
@@ -150,3 +154,24 @@ def test_command_counts_as_a_write_of_its_key(monkeypatch: pytest.MonkeyPatch) -
     harness.engine.commands.add(b"client", b"id", b"", b"header", b"", 0.0)
     next(harness.start_worker.call_args.args[1])
     assert [*harness.engine.written_at] == [executors.WRITER.key]
+
+
+def test_values_of_a_query_are_freed_without_garbage_collection() -> None:
+    """Otherwise, one collection would free those of many queries, and hold the GIL until the followers time out."""
+    harness, frames = Harness(), list[bytes]()
+    position, store = harness.replica.state
+    writes, codec = WriteSet(store.spaces), harness.leader._services.catalog.definitions["KeyValue"].codec
+    writes.put("KeyValue._items", encode_key("key"), codec.encode((["unique marker"], 1)))
+    harness.replica.state = State(position, store._replace(spaces=writes.spaces))
+    harness.engine.begin_read = lambda confirm: confirm(1)
+    harness.leader.receive(remote(Queries([("KeyValue.items", None, codec.encode({}), b"")]), "a", 0, frames.append))
+    _, steps = harness.start_worker.call_args.args
+    gc.collect()
+    gc.disable()
+    try:
+        steps.send(next(steps).function())
+        leftovers = [each for each in gc.get_objects(0) if type(each) is list and repr(each[:1]) == "['unique marker']"]
+    finally:
+        gc.enable()
+    assert b"unique marker" in frames[0]
+    assert not leftovers

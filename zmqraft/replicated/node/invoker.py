@@ -190,6 +190,8 @@ class Invoker:
         count, _, _, last_started_at = series.progress
         seconds = self._now() - last_started_at
         outcome = self._account(name, ending, seconds, "command_timeout", count, last_started_at - started_at)
+        # The view is part of a reference cycle. Collecting the values of many queries at once would hold the GIL.
+        view.successor()
         return [*series.results[:count], outcome.result]
 
     def _start(
