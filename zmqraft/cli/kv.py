@@ -13,12 +13,12 @@ import click
 from zmqraft.cli.options import ClusterAddress, OrderedGroup, cluster_options, json_option, peer_options
 from zmqraft.cli.output import Output, encode_data
 from zmqraft.cli.run import run_peer, www_option
-from zmqraft.errors import OutcomeUnknownError, RequestTimeoutError, ZmqRaftError
+from zmqraft.errors import CommandError, OutcomeUnknownError, RequestTimeoutError, ZmqRaftError
 from zmqraft.replicated import Client, KeyValue
 from zmqraft.server.config.settings import Settings
 
 _STATUS_NO_MATCH = 1
-#: The number of keys that ``scan`` reads at once. Their values must fit in one result.
+#: The number of keys that ``scan`` reads at once, unless their values do not fit in one result.
 _PAGE_LENGTH = 100
 
 _revision_option = click.option(
@@ -28,7 +28,9 @@ _revision_option = click.option(
     help="Only if KEY has this revision (see get --json). 0 requires that it does not exist.",
 )
 _idempotency_key_option = click.option(
-    "--idempotency-key", metavar="TEXT", help="Retries with the same TEXT are applied at most once."
+    "--idempotency-key",
+    metavar="TEXT",
+    help="Retries with the same TEXT, and the same --keys, are applied at most once.",
 )
 
 
@@ -130,11 +132,16 @@ def scan(cluster: ClusterAddress, prefix: str, as_json: bool) -> None:
 
     Lines are sorted by key and tab-separated.
     """
-    output = Output()
+    output, limit = Output(), _PAGE_LENGTH
     start: str | None = ""
     with _client(cluster) as client:
         while start is not None:
-            items, start, _ = client.query(KeyValue.scan, prefix, start=start, limit=_PAGE_LENGTH)
+            try:
+                items, start, _ = client.query(KeyValue.scan, prefix, start=start, limit=limit)
+            except (CommandError, ValueError):
+                if not (limit := limit // 4):
+                    raise
+                continue
             for key, value, revision in items:
                 if as_json:
                     output.json({"key": key, "revision": revision, **encode_data(_as_bytes(value))})

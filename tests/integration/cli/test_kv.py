@@ -93,6 +93,17 @@ def test_scans_in_pages_and_deletes_prefix(kv: Commands, config: Path) -> None:
     kv("delete", "--prefix", "many/", status=1)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("value", [[0] * 400_000, "x" * 3_000_000], ids=["items", "bytes"])
+def test_scans_values_that_do_not_fit_in_one_result(kv: Commands, config: Path, value: object) -> None:
+    keys = ["large/a", "large/b", "large/c"]
+    with Client([peer.url for peer in load_settings(config, id="1").peers], secret="store") as client:
+        for key in keys:
+            client.apply(KeyValue.put, key, value)
+        assert [line.partition("\t")[0] for line in kv("scan", "large/").decode().splitlines()] == keys
+        client.apply(KeyValue.delete_prefix, "large/")
+
+
 def test_prints_key_that_is_not_utf8(kv: Commands) -> None:
     kv("put", "odd/\udcff", "x")
     assert kv("scan", "odd/") == b"odd/\\udcff\tx\n"

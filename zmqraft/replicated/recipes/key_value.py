@@ -90,7 +90,10 @@ class KeyValue(Replicated):
 
     @query
     def items(self, prefix: str = "") -> dict[str, Any]:
-        """Return a dict of all keys that start with ``prefix``, and their values, in key order."""
+        """Return a dict of all keys that start with ``prefix``, and their values, in key order.
+
+        Through a `Client`, it must fit in the limits of one result, such as 100,000 keys. For more, use `scan`.
+        """
         return {key: item[0] for key, item in self._items.prefix(prefix)}
 
     @query
