@@ -39,7 +39,7 @@ from support.values import Box, Color, Crate, Model, OpenModel, Pair, Point, Slo
 from zmqraft import errors
 from zmqraft.errors import CommandError, DecodeError, SchemaError
 from zmqraft.replicated.store.codec import Codec, Versioning, inspect
-from zmqraft.replicated.store.codec.layout import DEPTH_MAX, SIZE_MAX
+from zmqraft.replicated.store.codec.layout import DEPTH_MAX, ITEMS_MAX, SIZE_MAX
 
 READ_ONLY = "is read-only outside a command; change it in a @command"
 
@@ -834,3 +834,14 @@ def test_encoding_a_broken_exception_never_raises(codec: Codec) -> None:
     broken = type("Broken", (Exception,), {"__str__": sys.exit, "args": property(sys.exit), "__notes__": 5})
     assert str(codec.decode_error(codec.encode_error(broken()))) == "Broken"
     assert type(codec.decode_error(codec.encode(5))) is DecodeError
+
+
+@pytest.mark.slow
+def test_new_field_over_a_limit_is_no_modification() -> None:
+    old, new = (make_dataclass("Row", [(name, int, 0) for name in names]) for names in ("a", "ab"))
+    record = Codec([], [old]).encode([old(), *[0] * (ITEMS_MAX - 3)])
+    scope = Codec([], [new]).scope(Versioning(is_query=True))
+    value = scope.decode(record)
+    assert not scope.is_modified(value, record)
+    value[0].b = 1
+    assert scope.is_modified(value, record)

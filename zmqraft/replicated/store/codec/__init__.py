@@ -367,7 +367,8 @@ class Scope(ScopeBase):
         try:
             return (new := self.encode(value, old)) is not old and without_defaults(new) != without_defaults(old)
         except (DecodeError, TypeError, ValueError):
-            return True
+            # New fields can take an unmodified value over a limit.
+            return self._mixed is None or bool(value != self._codec.decode(old, self._versioning.defaults))
 
     def release(self) -> None:
         """Free the values in small steps. Freeing millions at once would hold the GIL for a second."""
