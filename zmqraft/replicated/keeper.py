@@ -43,10 +43,9 @@ logger = get_logger(__name__)
 _RENEW_AT: Final = 0.25
 _ENTER_UNTIL: Final = 0.5
 _GIVE_UP_AT: Final = 0.8
-#: A holder with a longer ttl watches its request, because its renewals are too rare to report a break promptly.
-_UNWATCHED_TTL_MAX: Final = 10.0
-#: Seconds before a holder starts to watch, so that a short critical section costs no further request.
-_HOLDER_WATCH_DELAY: Final = 1.0
+#: The maximum seconds between the renewals of a lock, because they also report a break. A watch for each holder would
+#: use up the pending reads of its key.
+_LOCK_RENEWAL_INTERVAL_MAX: Final = 2.5
 #: Seconds before a failed request is retried.
 _RETRY_DELAY: Final = 0.05
 #: Seconds between looks at the clock while waiting for a loss. Timers do not count the time of a suspend.
@@ -272,8 +271,8 @@ class LeaseKeeper:
             self._stop(0.0)
         elif self._error is None:
             self._tasks.append(self._session.spawn(self._renew(), is_urgent=True))
-            if self.request is not None and (not self.request.is_held or self.terms.ttl > _UNWATCHED_TTL_MAX):
-                self._tasks.append(self._session.spawn(self._watch_request()))
+            if self.request is not None and not self.request.is_held:
+                self._tasks.append(self._session.spawn(self._await_turn()))
 
     def _request_lease(self) -> Routine[None]:
         ttl, call_timeout, name, label, timeout = self.terms
@@ -306,8 +305,9 @@ class LeaseKeeper:
 
     def _renew(self) -> Routine[None]:
         driver, ttl = self._driver, self.terms.ttl
+        interval = min(_RENEW_AT * ttl, math.inf if self.terms.name is None else _LOCK_RENEWAL_INTERVAL_MAX)
         while True:
-            yield driver.now() + max(self.expires_in - (1 - _RENEW_AT) * ttl, 0)
+            yield driver.now() + max(self.expires_in - (ttl - interval), 0)
             if self.is_abandoned and not self._is_stopped:
                 logger.warning(
                     "releasing %s: its `with` statement was interrupted, or nothing refers to it any more",
@@ -326,18 +326,11 @@ class LeaseKeeper:
                 self._last_failure = error
                 yield driver.now() + _RETRY_DELAY
 
-    def _watch_request(self) -> Routine[None]:
-        """Learn of the handoff, and then of a break."""
-        yield from self._watch_while(lambda: self.request is not None and not self.request.is_held)
-        if self.terms.ttl > _UNWATCHED_TTL_MAX:
-            yield self._driver.now() + _HOLDER_WATCH_DELAY
-            yield from self._watch_while(lambda: True)
-
-    def _watch_while(self, condition: Callable[[], bool]) -> Routine[None]:
+    def _await_turn(self) -> Routine[None]:
         """Watch the request. Renewals report it too, so this only has to be fast, and can leave errors to them."""
         key, codec, renewer = encode_key(self.id), locks_codec(), self._tasks[0]
         revision, position = self._revision, None
-        while self._error is None and condition():
+        while self._error is None and self.request is not None and not self.request.is_held:
             watch = partial(Watch, f"{LOCKS}.requests", key, key + b"\0", revision, position)
             try:
                 _, (_, revision, changes, _), position = yield Call.of(watch, self._driver.now() + 2 * WATCH_WAIT)
@@ -348,11 +341,9 @@ class LeaseKeeper:
                 yield self._driver.now() + _RENEW_AT * self.terms.ttl
                 revision, position = self._revision, None
                 continue
-            if not changes:
-                continue
-            if (record := changes[-1][2]) is not None:
+            if changes and (record := changes[-1][2]) is not None:
                 self._on_request(codec.decode(record))
-            if record is None or not self._is_acquired:
+            if changes and not self._is_acquired:
                 renewer.wake()
 
     def _release(self) -> Routine[None]:

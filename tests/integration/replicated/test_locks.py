@@ -35,6 +35,10 @@ from zmqraft import (
 )
 from zmqraft.cli.keys import create_key
 from zmqraft.replicated.locks import LeaseBase
+from zmqraft.replicated.node.executor import Request
+from zmqraft.replicated.node.messages import Watch
+from zmqraft.replicated.node.watches import Watches
+from zmqraft.replicated.store.keys import encode_key
 from zmqraft.replicated.store.locks import LOCKS, Locks
 
 TTL = 10 * WAIT_TIMEOUT_S
@@ -215,14 +219,31 @@ def test_keys_protect_locks(tmp_path: Path) -> None:
         assert reader.locks() == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("force", [False, True])
-def test_holder_learns_of_break_before_its_next_renewal(peer: Peer, peers: Peers, name: str, force: bool) -> None:
+def test_holder_with_long_ttl_learns_of_break_soon(peer: Peer, peers: Peers, name: str, force: bool) -> None:
     with Client(peers, secret="s") as client:
         with pytest.raises(LeaseLostError, match="an admin"), client.lock(name, ttl=TTL) as lock:  # noqa: PT012
             peer.break_lock(name, force=force)
             assert lock.wait_lost(WAIT_TIMEOUT_S)
         with peer.lock(name, timeout=WAIT_TIMEOUT_S):
             pass
+
+
+@pytest.mark.slow
+def test_holder_keeps_no_read_pending(peer: Peer, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    keys: list[bytes] = []
+    add = Watches.add
+
+    def record(watches: Watches, request: Request, watch: Watch) -> None:
+        keys.append(watch.start)
+        add(watches, request, watch)
+
+    monkeypatch.setattr(Watches, "add", record)
+    with pytest.raises(LeaseLostError, match="an admin"), peer.lock(name, ttl=TTL) as lock:  # noqa: PT012
+        peer.break_lock(name)
+        assert lock.wait_lost(WAIT_TIMEOUT_S)
+    assert encode_key(lock.id) not in keys
 
 
 @pytest.mark.slow
