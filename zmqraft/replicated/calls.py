@@ -145,9 +145,7 @@ class CallerBase(ABC):
             timeout: The time limit of each call in seconds.
             idempotency_key: Any string that identifies a call. Repeating a successful call with the same key returns
                 the first result, from any process, for `ObjectLimits.idempotency_ttl`. Using the key for another call
-                raises `~zmqraft.errors.IdempotencyKeyError`. In an encrypted cluster, the members share one namespace,
-                and each name in ``authorized_keys`` has its own. **A retry under another name runs the command again**,
-                so give the keys of workers that retry each other's calls the same name there.
+                raises `~zmqraft.errors.IdempotencyKeyError`. Callers with an admin key have a namespace of their own.
 
         Raises:
             TypeError: The idempotency key is not a string.

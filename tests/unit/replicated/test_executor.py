@@ -213,15 +213,13 @@ def test_rejects_key_for_another_call() -> None:
     ("first", "second", "runs"),
     [
         (Caller("1", "web", KeyRole.WRITER), Caller("2", "admin", KeyRole.ADMIN), 2),
-        (Caller("1", "web", KeyRole.WRITER), Caller("2", "a", KeyRole.PEER), 2),
-        (Caller("1", "", KeyRole.WRITER), Caller("2", "", KeyRole.WRITER), 2),
-        (Caller("old", "web", KeyRole.WRITER), Caller("rotated", "web", KeyRole.WRITER), 1),
-        (Caller("1", "a", KeyRole.PEER), Caller("2", "b", KeyRole.PEER), 1),
-        (Caller("1", "a", KeyRole.PEER), Caller("learner", "b", KeyRole.WRITER), 1),
+        (Caller("1", "web", KeyRole.WRITER), Caller("2", "worker", KeyRole.WRITER), 1),
+        (Caller("1", "web", KeyRole.WRITER), Caller("2", "a", KeyRole.PEER), 1),
+        (Caller("1", "admin", KeyRole.ADMIN), Caller("2", "rotated", KeyRole.ADMIN), 1),
     ],
 )
-def test_keys_are_scoped_by_caller_name(first: Caller, second: Caller, runs: int) -> None:
-    leader = Leader(account := Account(), members=("a", "b"))
+def test_only_admins_have_separate_keys(first: Caller, second: Caller, runs: int) -> None:
+    leader = Leader(account := Account())
     for caller in (first, second, first, second):
         session_id = leader.request(OpenSession(), caller)[1]
         leader.request(Commands(session_id, 1, None, [leader.invocation(account.add, 1, key="k")]), caller)

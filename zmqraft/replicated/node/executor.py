@@ -403,7 +403,7 @@ class Executor:
         results: list[bytes] = []
         services, capacity = self._services, self._size + BATCH_SIZE
         for (name, sent_key, code), group in groupby(batch, _all_but_arguments):
-            key = sent_key and sessions.scoped(sent_key, caller, self.members)
+            key = sent_key and sessions.scoped(sent_key, caller)
             calls = [*map(_arguments, group)]
             while calls:
                 if results and (self._size >= capacity or services.now() >= deadline):

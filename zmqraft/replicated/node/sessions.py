@@ -8,8 +8,7 @@ Both kinds of records start with the cluster time of their last write.
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from itertools import islice
 from typing import Any, Final, TypeAlias
 
@@ -84,15 +83,12 @@ def shift(writes: WriteSet, name: str, step_us: int) -> None:
         writes.put(name, key, max(_written_us(record) - step_us, 0).to_bytes(_TIME_SIZE) + record[_TIME_SIZE:])
 
 
-def scoped(key: bytes, caller: Caller, members: Sequence[str]) -> bytes:
-    """Return an idempotency key in the namespace of its caller, where no other caller can have used it first.
+def scoped(key: bytes, caller: Caller) -> bytes:
+    """Return an idempotency key with one bit that separates those of admins, so that no writer can use them first.
 
-    The namespace is the name of the caller's key, which survives a rotation. All members share one, because a retry may
-    reach another host. That includes learners, whose keys have the writer role.
+    All other callers share a namespace, because a retry that reached another worker would otherwise run again.
     """
-    if caller.role is KeyRole.PEER or (name := caller.name or caller.key) in members:
-        return key
-    return hashlib.blake2b(key[:KEY_SIZE] + name.encode(), digest_size=KEY_SIZE).digest() + key[KEY_SIZE:]
+    return bytes([key[0] & 0xFE | (caller.role is KeyRole.ADMIN)]) + key[1:]
 
 
 def recall(spaces: Mapping[str, Space], key: bytes, name: str, code: bytes, limits: ObjectLimits) -> bytes | None:
