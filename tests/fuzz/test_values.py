@@ -11,6 +11,7 @@ from bisect import bisect
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import make_dataclass
+from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 from enum import IntFlag
 from functools import partial
@@ -252,7 +253,9 @@ def test_refuses_many_equal_hashes(codec: Codec, tag: int, wrap: Callable[[int],
 def test_refuses_equal_hashes_of_keys_that_are_slow_to_compare(codec: Codec) -> None:
     sets = [frozenset({0, n * MODULUS}) for n in (1, 2)]
     tuples = [(*[Decimal(1) if n % 2 else 1.0] * 100, n * MODULUS) for n in range(20)]
-    for keys in (sets, tuples):
+    instant = datetime(2020, 1, 1, tzinfo=UTC)
+    zoned = [(*[instant.astimezone(timezone(timedelta(minutes=n)))] * 50, n * MODULUS) for n in range(20)]
+    for keys in (sets, tuples, zoned):
         with pytest.raises(DecodeError, match="collide"):
             codec.decode(table(layout.SET, keys))
 

@@ -6,6 +6,7 @@ import copy
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
+from datetime import UTC, datetime, time
 from decimal import Decimal
 from enum import Enum
 from itertools import groupby, islice
@@ -21,9 +22,9 @@ from zmqraft.replicated.store.codec.shapes import UNSET, ModelShape, Shape, shap
 
 #: The maximum number of keys with the same hash in one dict or set. Inserting them takes quadratic time.
 COLLISIONS_MAX: Final = 64
-#: The maximum number of comparisons between their items, and how many of them one with a Decimal counts as.
+#: The maximum number of comparisons between their items, and how many of them a slow one counts as.
 _COMPARISONS_MAX: Final = 1_000_000
-_DECIMAL_WEIGHT: Final = 100
+_SLOW_WEIGHT: Final = 100
 _BUILT_IN: Final = (int, float, str, bytes, list, tuple, set, frozenset, dict)
 _ADD_TYPE: Final = "name it in an annotation of a command, or pass it as in Peer(..., types=[{}])"
 
@@ -147,7 +148,7 @@ class Registry:
                 raise self.colliding(keys)
             # These keys get compared. That takes quadratic time for sets with collisions of their own.
             inside = [value for _, value in self.walk(group)]
-            comparisons += (len(group) - 1) * sum(_DECIMAL_WEIGHT if type(each) is Decimal else 1 for each in inside)
+            comparisons += (len(group) - 1) * sum(_SLOW_WEIGHT if _is_slow_to_compare(each) else 1 for each in inside)
             if comparisons > _COMPARISONS_MAX or any(
                 type(each) is frozenset and _have_equal_hashes(each) for each in inside
             ):
@@ -187,6 +188,14 @@ class Registry:
             yield from (("[]", index, child) for index, child in enumerate(value))
         elif issubclass(type(value), set | frozenset):
             yield from (("{}", child, child) for child in value)
+
+
+def _is_slow_to_compare(value: Any) -> bool:
+    """A Decimal converts the other number first, and times in different zones are converted to UTC."""
+    if type(value) in (datetime, time):
+        # A named zone without an offset is equal to UTC, but as slow as any other.
+        return value.tzinfo is not None and value.tzinfo is not UTC
+    return type(value) is Decimal
 
 
 def _have_equal_hashes(keys: Collection[Any]) -> bool:
