@@ -105,6 +105,7 @@ cdef enum:
 cdef int64_t INTEGER_MAX = constants.INTEGER_MAX
 cdef int64_t MESSAGE_ID_COUNT = constants.PEER_MESSAGE_ID_MAX + 1
 cdef Py_ssize_t APPEND_SIZE_MAX = constants.PACKED_APPEND_SIZE_MAX
+cdef Py_ssize_t ECHOED_ID_SIZE_MAX = constants.ECHOED_ID_SIZE_MAX
 # A step of the wall clock above this many seconds is left to `WallClock`.
 cdef double CLOCK_STEP_MAX = 1.0
 
@@ -468,7 +469,7 @@ cdef class CommitLoop:
         return (
             message.count > SECRET + 1
             and size <= self._config.message_size_max
-            and message.frames[MESSAGE_ID].size > 0
+            and 0 < message.frames[MESSAGE_ID].size <= ECHOED_ID_SIZE_MAX
             and is_secret(self._secret, message.frames[SECRET])
         )
 

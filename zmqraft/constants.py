@@ -124,6 +124,8 @@ ENTRIES_SNAPSHOT: Final = 3
 PEER_MESSAGE_ID_MAX: Final = 2**24 - 1
 #: Message ids of clients: 1 to 4 bytes.
 CLIENT_MESSAGE_ID_MAX: Final = 2**32 - 1
+#: The size limit of any message id, in bytes. Ids are kept and echoed, but the limits on memory do not count them.
+ECHOED_ID_SIZE_MAX: Final = 64
 
 PORT_DEFAULT: Final = 8047
 

@@ -93,6 +93,19 @@ def test_calls_stay_in_the_loop() -> None:
     assert engine_iterations(leader) - before < 5
 
 
+def test_call_with_a_long_message_id_is_dropped() -> None:
+    """Each reply would echo the id, which the limits on unread replies do not count."""
+    cluster, leader, *_ = steady_cluster(is_exclusive=True)
+    commands = CommandQueue(leader.term, leader.peer_wakeup, 100, 1 << 20)
+    leader.call_soon(lambda: setattr(leader.running, "commands", commands))
+    cluster.run(0.1)
+    for size in (constants.ECHOED_ID_SIZE_MAX, constants.ECHOED_ID_SIZE_MAX + 1):
+        cluster.request(leader.id, bytes(size), [constants.OBJECT_CALL, SECRET, b"%d" % size, b""])
+        cluster.run(0.0)
+    assert [header for _, _, header, _, _ in commands.take(0)] == [b"%d" % constants.ECHOED_ID_SIZE_MAX]
+    assert leader.running.dropped["malformed message"] == 1
+
+
 @needs_loop
 @pytest.mark.parametrize(
     "frames",

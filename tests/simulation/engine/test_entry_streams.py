@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from unittest.mock import Mock
 
 import pytest
 
 from support.virtual_cluster import SECRET, WALL_START, settings_of, started
+from zmqraft.constants import REQUEST_ENTRIES
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, new_request_id
 from zmqraft.protocol.entries_flow import EntriesFlow, encode_position
+from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.server.engine.clients import entry_streams
 from zmqraft.server.engine.clients.backpressure import CLIENT_SIZE_MAX, TOTAL_SIZE_MAX, UnreadReplies
 from zmqraft.server.engine.clients.entry_streams import ITERATION_SIZE_MAX, STREAMS_PER_CONNECTION_MAX, EntryStreams
+from zmqraft.server.transport.read_queue import ReadQueue
 from zmqraft.storage import MemoryLog, MemorySnapshot
 
 ROUTE = (b"client", b"\1")
@@ -214,6 +218,28 @@ def test_spreads_replies_over_iterations() -> None:
         server.unread.clear_pending()
         counts.append(len(list(server.streams.resume(server.now))))
     assert counts == [ITERATION_SIZE_MAX // size] * 6
+
+
+def test_deferred_replies_count_toward_the_read_budget() -> None:
+    """Otherwise, a reader that keeps some streams paused gets all further replies for free."""
+    server = Server([1024 * 1024])
+    replies: list[object] = []
+    engine = Mock(written_at={}, unread=server.unread)
+    engine.clients.streams = server.streams
+
+    def handle(frames: Sequence[bytes], _now: float, _caller: Caller) -> None:
+        replies.extend(frames[1] for _ in server.raw(0, None, None, (frames[0], frames[1])))
+
+    queue = ReadQueue(engine, lambda key: Caller(key, key, KeyRole.READER), handle, lambda: server.now)
+    for number in range(1000):
+        queue.add("reader", [b"%d" % (number % 64), b"%d" % number, REQUEST_ENTRIES])
+    for step in range(500):
+        server.now = engine.written_at["writer"] = step / 1000
+        queue.serve()
+        replies.extend(frames[1] for frames, _ in server.streams.resume(server.now))
+        server.unread.clear_pending()
+    # The first burst is admitted before its size is known.
+    assert 0 < len(replies) < 200
 
 
 def test_active_streams_do_not_starve_paused_ones() -> None:

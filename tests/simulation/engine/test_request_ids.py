@@ -6,9 +6,10 @@ import logging
 
 import pytest
 
-from support.virtual_cluster import VirtualCluster, started
-from zmqraft.constants import ABSENT, INSTALL_SNAPSHOT
+from support.virtual_cluster import SECRET, VirtualCluster, started
+from zmqraft.constants import ABSENT, INSTALL_SNAPSHOT, SNAPSHOT_REQUESTS
 from zmqraft.protocol import new_request_id
+from zmqraft.server.engine.clients import backpressure
 from zmqraft.server.engine.peers.outbound import _CAPABILITIES_ID
 from zmqraft.server.engine.peers.snapshot_transfer import requests_up_to
 from zmqraft.storage import MemoryLog
@@ -255,3 +256,14 @@ def test_flood_of_future_ids_does_not_block_updates() -> None:
     expired_until, listed = requests_up_to(leader.log, leader.log.last_index, in_full=False)
     assert expired_until <= cluster.wall
     assert all(request_id in listed for request_id in flood)
+
+
+def test_replies_with_request_ids_are_limited(cluster: VirtualCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A request of a few bytes can have a reply of 600 KB."""
+    leader = cluster.leader()
+    leader.compact(cluster.commit(b"data"))
+    monkeypatch.setattr(backpressure, "CLIENT_SIZE_MAX", 1)
+    for _ in range(3):
+        cluster.request(leader.id, b"id", [SNAPSHOT_REQUESTS, SECRET])
+    cluster.run(0.1)
+    assert (len(cluster.client_replies[b"id"]), leader.running.dropped["too many unread replies"]) == (1, 2)

@@ -11,6 +11,7 @@ import pytest
 from zmqraft.protocol.keys import ANONYMOUS, Caller, KeyRole
 from zmqraft.server.engine.clients.backpressure import TOTAL_SIZE_MAX, UnreadReplies
 from zmqraft.server.engine.clients.read_budget import SHARE
+from zmqraft.server.transport import tracking
 from zmqraft.server.transport.read_queue import ReadQueue
 
 READ_SECONDS = 0.004
@@ -96,3 +97,10 @@ def test_unread_replies_of_others_do_not_block_a_small_reply() -> None:
     assert unread.has_capacity(b"other", 100)
     assert not unread.has_capacity(b"other")
     assert not unread.has_capacity(b"stalled", 100)
+
+
+def test_large_frame_counts_as_unread_wherever_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tracking, "send_message", Mock())
+    unread = Mock(**{"add_sent.return_value": False})
+    tracking.send_tracked(unread, Mock(), [b"client", b"id", bytes(5000), b"last"])
+    unread.add_sent.assert_called_once_with(b"client", 5004)

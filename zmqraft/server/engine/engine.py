@@ -437,6 +437,8 @@ class Engine:
             self._warn_wrong_secret(frames, now)
         elif not message_type or not message_id:
             raise RemoteProtocolError("the message has no type or no id")
+        elif len(message_id) > constants.ECHOED_ID_SIZE_MAX:
+            raise RemoteProtocolError(f"a message id can have at most {constants.ECHOED_ID_SIZE_MAX} bytes")
         elif (rejection := self._rejection(identity, message_type)) is not None:
             self._drop(rejection.value, None)
             if is_peer_connection(identity):

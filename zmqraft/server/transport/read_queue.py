@@ -6,8 +6,10 @@ import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
+from zmqraft.constants import REQUEST_ENTRIES
 from zmqraft.protocol.keys import Caller
 from zmqraft.server.engine.clients.read_budget import ReadBudget, transfer_seconds
 from zmqraft.server.engine.engine import Engine
@@ -86,6 +88,11 @@ class ReadQueue:
                 backlogs[key] = backlog
             started_at, pending_size = now, engine.unread.pending_size
             self._handle(frames, now, caller)
+            if REQUEST_ENTRIES in frames[2:3]:
+                engine.clients.streams.report_deferred((frames[0], frames[1]), partial(self._charge_deferred, caller))
             now, size = self._now(), size + engine.unread.pending_size - pending_size
             budget.charge(caller, now - started_at + transfer_seconds(size), now)
         self.deadline = min(map(budget.ready_at, backlogs), default=math.inf)
+
+    def _charge_deferred(self, caller: Caller, size: int) -> None:
+        self._budget.charge(caller, transfer_seconds(size), self._now())

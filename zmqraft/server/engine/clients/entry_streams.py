@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 from zmqraft.api import LogBase, SnapshotBase
@@ -62,6 +62,8 @@ class _Stream:
     #: False after the last chunk and after an oversized entry: the next reply then waits for all acknowledgments.
     pipelined: bool = True
     finished: bool = False
+    #: Receives the bytes of the replies that follow a pause.
+    on_resume: Callable[[int], None] | None = None
 
 
 class EntryStreams:
@@ -122,6 +124,11 @@ class EntryStreams:
         else:
             yield from self._pump(route, stream, now)
 
+    def report_deferred(self, route: Route, callback: Callable[[int], None]) -> None:
+        """Pass the bytes that `resume` sends for a stream to ``callback``. Does nothing if there is no such stream."""
+        if (stream := self._streams.get(route)) is not None:
+            stream.on_resume = callback
+
     def _renew(self, route: Route, stream: _Stream, now: float) -> None:
         # Reinsert the stream to keep the dict ordered by expiry.
         self._streams[route] = self._streams.pop(route)
@@ -141,7 +148,10 @@ class EntryStreams:
                 self._remove(route)
             else:
                 self._renew(route, stream, now)
+                pending_size = self._unread.pending_size
                 yield from self._pump(route, stream, now)
+                if stream.on_resume is not None and self._unread.pending_size > pending_size:
+                    stream.on_resume(self._unread.pending_size - pending_size)
 
     def expire(self, now: float) -> None:
         """Drop the streams whose TTL has passed without an acknowledgment."""

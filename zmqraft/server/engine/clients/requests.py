@@ -112,7 +112,7 @@ class ClientRequests:
         self.last_applied = last_applied
         self.replies = ReplyQueue()
         self.unread = UnreadReplies(settings.max_log_entry_data_size)
-        self._streams = EntryStreams(log, settings, self.unread, dropped)
+        self.streams = EntryStreams(log, settings, self.unread, dropped)
         self._waiting = WaitingUpdates()
         self._quotas = ClientQuotas()
         #: Collects new updates. It sees every message before `handle` does; see `open_reader`.
@@ -490,7 +490,7 @@ class ClientRequests:
     def _reject_all(self) -> None:
         self.config_updates.on_leadership_lost()
         self.reject_updates()
-        self.replies.extend(self._streams.reject_all(self._raft.known_leader_id))
+        self.replies.extend(self.streams.reject_all(self._raft.known_leader_id))
 
     # --- reading ----------------------------------------------------------------------------------------------------
 
@@ -552,7 +552,7 @@ class ClientRequests:
             self._reply(identity, message_id, encode(constants.ENTRIES_NOT_LEADER, self._raft.known_leader_id))
             return
         route = (identity, message_id)
-        for reply, entries in self._streams.request(
+        for reply, entries in self.streams.request(
             route, previous_index, count, offset, self.last_applied, now, use_packing=bool(accepts_packed)
         ):
             self.replies.append(reply, entries)
@@ -594,10 +594,14 @@ class ClientRequests:
 
     def _snapshot_requests(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> None:
         Protocols.SNAPSHOT_REQUESTS.decode_request(frames)
+        if not self.unread.has_capacity(identity):
+            self._dropped["too many unread replies"] += 1
+            return
         index = self._log.snapshot.index
         in_full = len(self._log.request_index) <= _SENT_IDS_MAX
         requests = requests_up_to(self._log, index, in_full=in_full)
         response = Protocols.SNAPSHOT_REQUESTS.encode_response(index, *requests, sorted(self._raft.removed))
+        self.unread.add_pending(identity, sum(map(len, response)))
         self._reply(identity, message_id, response)
 
     # --- time -------------------------------------------------------------------------------------------------------
@@ -614,9 +618,9 @@ class ClientRequests:
             self._waiting.accepted(max(first, self.last_applied + 1), last, self.replies)
         self.config_updates.tick(now)
         self.serve_reads()
-        for reply, entries in self._streams.resume(now):
+        for reply, entries in self.streams.resume(now):
             self.replies.append(reply, entries)
-        self._streams.expire(now)
+        self.streams.expire(now)
 
     def next_deadline(self) -> float:
         """Return when `tick` must be called."""
@@ -627,4 +631,4 @@ class ClientRequests:
     @property
     def timer_deadline(self) -> float:
         """`next_deadline` without the "accepted" replies, which the commit loop schedules itself."""
-        return min(self.config_updates.deadline, self._streams.next_deadline())
+        return min(self.config_updates.deadline, self.streams.next_deadline())
