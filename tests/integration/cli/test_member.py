@@ -169,7 +169,7 @@ def test_transfer(tmp_path: Path) -> None:
         wait_for(lambda: leader_after("3") == "3", "the transfer to 3")
         wait_for(lambda: leader_after("--from", "3") in ("1", "2"), "the transfer from 3")
         wait_for(lambda: b"nothing to do" in transfer("--from", "3").stderr, "a command without effect")
-        wait_for(lambda: b"'9' is not a member" in transfer("9").stderr, "the refusal of a stranger")
+        wait_for(lambda: b"'9' is not a member" in transfer("9").stderr, "the refusal of a non-member")
         with ZmqRaftPeerClient(peers[2].url, secret=SECRET, timeout=WAIT_TIMEOUT_S) as client:
             assert client.request(Protocols.REQUEST_TRANSFER, "9")[0] is False
         peers[2].close()

@@ -184,8 +184,8 @@ class TestLeaderDiscovery:
         driver.hint("2")
         assert driver.links == tunnels
 
-    @pytest.mark.parametrize("has_strangers", [False, True])
-    def test_reports_leader_beyond_tunnel(self, has_strangers: bool) -> None:
+    @pytest.mark.parametrize("has_other_cluster", [False, True])
+    def test_reports_leader_beyond_tunnel(self, has_other_cluster: bool) -> None:
         """The members' addresses lead nowhere, or to a cluster in the client's own network."""
         driver = Driver.following(peers=[(None, NEW_URL)])
         sink = driver.update(timeout=5)
@@ -193,7 +193,7 @@ class TestLeaderDiscovery:
             for probe in driver.read():
                 if probe.url == NEW_URL:
                     driver.cluster_info(probe, "2", cluster_id="far")
-                elif has_strangers:
+                elif has_other_cluster:
                     driver.cluster_info(probe, "2", is_leader=True, cluster_id="near")
                 assert not driver.session.ready
             driver.advance(0.1)
