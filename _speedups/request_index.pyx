@@ -56,7 +56,7 @@ cdef uint64_t _SECRET_1 = int.from_bytes(os.urandom(8), "little")
 cdef uint64_t _SECRET_2 = int.from_bytes(os.urandom(8), "little")
 
 
-cdef inline uint32_t hash_of(const unsigned char *request_id) noexcept nogil:
+cdef uint32_t hash_of(const unsigned char *request_id) noexcept nogil:
     cdef uint64_t first, value
     cdef uint32_t last
     memcpy(&first, request_id, 8)

@@ -24,7 +24,7 @@ from zmqraft._speedups.frames cimport (
     table_item,
 )
 from zmqraft._speedups.log_index cimport BatchBuilder, EntryBatch
-from zmqraft._speedups.request_index cimport RequestIndex
+from zmqraft._speedups.request_index cimport RequestIndex, hash_of
 from zmqraft._speedups.zmq_io cimport (
     clipped_count,
     content_of,
@@ -469,11 +469,7 @@ cdef class RequestReader:
 
     cdef Py_ssize_t _bucket_of(self, const uint8_t *request_id) noexcept nogil:
         """Return the bucket that holds an id, or the empty bucket for it."""
-        cdef uint64_t hash
-        cdef Py_ssize_t bucket
-        memcpy(&hash, request_id + 4, 8)
-        hash = (hash ^ (hash >> 29)) * <uint64_t> 0x9E3779B97F4A7C15
-        bucket = <Py_ssize_t> (hash >> 32) & (self._table_size - 1)
+        cdef Py_ssize_t bucket = hash_of(request_id) & (self._table_size - 1)
         while self._table[bucket] and memcmp(self._id_at(self._table[bucket] - 1), request_id, REQUEST_ID_SIZE):
             bucket = (bucket + 1) & (self._table_size - 1)
         return bucket

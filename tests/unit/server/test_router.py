@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator
 from random import Random
 from types import ModuleType
@@ -138,6 +139,20 @@ def test_batch_with_many_ids(loop: ModuleType) -> None:
     assert [entry.request_id for entry in leader.taken()] == ids
     leader.waiting.applied(1, 5000, leader.replies)
     assert [reply[1] for reply in leader.replies] == ids
+
+
+def test_similar_ids_do_not_slow_down_batch(loop: ModuleType) -> None:
+    def cpu_seconds(ids: list[bytes]) -> float:
+        leader = Leader(loop)
+        leader.open()
+        started_at = time.thread_time()
+        for request_id in ids:
+            leader.add(update(request_id))
+        return time.thread_time() - started_at
+
+    usual = cpu_seconds([new_request_id(NOW) for _ in range(30_000)])
+    # If all of these collide, they take about 100 times as long.
+    assert cpu_seconds([(NOW - age).to_bytes(4) + b"the same" for age in range(30_000)]) < 10 * usual + 0.2
 
 
 def test_retry_replaces_waiting_client(loop: ModuleType) -> None:

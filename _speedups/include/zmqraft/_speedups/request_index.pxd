@@ -15,6 +15,9 @@ cdef struct Range:
     uint64_t earliest
     uint64_t latest
 
+# Returns the keyed hash of a 12-byte id.
+cdef uint32_t hash_of(const unsigned char *request_id) noexcept nogil
+
 cdef class RequestIndex:
     # Records have sequence numbers from head up to, but not including, tail. They are stored in blocks of
     # _RECORDS_IN_BLOCK. Block number b is blocks[b & (directory_size - 1)], for each b from the block of head to the
