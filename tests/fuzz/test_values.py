@@ -153,6 +153,7 @@ def test_exceptions(seed: int, fuzz_seconds: float | None) -> None:
             for key in ("../../../etc/passwd", "/etc/localtime", "./UTC", "zone.tab")
         ),
         pytest.param(instance("subprocess.Popen\nargs", "true"), id="foreign class"),
+        pytest.param(instance("Model\n*", ("each character would be a name", None, None)), id="names in a string"),
         pytest.param(b"\xa7\x01" * 100_000 + b"\0", id="deep"),
         pytest.param(instance("Box\ncontent\nx", 1, 1)[:-1] + b"\xa7\x01" * 100_000 + b"\0", id="deep unknown field"),
         pytest.param(b"\xa7\xff\xff\xff\x7f", id="huge count"),
@@ -161,6 +162,18 @@ def test_exceptions(seed: int, fuzz_seconds: float | None) -> None:
 def test_refuses_hostile_value(codec: Codec, data: bytes) -> None:
     with pytest.raises(DecodeError):
         codec.decode(data)
+
+
+@each_codec
+@pytest.mark.parametrize("build", [set, dict.fromkeys], ids=["set", "dict"])
+def test_refuses_nested_collisions_in_unhashed_attribute(codec: Codec, build: Callable[[Any], Any]) -> None:
+    def keys(inner: list[int]) -> bytes:
+        states = [((), None, {"_inner": build(inner), "_number": number}) for number in range(2)]
+        return container(layout.SET, [instance("FrozenModel\ncontent\n*", 1, state) for state in states])
+
+    assert len(codec.decode(keys([0, 1]))) == 2
+    with pytest.raises(DecodeError, match="collide"):
+        codec.decode(keys([0, MODULUS]))
 
 
 @each_codec

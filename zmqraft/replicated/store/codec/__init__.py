@@ -208,6 +208,8 @@ class Codec:
         if state is not None and not is_model:
             state = decode(state)
         given, extra, private = state or (tuple(stored), None, None)
+        if type(given) is not tuple:  # The limit on items does not count the characters of a string.
+            raise ValueError(f"malformed {shape.name}")
         if extra:
             # To a model that lacks a field, that is an extra.
             fields |= {name: extra[name] for name in shape.names if name in extra}

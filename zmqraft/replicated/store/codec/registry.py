@@ -147,10 +147,11 @@ class Registry:
             if len(group) > COLLISIONS_MAX:
                 raise self.colliding(keys)
             # These keys get compared. That takes quadratic time for sets with collisions of their own.
+            # A key can also contain a mutable set or dict, in an attribute that its hash ignores.
             inside = [value for _, value in self.walk(group)]
             comparisons += (len(group) - 1) * sum(_SLOW_WEIGHT if _is_slow_to_compare(each) else 1 for each in inside)
             if comparisons > _COMPARISONS_MAX or any(
-                type(each) is frozenset and _have_equal_hashes(each) for each in inside
+                isinstance(each, frozenset | set | dict) and _have_equal_hashes(each) for each in inside
             ):
                 raise self.colliding(keys)
             if len(set(group)) < len(group):
