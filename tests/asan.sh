@@ -47,6 +47,8 @@ export PYTHONPATH=. PYTHONMALLOC=malloc ZMQRAFT_REQUIRE_EXTENSIONS=1
 echo leak:_pydantic_core >"$work/suppressions"
 # Nor does pyzmq free the mutex of its thread for tracked messages, which each peer starts.
 echo leak:mutex_allocate >>"$work/suppressions"
+# Nor does tracemalloc, with which the fuzzers measure memory, free all of its tracebacks.
+echo leak:traceback_new >>"$work/suppressions"
 # FastAPI imports orjson if it can, and not all leaks of that import can be told from ours.
 echo 'raise ModuleNotFoundError(name="orjson")' >orjson.py
 export ASAN_OPTIONS=detect_leaks=1 LSAN_OPTIONS=suppressions=$work/suppressions
