@@ -67,7 +67,7 @@ def test_only_latest_ttl_counts(peer: SimulatedPeer, kv: KeyValue) -> None:
     assert peer.apply(kv.put, "short", 2, revision=0) == 0
     peer.apply(kv.delete_prefix, "recreated")
     peer.apply(kv.put, "recreated", 2)
-    assert peer._leader.store.space(timers.TIMERS).length == 2
+    assert peer._leader.store.space(timers.TIMERS).length == 1
     peer.pass_time(2)
     assert [*kv.items()] == ["kept", "longer", "recreated"]
     peer.pass_time(3)

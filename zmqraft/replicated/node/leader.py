@@ -189,6 +189,10 @@ class Leader:
         time = self._clock.estimate(self._services.now())
         return None if time is None else time - self._services.wall_seconds()
 
+    def _read_time(self) -> float:
+        """Return the time for a read, in seconds. With the local clock, it could disagree with the commands."""
+        return self._clock.estimate(self._services.now()) or self._services.wall_seconds()
+
     def close(self) -> list[Request]:
         """Stop, and return the requests without a response."""
         self._is_closed, self._engine.commands = True, None
@@ -545,7 +549,7 @@ class Leader:
         if now > expires_at:
             return Response(Status.OK, [SKIPPED] * len(queries.calls), state.position)
         results: list[bytes] = []
-        deadline = now + _SLICE_SECONDS
+        deadline, time = now + _SLICE_SECONDS, self._read_time()
         for (name, code), group in groupby(queries.calls, itemgetter(0, 3)):
             calls = [call[2] for call in group]
             while calls:
@@ -559,7 +563,7 @@ class Leader:
                     new = [self._hand_over_query(name, state, SchemaError(outdated_leader(services, name)))]
                 else:
                     series = Series(name, target, calls)
-                    view = QueryView(services.catalog, state.store, services.wall_seconds, code)
+                    view = QueryView(services.catalog, state.store, lambda: time, code)
                     new = yield from services.invoker.query_series(series, view, deadline, BATCH_SIZE - size)
                 results += new
                 size += sum(map(len, new))

@@ -1,16 +1,21 @@
-"""A replicated key-value store. It uses only the public API, so it is also an example."""
+"""A replicated key-value store.
+
+Reads compare the deadline of a key with the time, so they never depend on how soon the store's timer deletes it.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from itertools import islice
+from contextlib import AbstractContextManager, nullcontext
+from itertools import filterfalse, islice
 from types import MethodType
-from typing import Any, Concatenate, Final, Generic, NamedTuple, ParamSpec, TypeVar
+from typing import Any, Concatenate, Final, Generic, NamedTuple, ParamSpec, TypeAlias, TypeVar, cast
 
 from zmqraft.replicated.client import ClientBase
 from zmqraft.replicated.peer import PeerBase
 from zmqraft.replicated.store.collections import Table
-from zmqraft.replicated.store.objects import Replicated, Timer, command, query
+from zmqraft.replicated.store.objects import Replicated, Timer, command, query, source_of
+from zmqraft.replicated.store.timers import microseconds
 from zmqraft.replicated.watch import Change, Watch
 
 _P = ParamSpec("_P")
@@ -18,6 +23,11 @@ _R = TypeVar("_R")
 
 #: The number of keys that `KeyValue.delete_prefix` may delete at once, since it delays all other commands.
 _DELETE_COUNT_MAX: Final = 10_000
+#: The number of expired keys that one transaction deletes. Even the longest keys then fit in its size limit.
+_EXPIRE_COUNT_MAX: Final = 40
+
+#: A value, its revision, and its deadline if it has one. Deadlines are in microseconds, by `KeyValue._time_us`.
+_Row: TypeAlias = tuple[Any, ...]
 
 
 class Item(NamedTuple):
@@ -67,26 +77,49 @@ class KeyValue(Replicated):
     Each key has the revision at which it was last set. For compare-and-swap, pass the revision that you have read, or 0
     to require that the key does not exist.
 
+    Once its ``ttl`` has passed, a key is missing for all reads and writes, even if it has not been deleted yet. Local
+    reads judge that by the local clock. The store can be an attribute of another object, whose commands can call it.
+
     A value that can no longer be decoded still expires, and can be replaced or deleted without passing its revision.
     """
 
     def __init__(self) -> None:
-        #: The value of each key, and its revision.
-        self._items: Table[str, tuple[Any, int]] = Table()
-        #: The timers that delete keys. They are separate, so that replacing or deleting a value need not decode it.
-        self._expiry: Table[str, Timer] = Table()
+        self._items: Table[str, _Row] = Table()
+        #: The deadline of a key, or the timer for its lease. So replacing or deleting a value need not decode it.
+        self._expiry: Table[str, int | Timer] = Table()
+        #: An index of the keys by deadline. An entry is stale if `_expiry` disagrees.
+        self._due: Table[tuple[int, str], None] = Table()
+        #: The first deadline in `_due`, and the timer for it.
+        self._timer: tuple[int, Timer] | None = None
 
     # --- reads --------------------------------------------------------------------------------------------------------
 
     @query
     def get(self, key: str, default: Any = None) -> Any:
         """Return the value of a key, or ``default`` if it does not exist."""
-        return self._items.get(key, (default,))[0]
+        row = self._items.get(key)
+        return default if row is None or (len(row) > 2 and row[2] <= self._time_us()) else row[0]
+
+    @query
+    def get_many(self, keys: list[str]) -> dict[str, Any]:
+        """Return a dict of those keys that exist, and their values. Raises TypeError for a single string."""
+        if isinstance(cast(object, keys), str):
+            raise TypeError(f"get_many() needs a list of keys, not the string {keys!r}")
+        items, now = self._items, self._time_us()
+        return {key: row[0] for key in keys if (row := items.get(key)) is not None and _is_live(row, now)}
 
     @query
     def get_with_revision(self, key: str) -> tuple[Any, int]:
         """Return ``(value, revision)`` for a key, or ``(None, 0)`` if it does not exist."""
-        return self._items.get(key, (None, 0))
+        row = self._items.get(key)
+        return (None, 0) if row is None or (len(row) > 2 and row[2] <= self._time_us()) else (row[0], row[1])
+
+    @query
+    def ttl(self, key: str) -> float | None:
+        """Return the seconds until a key expires: 0 if it does not exist, and None if it was set without a ``ttl``."""
+        if isinstance(deadline := self._expiry.get(key), int):
+            return max(deadline - self._time_us(), 0) / 1e6
+        return None if key in self._items else 0.0
 
     @query
     def items(self, prefix: str = "") -> dict[str, Any]:
@@ -94,7 +127,8 @@ class KeyValue(Replicated):
 
         Through a `Client`, it must fit in the limits of one result, such as 100,000 keys. For more, use `scan`.
         """
-        return {key: item[0] for key, item in self._items.prefix(prefix)}
+        now = self._time_us()
+        return {key: row[0] for key, row in self._items.prefix(prefix) if _is_live(row, now)}
 
     @query
     def scan(self, prefix: str = "", *, start: str = "", stop: str | None = None, limit: int = 1000) -> Page:
@@ -118,12 +152,15 @@ class KeyValue(Replicated):
         if limit < 1:
             raise ValueError(f"limit must be positive, not {limit!r}")
         items: list[Item] = []
-        for key, (value, revision) in self._items.range(max(prefix, start), stop):
+        now = self._time_us()
+        for key, row in self._items.range(max(prefix, start), stop):
             if not key.startswith(prefix):
                 break
+            if not _is_live(row, now):
+                continue
             if len(items) == limit:
                 return Page(items, key, self.revision)
-            items.append(Item(key, value, revision))
+            items.append(Item(key, row[0], row[1]))
         return Page(items, None, self.revision)
 
     @_instance_or_class_method
@@ -148,20 +185,37 @@ class KeyValue(Replicated):
         return caller.watch(self, "_items", prefix=prefix, revision=revision, timeout=timeout).map(_unwrap)
 
     def __getitem__(self, key: str) -> Any:
-        return self._items[key][0]
+        row = self._items[key]
+        if len(row) > 2 and row[2] <= self._time_us():
+            raise KeyError(key)
+        return row[0]
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._items)
+        return self.keys()
 
     def keys(self) -> Iterator[str]:
         """Return an iterator over the keys."""
-        return iter(self._items)
+        with self._reading():
+            return filterfalse(self._expired_keys().__contains__, self._items)
 
-    def __contains__(self, key: object) -> bool:
-        return key in self._items
+    def __contains__(self, key: Any) -> bool:
+        deadline = self._expiry.get(key)
+        return deadline > self._time_us() if isinstance(deadline, int) else key in self._items
 
     def __len__(self) -> int:
-        return len(self._items)
+        with self._reading():
+            return len(self._items) - len(self._expired_keys())
+
+    def _expired_keys(self) -> set[str]:
+        expiry, due = self._expiry, self._due.range(None, (self._time_us() + 1,))
+        return {key for (deadline, key), _ in due if expiry.get(key) == deadline}
+
+    def _reading(self) -> AbstractContextManager[object]:
+        return nullcontext() if (source := source_of(self)) is None else source.reading()
+
+    def _time_us(self) -> int:
+        # Deadlines by `now` would become too late when an admin sets the cluster time back.
+        return int(self.now.timestamp() * 1e6) if (source := source_of(self)) is None else source.steady_time_us
 
     # --- writes -------------------------------------------------------------------------------------------------------
 
@@ -192,16 +246,73 @@ class KeyValue(Replicated):
             raise ValueError(f"a value cannot be None; use delete({key!r})")
         if revision is not None and not self._has_revision(key, revision):
             return 0
-        expiry = self._expiry
-        if (timer := expiry.get(key)) is not None:
-            timer.cancel()
-        if ttl is not None or lease is not None:
-            expiry[key] = self._delete_later(key, ttl, lease)
-        elif timer is not None:
-            del expiry[key]
+        if (old := self._expiry.get(key)) is not None:
+            self._unschedule(key, old)
         revision = self.revision
+        if ttl is not None:
+            if lease is not None:
+                raise ValueError("pass either ttl or lease, not both")
+            self._items[key] = (value, revision, self._schedule(key, ttl))
+            return revision
+        if lease is not None:
+            self._expiry[key] = self.call_on_lease_end(lease, self.delete, key)
+        elif old is not None:
+            del self._expiry[key]
         self._items[key] = (value, revision)
         return revision
+
+    @command
+    def incr(self, key: str, amount: int = 1, *, ttl: float | None = None, create: bool = True) -> int:
+        """Add to an integer. An existing key keeps its deadline or lease.
+
+        Args:
+            key: The key.
+            amount: What to add. It may be negative.
+            ttl: If this creates the key, it expires after this many seconds.
+            create: Whether a missing key starts at 0.
+
+        Returns:
+            The new value.
+
+        Raises:
+            KeyError: The key does not exist, and ``create`` is False.
+            TypeError: The key is not a string, or its value or the amount is not an integer.
+            ValueError: ``ttl`` is not positive.
+        """
+        if type(amount) is not int:
+            raise TypeError(f"amount must be an integer, not {amount!r}")
+        if ttl is not None:
+            _ttl_us(ttl)
+        if key not in self:
+            if not create:
+                raise KeyError(key)
+            self.put(key, amount, ttl=ttl)
+            return amount
+        value, _, *deadline = self._items[key]
+        if type(value) is not int:
+            raise TypeError(f"cannot increment {key!r}: its value is a {type(value).__name__}, not an integer")
+        self._items[key] = (value + amount, self.revision, *deadline)
+        return value + amount
+
+    @command
+    def touch(self, key: str, ttl: float | None) -> bool:
+        """Replace the ``ttl`` or ``lease`` of a key. This is a `put` of its current value, so its revision changes.
+
+        Args:
+            key: The key.
+            ttl: The seconds from now until the key expires, or None to keep it forever.
+
+        Returns:
+            Whether the key exists.
+
+        Raises:
+            ValueError: ``ttl`` is not positive.
+        """
+        if ttl is not None:
+            _ttl_us(ttl)
+        if exists := key in self:
+            self.put(key, self._items[key][0], ttl=ttl)
+        return exists
 
     @command
     def delete(self, key: str, *, revision: int | None = None) -> int:
@@ -214,10 +325,10 @@ class KeyValue(Replicated):
         Returns:
             The revision of the deletion, or 0 if the key did not exist or ``revision`` did not match.
         """
-        if key not in self._items or (revision is not None and not self._has_revision(key, revision)):
+        if key not in self or (revision is not None and not self._has_revision(key, revision)):
             return 0
-        if (timer := self._expiry.get(key)) is not None:
-            timer.cancel()
+        if (old := self._expiry.get(key)) is not None:
+            self._unschedule(key, old)
             del self._expiry[key]
         del self._items[key]
         return self.revision
@@ -237,7 +348,7 @@ class KeyValue(Replicated):
             ValueError: More than 10,000 keys would be deleted, so none was.
         """
         count = _DELETE_COUNT_MAX + 1 if limit is None else min(limit, _DELETE_COUNT_MAX + 1)
-        keys = [*islice(self._items.keys_with_prefix(prefix), count)]
+        keys = [*islice(filter(self.__contains__, self._items.keys_with_prefix(prefix)), count)]
         if len(keys) > _DELETE_COUNT_MAX:
             raise ValueError(
                 f"more than {_DELETE_COUNT_MAX} keys start with {prefix!r}; pass limit=1000, and repeat the call until "
@@ -277,20 +388,54 @@ class KeyValue(Replicated):
         return self.revision
 
     def _has_revision(self, key: str, revision: int) -> bool:
-        return key not in self._items if revision == 0 else self.get_with_revision(key)[1] == revision
+        return key not in self if revision == 0 else self.get_with_revision(key)[1] == revision
 
-    def _delete_later(self, key: str, ttl: float | None, lease: int | None) -> Timer:
-        if lease is not None:
-            if ttl is not None:
-                raise ValueError("pass either ttl or lease, not both")
-            return self.call_on_lease_end(lease, self.delete, key)
-        if ttl is None or not ttl > 0:
-            raise ValueError(f"ttl must be a positive number of seconds, not {ttl!r}")
-        return self.call_later(ttl, self.delete, key)
+    # --- expiry -------------------------------------------------------------------------------------------------------
+
+    def _schedule(self, key: str, ttl: float) -> int:
+        now = self._time_us()
+        deadline = self._expiry[key] = now + _ttl_us(ttl)
+        self._due[deadline, key] = None
+        # An overdue timer is replaced too, because an admin may have cancelled it.
+        if self._timer is None or not now < self._timer[0] <= deadline:
+            self._reset_timer()
+        return deadline
+
+    def _unschedule(self, key: str, expiry: int | Timer) -> None:
+        if isinstance(expiry, Timer):
+            expiry.cancel()
+        # The first entry is left to the timer. On a full disk, a timer only runs if it deletes something.
+        elif self._timer is None or expiry != self._timer[0] or (expiry, key) != next(self._due.range())[0]:
+            del self._due[expiry, key]
+
+    def _reset_timer(self) -> None:
+        if self._timer is not None:
+            self._timer[1].cancel()
+        self._timer = None
+        for (deadline, _), _ in islice(self._due.range(), 1):
+            self._timer = (deadline, self.call_later((deadline - self._time_us()) / 1e6, self._delete_expired))
+
+    @command
+    def _delete_expired(self) -> None:
+        for (deadline, key), _ in islice(self._due.range(None, (self._time_us() + 1,)), _EXPIRE_COUNT_MAX):
+            del self._due[deadline, key]
+            if self._expiry.get(key) == deadline:
+                del self._expiry[key], self._items[key]
+        self._reset_timer()
+
+
+def _ttl_us(ttl: float) -> int:
+    if not ttl > 0:
+        raise ValueError(f"ttl must be a positive number of seconds, not {ttl!r}")
+    return microseconds("ttl", ttl)
+
+
+def _is_live(row: _Row, time_us: int) -> bool:
+    return len(row) == 2 or bool(row[2] > time_us)
 
 
 def _unwrap(change: Change[str, Any]) -> Change[str, Any]:
     if change.value is None:
         return change
-    value, mod_revision = change.value
+    value, mod_revision = change.value[:2]
     return Change(change.key, value, change.revision, mod_revision)

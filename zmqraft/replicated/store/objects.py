@@ -40,6 +40,10 @@ class Source(Protocol):
         """The value of `Replicated.now`, in microseconds since the epoch."""
 
     @property
+    def steady_time_us(self) -> int:
+        """Like `time_us`, but it continues when an admin sets the cluster time back, so deadlines stay valid."""
+
+    @property
     def revision(self) -> int:
         """The value of `Replicated.revision`."""
 

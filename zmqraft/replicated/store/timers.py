@@ -35,6 +35,8 @@ WAITING: Final = "#timers.waiting"
 FAILED: Final = "#timers.failed"
 #: One record with an empty key: the number of timers that were ever evicted from `FAILED`.
 EVICTED: Final = "#timers.evicted"
+#: One record with an empty key: the total microseconds by which the cluster time was ever set back.
+SET_BACK: Final = "#timers.set-back"
 #: `LeaseRecord` by lease id.
 LEASES: Final = "#leases"
 #: Keys: expiry time and lease id.
@@ -210,8 +212,14 @@ def remove_timers_of(writes: WriteSet, path: str) -> None:
             remove_timer(writes, timer_id)
 
 
+def set_back_us(spaces: Mapping[str, Space]) -> int:
+    """Return the number in `SET_BACK`."""
+    return int.from_bytes(spaces[SET_BACK].get(b"") or b"") if SET_BACK in spaces else 0
+
+
 def shift(writes: WriteSet, step_us: int) -> None:
     """Move the timers along with the cluster time when it is set back, so that each keeps its remaining delay."""
+    writes.put(SET_BACK, b"", (set_back_us(writes.spaces) + step_us).to_bytes(_SIZE))
     for timer_id, timer in list_timers(dict(writes.spaces), TIMERS):
         if timer.due_us is not None:
             retry_us = None if timer.retry_us is None else max(timer.retry_us - step_us, 0)

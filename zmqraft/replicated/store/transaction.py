@@ -121,6 +121,10 @@ class Transaction(TransactionBase, WriteSet):
     def time_us(self) -> int:
         return self.context.time_us
 
+    @property
+    def steady_time_us(self) -> int:
+        return self.context.time_us + timers.set_back_us(self.spaces)
+
     def version(self, path: str) -> int | None:
         return stored_version(self.spaces, path)
 

@@ -8,7 +8,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, NoReturn, Self
 
-from zmqraft.replicated.store import codec
+from zmqraft.replicated.store import codec, timers
 from zmqraft.replicated.store.catalog import Catalog, Target
 from zmqraft.replicated.store.codec import Scope, Versioning
 from zmqraft.replicated.store.collections import Queue, Table, as_result, attach, detach, items_of
@@ -72,13 +72,15 @@ class _QueryReader(_Reader):
 
 
 class _Pin:
-    """Keeps a view at one store for the current thread or task. Tasks that inherit the pin lose it when it ends."""
+    """Keeps a view at one store and time for this thread or task. Tasks that inherit the pin lose it at its end."""
 
-    __slots__ = ("_is_query", "_token", "outer", "readers", "store", "view")
+    __slots__ = ("_is_query", "_token", "outer", "readers", "store", "time_us", "view")
 
     def __init__(self, view: View, is_query: bool) -> None:
         self.view: View | None = view
         self._is_query = is_query
+        #: In the outermost pin of a view, the time once it has been read.
+        self.time_us = 0
 
     def __enter__(self) -> Self:
         assert self.view is not None
@@ -178,7 +180,18 @@ class View:
     @property
     def time_us(self) -> int:
         # An idle cluster writes no entries, so the stored time alone would stand still.
-        return max(self.current().time_us, int(self._wall_seconds() * 1e6))
+        time_us = max(self.current().time_us, int(self._wall_seconds() * 1e6))
+        pin, outermost = _pin.get(), None
+        while pin is not None:
+            pin, outermost = pin.outer, pin if pin.view is self else outermost
+        if outermost is not None:
+            time_us = outermost.time_us = outermost.time_us or time_us
+        return time_us
+
+    @property
+    def steady_time_us(self) -> int:
+        # In this order, a concurrent reset of the time cannot make deadlines pass.
+        return timers.set_back_us(self.current().spaces) + self.time_us
 
     @property
     def revision(self) -> int:

@@ -1,0 +1,168 @@
+"""Keys of `KeyValue` that expire, in virtual time."""
+
+from __future__ import annotations
+
+import math
+from random import Random
+from typing import Any
+
+import pytest
+
+from support.executors import START_US, Leader, reloaded
+from zmqraft import KeyValue, Replicated, command
+from zmqraft.replicated.node.messages import RESET_TIME, RETURNED
+from zmqraft.replicated.store import timers
+from zmqraft.replicated.store.locks import LOCKS
+
+
+def locks_of(leader: Leader) -> Any:
+    return leader.view.instance(LOCKS)
+
+
+def cancel_timer(leader: Leader) -> None:
+    ((timer_id, _),) = timers.list_timers(leader.store.spaces, timers.TIMERS)
+    assert leader.apply(locks_of(leader).cancel_timer, timer_id)
+
+
+def is_empty(leader: Leader) -> bool:
+    names = [name for name in leader.store.spaces if name.startswith(("KeyValue.", timers.TIMERS))]
+    return not any(leader.store.space(name).length for name in names)
+
+
+def test_expired_key_is_invisible_before_it_is_deleted() -> None:
+    leader = Leader(kv := KeyValue())
+    revision = leader.apply(kv.update, dict.fromkeys("abcdez", 7), ttl=1)
+    live = leader.apply(kv.put, "live", 1, ttl=3)
+    cancel_timer(leader)
+    leader.pass_time(1)
+    assert len(kv._items) == 7
+    assert (kv.get("a"), kv.get_with_revision("a"), "a" in kv) == (None, (None, 0), False)
+    assert kv.items() == dict(kv) == kv.get_many(["a", "live", "never"]) == {"live": 1}
+    assert ([*kv], len(kv), kv.ttl("a"), kv.scan(limit=1)[:2]) == (["live"], 1, 0, ([("live", 1, live)], None))
+    with pytest.raises(KeyError):
+        kv["a"]
+    with pytest.raises(KeyError):
+        leader.apply(kv.incr, "a", create=False)
+    assert not leader.apply(kv.put, "a", 1, revision=revision)
+    assert not leader.apply(kv.touch, "a", 5)
+    assert not leader.apply(kv.delete, "a")
+    assert leader.apply(kv.put, "b", 1, revision=0)
+    assert (leader.apply(kv.incr, "c"), kv.ttl("c")) == (1, None)
+    assert [leader.apply(kv.delete_prefix, "", limit=1) for _ in range(4)] == [1, 1, 1, 0]
+    # This replaces the timer.
+    leader.apply(kv.put, "next", 1, ttl=5)
+    assert [*kv._items] == ["next"]
+
+
+@pytest.mark.parametrize("key_length", [1, 65_500])
+def test_backlog_after_restart(key_length: int) -> None:
+    old = Leader(kv := KeyValue())
+    for batch in "ab":
+        old.apply(kv.update, {f"{batch * key_length}{number}": 1 for number in range(25)}, ttl=1)
+    leader = Leader(kv := KeyValue(), reloaded(old.store), wall_us=START_US + 10**7)
+    assert is_empty(leader)
+    for store in [old.store, *(proposal.store for proposal in leader.proposals)]:
+        leader.store = store
+        assert (len(kv), kv.items()) == (0, {})
+
+
+def test_matches_model(seed: int) -> None:
+    leader, random = Leader(kv := KeyValue()), Random(seed)
+    model: dict[str, tuple[int, float]] = {}
+    for now in range(300):
+        key, ttl = random.choice("abcd"), random.choice((None, 1, 3, 10, 30))
+        deadline = now + (ttl or math.inf)
+        match random.randrange(4):
+            case 0:
+                leader.apply(kv.put, key, now, ttl=ttl)
+                model[key] = (now, deadline)
+            case 1:
+                value, deadline = model.get(key, (0, deadline))
+                assert leader.apply(kv.incr, key, -2, ttl=ttl) == value - 2
+                model[key] = (value - 2, deadline)
+            case 2:
+                assert leader.apply(kv.touch, key, ttl) == (key in model)
+                model |= {key: (model[key][0], deadline)} if key in model else {}
+            case 3:
+                assert bool(leader.apply(kv.delete, key)) == bool(model.pop(key, None))
+        assert {key: (kv[key], now + (kv.ttl(key) or math.inf)) for key in kv._items} == model
+        assert leader.store.space(timers.TIMERS).length <= 1
+        leader.pass_time(1)
+        model = {key: row for key, row in model.items() if row[1] > now + 1}
+    leader.apply(kv.delete_prefix, "")
+    leader.pass_time(30)
+    assert is_empty(leader)
+
+
+def test_incr_needs_integers_and_keeps_lease() -> None:
+    leader = Leader(kv := KeyValue())
+    leader.apply(locks_of(leader).grant, 1, 100)
+    leader.apply(kv.update, {"int": 1, "str": "1", "bool": True}, lease=1)
+    for key, amount in (("str", 1), ("bool", 1), ("int", 0.5)):
+        with pytest.raises(TypeError, match="integer"):
+            leader.apply(kv.incr, key, amount)
+    for ttl in (0, math.inf, math.nan):
+        with pytest.raises(ValueError, match="ttl must be"):
+            leader.apply(kv.incr, "int", ttl=ttl)
+    assert (leader.apply(kv.incr, "int", ttl=5), kv.ttl("int")) == (2, None)
+    leader.apply(locks_of(leader).release, 1)
+    assert is_empty(leader)
+
+
+def test_keys_expire_on_full_disk() -> None:
+    leader = Leader(kv := KeyValue())
+    leader.apply(locks_of(leader).grant, 1, 100)
+    leader.apply(kv.put, "leased", 1, lease=1)
+    for key, ttl in (("a", 1), ("b" * 200, 5), ("a", 10)):
+        leader.apply(kv.put, key, 1, ttl=ttl)
+    leader.executor.shortage = lambda: "the disk is full"
+    # The timer finds no expired key. If it had to wait for space, so would the other timers of the object.
+    leader.pass_time(2)
+    leader.apply(locks_of(leader).release, 1)
+    assert "leased" not in kv._items
+    leader.pass_time(8)
+    assert is_empty(leader)
+
+
+def test_keys_keep_their_ttl_when_time_is_set_back() -> None:
+    leader = Leader(kv := KeyValue())
+    leader.apply(kv.put, "before", 1, ttl=10)
+    for days in (1, 2):
+        leader.wall_us = leader._started_us = START_US - days * 86_400 * 10**6
+        assert leader.call((RESET_TIME, None, int(leader.wall_seconds()).to_bytes(8), b"")) == RETURNED
+    leader.apply(kv.put, "after", 1, ttl=20)
+    assert (kv.ttl("before"), kv.ttl("after")) == (10, 20)
+    leader.pass_time(10)
+    assert [*kv._items] == ["after"]
+
+
+def test_key_does_not_expire_during_consistent_read() -> None:
+    leader = Leader(kv := KeyValue())
+    leader.apply(kv.put, "a", 1, ttl=1)
+    with leader.view.reading():
+        assert kv.get("a") == 1
+        leader.wall_us += 10**6
+        assert kv["a"] == kv.get("a") == 1
+    assert "a" not in kv
+
+
+class Shop(Replicated):
+    def __init__(self) -> None:
+        self.carts = KeyValue()
+
+    @command
+    def add(self, user: str, item: str) -> int:
+        self.carts.put(user, [], ttl=1, revision=0)
+        self.carts[user].append(item)
+        self.carts.touch(user, 10)
+        return len(self.carts)
+
+
+def test_nested_store() -> None:
+    leader = Leader(shop := Shop())
+    for item in "ab":
+        assert leader.apply(shop.add, "ada", item) == 1
+        leader.pass_time(9)
+    assert shop.carts.items() == {"ada": ["a", "b"]}
+    leader.pass_time(1)
+    assert not shop.carts._items
