@@ -15,6 +15,8 @@ from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 from enum import IntFlag
 from functools import partial
+from ipaddress import IPv6Address
+from pathlib import Path
 from random import Random
 from typing import Any
 from uuid import UUID
@@ -148,6 +150,10 @@ def test_exceptions(seed: int, fuzz_seconds: float | None) -> None:
         pytest.param(instance(":Decimal", "1e-1001"), id="tiny Decimal"),
         pytest.param(instance(":Decimal", "1." + "1" * 999), id="long Decimal"),
         pytest.param(instance(":defaultdict", "exit", {}), id="factory"),
+        pytest.param(instance(":PosixPath", "a/" * 3000), id="long path"),
+        pytest.param(instance(":IPv4Network", "0.0.0.0/" + "0" * 100), id="netmask that ipaddress would cache"),
+        pytest.param(instance(":pydantic.AnyUrl", "http://é"), id="host that needs Punycode"),
+        pytest.param(instance(":pydantic.MongoDsn", "a" * 1000 + "://a,b"), id="long scheme for each host"),
         *(
             pytest.param(instance(":time", "01:00", 0, None, key), id=f"zone {key}")
             for key in ("../../../etc/passwd", "/etc/localtime", "./UTC", "zone.tab")
@@ -253,7 +259,7 @@ def test_decoded_flags_do_not_accumulate() -> None:
 
 @each_codec
 @pytest.mark.parametrize("tag", [layout.DICT, layout.SET, layout.FROZENSET])
-@pytest.mark.parametrize("wrap", [int, Decimal, values.Point, lambda n: (n,), lambda n: UUID(int=n)])
+@pytest.mark.parametrize("wrap", [int, Decimal, values.Point, lambda n: (n,), lambda n: UUID(int=n), IPv6Address])
 def test_refuses_many_equal_hashes(codec: Codec, tag: int, wrap: Callable[[int], Any]) -> None:
     keys = [wrap(n * MODULUS) for n in range(100)]
     with pytest.raises(DecodeError, match="collide"):
@@ -268,7 +274,8 @@ def test_refuses_equal_hashes_of_keys_that_are_slow_to_compare(codec: Codec) -> 
     tuples = [(*[Decimal(1) if n % 2 else 1.0] * 100, n * MODULUS) for n in range(20)]
     instant = datetime(2020, 1, 1, tzinfo=UTC)
     zoned = [(*[instant.astimezone(timezone(timedelta(minutes=n)))] * 50, n * MODULUS) for n in range(20)]
-    for keys in (sets, tuples, zoned):
+    paths = [(Path("a/" * 2000), n * MODULUS) for n in range(20)]
+    for keys in (sets, tuples, zoned, paths):
         with pytest.raises(DecodeError, match="collide"):
             codec.decode(table(layout.SET, keys))
 

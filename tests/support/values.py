@@ -10,6 +10,8 @@ from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from functools import cache
+from ipaddress import ip_address, ip_interface, ip_network
+from pathlib import Path, PurePosixPath, PureWindowsPath
 from typing import Any, Generic, NamedTuple, TypeVar
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -142,6 +144,11 @@ def examples() -> list[Any]:
         *(Box(Box(1), ["a"]), Slotted([1]), Point(1, (2,)), Pair([1]), Crate({}, 2), {Label("a")}, Checked(2)),
         *(Model(), Model(content=[Box(1)], count=0), noted, FrozenModel(content=[1]), Numbers([1])),
         Page[Point](items=[Point(1)]),
+        *(ip_address("10.0.0.1"), ip_interface("10.0.0.1/8"), {ip_network("10.0.0.0/8"), ip_network("fe80::/64")}),
+        *(ip_address("::ffff:1.2.3.4"), ip_interface("fe80::1%eth0/64")),
+        *(Path("/a/../\udc80"), PurePosixPath(), PureWindowsPath("C:/a")),
+        *(pydantic.HttpUrl("https://u:p@bücher.example/é?q#f"), pydantic.PostgresDsn("postgres://u@ä:1,b:2/é")),
+        *(pydantic.SecretStr("a"), pydantic.SecretBytes(b"a"), pydantic.ByteSize(5), pydantic.NameEmail("A", "a@b.c")),
     ]
 
 

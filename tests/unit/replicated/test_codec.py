@@ -72,6 +72,41 @@ def check_round_trip(codec: Codec, value: Any) -> bytes:
     return data
 
 
+@pytest.mark.parametrize(
+    ("annotation", "text"),
+    [
+        (pydantic.AnyUrl, "mailto:ada@example.com"),
+        (pydantic.FileUrl, "file:///a"),
+        (pydantic.RedisDsn, "redis://a:6379/0"),
+        (pydantic.MongoDsn, "mongodb://a:1,b:2/c"),
+        (Annotated[pydantic.HttpUrl, pydantic.UrlConstraints(preserve_empty_path=True)], "https://a?b"),
+        (Annotated[pydantic.HttpUrl, pydantic.UrlConstraints(allowed_schemes=["git"])], "git://a"),
+        (pydantic.IPvAnyNetwork, "10.0.0.0/8"),
+        (Path, "/a"),
+    ],
+)
+def test_validated_field_round_trips(codec: Codec, annotation: Any, text: str) -> None:
+    data = codec.encode(value := pydantic.TypeAdapter(annotation).validate_python(text))
+    assert (codec.decode(data), type(codec.decode(data)), inspect(data)) == (value, type(value), text)
+
+
+def test_secret_is_masked_only_for_display(codec: Codec, module: Any) -> None:
+    data = codec.encode(box := Box(Point(pydantic.SecretStr("hunter2"))))
+    assert codec.decode(data) == box
+    assert "hunter2" not in str(inspect(data))
+    assert "hunter2" in str(module.unknown_fields(module.Codec([], [make_dataclass("Box", [])]).decode(data)))
+
+
+def test_pydantic_is_optional(codec: Codec, module: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    data = codec.encode(url := pydantic.HttpUrl("https://a/"))
+    monkeypatch.setitem(sys.modules, "pydantic", None)
+    assert inspect(data) == "https://a/"
+    with pytest.raises(DecodeError, match="import pydantic"):
+        module.Codec([]).decode(data)
+    with pytest.raises(TypeError, match="import pydantic"):
+        module.Codec([]).encode(url)
+
+
 def test_examples_round_trip(codec: Codec) -> None:
     for value in examples():
         assert codec.decode(check_round_trip(codec, value)) == value
@@ -206,8 +241,11 @@ def without_tags(value: Any) -> Any:
 @pytest.mark.parametrize(
     ("value", "message"),
     [
-        ({"a": [object()]}, "['a'][0]: a value of type object cannot be stored: use built-in types"),
-        (Box(Model(content=deque([1, Path()]))), ".content.content[1]: a value of type PosixPath"),
+        ({"a": [object()]}, "['a'][0]: a value of type object cannot be stored: convert it to a supported type"),
+        (Box(Model(content=deque([1, len]))), "Box.content.content[1]: a value of type builtin_function"),
+        (Model(content=Path("a" * 4097)), "Model.content: this PosixPath has more than 4096 characters"),
+        (pydantic.AnyUrl("a" * 65 + "://b"), "would not come back the same"),
+        (pydantic.SecretStr(None), "must contain str, not NoneType"),  # type: ignore[arg-type]
         ({1j: 1}, "{1j}: a value of type complex"),
         (type("Text", (str,), {})(), "come back as a plain str"),
         (type("Later", (datetime,), {})(2026, 1, 1), "come back as a plain datetime"),
@@ -807,9 +845,9 @@ def test_validation_error_keeps_input_hidden(codec: Codec) -> None:
 
 
 def test_validation_error_is_bounded(codec: Codec) -> None:
-    error, back = validation_errors(codec, lambda: Order.model_validate({"counts": [Path("a"), *["x" * 5000] * 999]}))
+    error, back = validation_errors(codec, lambda: Order.model_validate({"counts": [1j, *["x" * 5000] * 999]}))
     assert back.errors(include_input=False) == error.errors(include_input=False)[:256]
-    assert back.errors()[0]["input"] == "PosixPath('a')"
+    assert back.errors()[0]["input"] == "1j"
     assert back.__notes__ == ["744 more validation errors were left out"]
 
 
@@ -821,12 +859,12 @@ def test_validation_error_without_pydantic_is_value_error(codec: Codec, monkeypa
 
 
 def test_exception_is_bounded_and_leaves_out_what_cannot_be_encoded(codec: Codec) -> None:
-    error = ValueError("x" * 10**6, Path("a"), *[bytes(50_000)] * 100)
-    vars(error).update(path=Path(), huge=bytes(10**6), small=1, __notes__=["y" * 10**5] * 1000)
+    error = ValueError("x" * 10**6, 1j, *[bytes(50_000)] * 100)
+    vars(error).update(path=1j, huge=bytes(10**6), small=1, __notes__=["y" * 10**5] * 1000)
     data = codec.encode_error(error)
     back = codec.decode_error(data)
     assert len(data) < 250_000
-    assert (type(back), back.args[0][:3], back.args[1]) == (ValueError, "xxx", "PosixPath('a')")
+    assert (type(back), back.args[0][:3], back.args[1]) == (ValueError, "xxx", "1j")
     assert vars(back).keys() == {"small", "__notes__"}
 
 

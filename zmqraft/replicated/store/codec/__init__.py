@@ -1,7 +1,7 @@
 """Encodes arguments, results, exceptions and records.
 
 A value comes back equal and with the same type, or encoding refuses it. Decoding treats its input as untrusted: it
-imports nothing, and runs no constructors or validators. It does not check fields against their annotations.
+imports nothing, and runs none of the application's constructors or validators. It does not check annotations.
 
 A value may come from another version of its class. A field that it lacks gets the default that the schema has recorded.
 A field that the class lacks travels with the instance, and a `Scope` refuses a transaction that would lose one.
@@ -569,13 +569,14 @@ def _readable(decode: Callable[[bytes], Any], data: bytes) -> Any:
     try:
         return decode(data)
     except DecodeError:
-        return inspect(data)
+        return render(parse(data), show_secrets=True)
 
 
 def inspect(data: bytes) -> Any:
     """Return a JSON-serializable rendering of a value, without using its classes.
 
     An instance becomes a dict with the key ``__class__``, and a dict with compound keys a list of pairs.
+    Pydantic's secrets are masked.
 
     Raises:
         DecodeError: The data is malformed.

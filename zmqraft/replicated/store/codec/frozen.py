@@ -56,6 +56,8 @@ def read_only_class(base: type, thaw: Callable[[Any], Any], **methods: Any) -> t
     # This bypasses custom metaclasses: that of pydantic would build the whole model again.
     create: Any = ABCMeta.__new__ if isinstance(base, ABCMeta) else type.__new__
     subclass: type = create(type(base), base.__name__, (ReadOnly, base), namespace)
+    # The repr of pydantic's NameEmail lists the attributes that this names.
+    type.__setattr__(subclass, "__slots__", getattr(base, "__slots__", ()))
     return subclass
 
 

@@ -1,22 +1,26 @@
-"""How values of the standard library's types and of enums are split into parts, and joined again."""
+"""How values of enums and of the standard library's and pydantic's types are split into parts, and joined again."""
 
 from __future__ import annotations
 
+import sys
 import zoneinfo
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, Flag
-from functools import cache, reduce
+from functools import cache, partial, reduce
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Interface, IPv6Network
 from operator import or_
+from pathlib import PosixPath, PurePosixPath, PureWindowsPath
 from types import MappingProxyType
 from typing import Any, Final
 from uuid import UUID
 
 from zmqraft.errors import shown
 from zmqraft.replicated.store.codec.frozen import freeze
-from zmqraft.replicated.store.codec.layout import ENUM_PREFIX, STANDARD_PREFIX
+from zmqraft.replicated.store.codec.layout import ENUM_PREFIX, PYDANTIC_PREFIX, STANDARD_PREFIX
 
 #: The factories that a defaultdict may have. Each returns the same value at every call.
 FACTORIES: Final[dict[str, Any]] = {
@@ -31,6 +35,12 @@ FACTORIES: Final[dict[str, Any]] = {
 _DECIMAL_DIGITS_MAX: Final = 1000
 #: The number of values of an IntFlag beyond which decoding adds no more to the cache of its class.
 _CACHED_FLAGS_MAX: Final = 1024
+#: The maximum lengths of the types that are stored as text. Their parsers hold the GIL.
+_ADDRESS_LENGTH_MAX: Final = 100
+_PATH_LENGTH_MAX: Final = 4096
+_URL_LENGTH_MAX: Final = 65_536
+#: A URL with several hosts keeps a copy of its scheme for each one.
+_SCHEME_LENGTH_MAX: Final = 64
 
 
 class RefusedError(Exception):
@@ -73,11 +83,15 @@ class Kind:
         return freeze(self.join(parts)) if self.is_mutable else self.join(parts)
 
 
+def _header(cls: type) -> str:
+    return (PYDANTIC_PREFIX if cls.__module__.startswith("pydantic") else STANDARD_PREFIX) + cls.__name__
+
+
 class _Standard(Kind):
     def __init__(
         self, cls: type, types: tuple[Any, ...], split: Callable[[Any], Sequence[Any]], join: Callable[..., Any]
     ) -> None:
-        super().__init__(cls, STANDARD_PREFIX + cls.__name__, is_mutable=cls.__hash__ is None)
+        super().__init__(cls, _header(cls), is_mutable=cls.__hash__ is None)
         self._types = types
         self._split = split
         self._join = join
@@ -92,6 +106,32 @@ class _Standard(Kind):
         if len(parts) != len(self._types) or not all(map(isinstance, parts, self._types)):
             raise ValueError(f"malformed {self.cls.__name__}")
         return self._join(*parts)
+
+
+class TextKind(Kind):
+    """An immutable type that is stored as its `str`."""
+
+    def __init__(self, cls: type, length_max: int, parse: Callable[[str], Any] | None = None) -> None:
+        super().__init__(cls, _header(cls))
+        self._length_max = length_max
+        self._parse = parse or cls
+
+    def split(self, value: Any) -> Sequence[Any]:
+        if len(text := str(value)) > self._length_max:
+            reason = f"this {self.cls.__name__} has more than {self._length_max} characters; use a string"
+            raise RefusedError(ValueError, value, reason)
+        with suppress(TypeError, ValueError):
+            if str(parsed := self._parse(text)) == text and parsed == value:
+                return (text,)
+        raise RefusedError(ValueError, value, f"this {self.cls.__name__} would not come back the same; use a string")
+
+    def join(self, parts: list[Any]) -> Any:
+        if len(parts) != 1 or type(text := parts[0]) is not str or len(text) > self._length_max:
+            raise ValueError(f"malformed {self.cls.__name__}")
+        # Another version of Python or pydantic may have spelled it differently, but it must be storable again.
+        if str(value := self._parse(text)) != text:
+            self.split(value)
+        return value
 
 
 class EnumKind(Kind):
@@ -241,4 +281,45 @@ STANDARD_KINDS: Final = (
     _Standard(timedelta, (int, int, int), lambda value: (value.days, value.seconds, value.microseconds), timedelta),
     _clock(datetime),
     _clock(time),
+    *(TextKind(cls, _ADDRESS_LENGTH_MAX) for cls in (IPv4Address, IPv4Interface, IPv4Network)),
+    *(TextKind(cls, _ADDRESS_LENGTH_MAX) for cls in (IPv6Address, IPv6Interface, IPv6Network)),
+    *(TextKind(cls, _PATH_LENGTH_MAX) for cls in (PosixPath, PurePosixPath, PureWindowsPath)),
 )
+
+
+def _parse_url(cls: type, core_class: Any, text: str) -> Any:
+    # A parsed URL is ASCII. Converting another host name to Punycode takes quadratic time.
+    if not text.isascii() or text.find(":") > _SCHEME_LENGTH_MAX:
+        raise ValueError(f"malformed {cls.__name__}")
+    if str(url := core_class(text)) != text:
+        with suppress(TypeError):  # before pydantic 2.12
+            url = core_class(text, preserve_empty_path=True)
+    if cls is core_class:
+        return url
+    # The constructor would apply the constraints and the default port of the class, which a field can override.
+    value: Any = object.__new__(cls)
+    value._url = url
+    return value
+
+
+@cache
+def pydantic_kinds(pydantic: Any) -> tuple[Kind, ...]:
+    """Return the kinds for the URLs, secrets and sizes of the ``pydantic`` module."""
+    exported = [getattr(pydantic, name) for name in pydantic.__all__ if name.endswith(("Url", "Dsn"))]
+    core = sys.modules["pydantic_core"]
+    # Before pydantic 2.10, the exported names are only annotations of the two core classes.
+    urls = dict.fromkeys(cls for cls in (core.Url, core.MultiHostUrl, *exported) if isinstance(cls, type))
+    parsers = {cls: partial(_parse_url, cls, core.MultiHostUrl if hasattr(cls, "hosts") else core.Url) for cls in urls}
+    return (
+        *(TextKind(cls, _URL_LENGTH_MAX, parse) for cls, parse in parsers.items()),
+        _Standard(pydantic.SecretStr, (str,), partial(_split_secret, str), pydantic.SecretStr),
+        _Standard(pydantic.SecretBytes, (bytes,), partial(_split_secret, bytes), pydantic.SecretBytes),
+        _Standard(pydantic.ByteSize, (int,), lambda value: (int(value),), pydantic.ByteSize),
+    )
+
+
+def _split_secret(cls: type, value: Any) -> Sequence[Any]:
+    if not isinstance(secret := value.get_secret_value(), cls):
+        reason = f"a {type(value).__name__} must contain {cls.__name__}, not {type(secret).__name__}"
+        raise RefusedError(TypeError, value, reason)
+    return (secret,)

@@ -42,6 +42,7 @@ KEYS_MAX: Final = 100_000
 INT_SIZE_MAX: Final = 128
 
 STANDARD_PREFIX: Final = ":"
+PYDANTIC_PREFIX: Final = ":pydantic."
 ENUM_PREFIX: Final = "="
 SEPARATOR: Final = "\n"
 #: The pseudo-field that holds what a pydantic model has besides its fields.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import sys
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
@@ -16,8 +17,8 @@ from typing import Any, Final
 from zmqraft.errors import shown
 from zmqraft.replicated.store.codec.discovery import name_clash, stored_name
 from zmqraft.replicated.store.codec.frozen import ReadOnly, freeze
-from zmqraft.replicated.store.codec.kinds import STANDARD_KINDS, EnumKind, Kind, RefusedError
-from zmqraft.replicated.store.codec.layout import DEPTH_MAX, ENUM_PREFIX, SEPARATOR
+from zmqraft.replicated.store.codec.kinds import STANDARD_KINDS, EnumKind, Kind, RefusedError, TextKind, pydantic_kinds
+from zmqraft.replicated.store.codec.layout import DEPTH_MAX, ENUM_PREFIX, PYDANTIC_PREFIX, SEPARATOR
 from zmqraft.replicated.store.codec.shapes import UNSET, ModelShape, Shape, shape_of
 
 #: The maximum number of keys with the same hash in one dict or set. Inserting them takes quadratic time.
@@ -26,6 +27,7 @@ COLLISIONS_MAX: Final = 64
 _COMPARISONS_MAX: Final = 1_000_000
 _SLOW_WEIGHT: Final = 100
 _BUILT_IN: Final = (int, float, str, bytes, list, tuple, set, frozenset, dict)
+_IMPORT_PYDANTIC: Final = "import pydantic 2.10 or later before you create the first peer or client"
 _ADD_TYPE: Final = "name it in an annotation of a command, or pass it as in Peer(..., types=[{}])"
 
 
@@ -84,6 +86,9 @@ class Registry:
             elif shape := shape_of(cls, name):
                 self.shapes[name] = shape
         kinds = (*STANDARD_KINDS, *self.shapes.values(), *self.enums.values())
+        if (pydantic := sys.modules.get("pydantic")) is not None and not pydantic.VERSION.startswith("1."):
+            email = Shape(pydantic.NameEmail, "pydantic.NameEmail", {"name": None, "email": None}, is_mutable=True)
+            kinds += (*pydantic_kinds(pydantic), email)
         self.by_class: dict[type, Kind] = {kind.cls: kind for kind in kinds}
         self.by_header: dict[str, Kind] = {kind.header: kind for kind in kinds}
 
@@ -91,6 +96,8 @@ class Registry:
         """Return the shape and the field names for a header that is not in `by_header`, or raise ValueError."""
         name, *names = header.split(SEPARATOR, count + 1)
         if name not in self.shapes:
+            if name.startswith((PYDANTIC_PREFIX, "pydantic.")):
+                raise ValueError(f"the class {shown(name.lstrip(':'))} is unknown here; {_IMPORT_PYDANTIC}")
             name = name.removeprefix(ENUM_PREFIX)
             if len(self._classes.get(name, ())) > 1:
                 raise ValueError(name_clash(name, self._classes[name]))
@@ -114,10 +121,12 @@ class Registry:
             name = stored_name(cls)
             others = self._classes.get(name)
             remedy = name_clash(name, dict.fromkeys([*others, cls])) if others else _ADD_TYPE.format(cls.__qualname__)
+        elif cls.__module__.startswith("pydantic.") and f"{PYDANTIC_PREFIX}Url" not in self.by_header:
+            remedy = _IMPORT_PYDANTIC
         elif base := next((base for base in cls.__mro__ if base in _BUILT_IN or base in self.by_class), None):
             remedy = f"it would come back as a plain {base.__name__}, so convert it to one"
         else:
-            remedy = "use built-in types, a dataclass, NamedTuple, enum, attrs class or pydantic model"
+            remedy = "convert it to a supported type, such as a str, a dict or a dataclass"
         raise RefusedError(TypeError, value, f"a value of type {cls.__name__} cannot be stored: {remedy}")
 
     def pause(self) -> None:
@@ -149,7 +158,7 @@ class Registry:
             # These keys get compared. That takes quadratic time for sets with collisions of their own.
             # A key can also contain a mutable set or dict, in an attribute that its hash ignores.
             inside = [value for _, value in self.walk(group)]
-            comparisons += (len(group) - 1) * sum(_SLOW_WEIGHT if _is_slow_to_compare(each) else 1 for each in inside)
+            comparisons += (len(group) - 1) * sum(map(self._comparison_weight, inside))
             if comparisons > _COMPARISONS_MAX or any(
                 isinstance(each, frozenset | set | dict) and _have_equal_hashes(each) for each in inside
             ):
@@ -157,9 +166,14 @@ class Registry:
             if len(set(group)) < len(group):
                 raise RefusedError(ValueError, keys, "two keys of a dict or set are equal")
 
+    def _comparison_weight(self, value: Any) -> int:
+        if isinstance(self.by_class.get(type(value)), TextKind):
+            return _SLOW_WEIGHT + len(str(value))
+        return _SLOW_WEIGHT if _is_slow_to_compare(value) else 1
+
     def explain(self, error: RefusedError, root: Any) -> Exception:
         """Return the exception for the user, with the path of the refused value in ``root``."""
-        places = (_format_path(path) for path, value in self.walk(root) if value is error.value)
+        places = (_format_path(root, path) for path, value in self.walk(root) if value is error.value)
         where = " and ".join(filter(None, islice(places, 2 if error.error_class is ValueError else 1)))
         return error.error_class(f"{where}: {error}" if where else str(error))
 
@@ -192,11 +206,11 @@ class Registry:
 
 
 def _is_slow_to_compare(value: Any) -> bool:
-    """A Decimal converts the other number first, and times in different zones are converted to UTC."""
+    """A Decimal converts the other number, times in different zones are converted, and secrets compare in Python."""
     if type(value) in (datetime, time):
         # A named zone without an offset is equal to UTC, but as slow as any other.
         return value.tzinfo is not None and value.tzinfo is not UTC
-    return type(value) is Decimal
+    return type(value) is Decimal or type(value).__module__ == "pydantic.types"
 
 
 def _have_equal_hashes(keys: Collection[Any]) -> bool:
@@ -204,10 +218,12 @@ def _have_equal_hashes(keys: Collection[Any]) -> bool:
     return any(map(eq, hashes, hashes[1:]))
 
 
-def _format_path(path: Any) -> str:
+def _format_path(root: Any, path: Any) -> str:
     steps = []
     while path is not None:
         path, form, key = path
         steps.append(f".{key}" if form == "." else f"{form[0]}{shown(key)}{form[1]}")
     text = "".join(reversed(steps))
+    if text.startswith("."):
+        text = type(root).__name__ + text
     return text if len(text) <= 200 else f"{text[:200]}..."
