@@ -11,7 +11,12 @@ from multiprocessing.connection import Connection
 from statistics import median
 
 from zmqraft import Replicated, Table, command
-from zmqraft.testing.replicas import SimulatedPeer
+from zmqraft.replicated import ObjectLimits
+from zmqraft.replicated.hosting import catalog_of
+from zmqraft.replicated.node.inline import InlineLeader
+from zmqraft.replicated.node.messages import decode_result
+from zmqraft.replicated.store.objects import BoundCommand
+from zmqraft.replicated.store.records import Store
 
 DICT_SIZE = 1000
 TABLE_SIZE = 100_000
@@ -50,17 +55,30 @@ class BoxOffice(Replicated):
 
 def dict_command_ms(_: Connection) -> float:
     """Add one item each to a plain dict of dataclasses and to one of numbers."""
-    peer = SimulatedPeer(office := BoxOffice(dict))
-    peer.apply(office.hold, 0, DICT_SIZE)
-    return _cpu_ms(lambda number: peer.apply(office.hold, DICT_SIZE + number, 1), 25)
+    apply = _runner(office := BoxOffice(dict))
+    apply(office.hold, 0, DICT_SIZE)
+    return _cpu_ms(lambda number: apply(office.hold, DICT_SIZE + number, 1), 25)
 
 
 def table_scan_ms(_: Connection) -> float:
     """Read every item of a table in a command. They are mutable, so the transaction must check each for changes."""
-    peer = SimulatedPeer(office := BoxOffice(Table))
+    apply = _runner(office := BoxOffice(Table))
     for first in range(0, TABLE_SIZE, _FILL_COUNT):
-        peer.apply(office.hold, first, _FILL_COUNT)
-    return _cpu_ms(lambda _: peer.apply(office.count, "u7"), 3)
+        apply(office.hold, first, _FILL_COUNT)
+    return _cpu_ms(lambda _: apply(office.count, "u7"), 3)
+
+
+def _runner(office: BoxOffice) -> Callable[..., object]:
+    """Return a function that runs a command as a transaction, in the calling thread."""
+    catalog = catalog_of(office)
+    leader = InlineLeader("bench", catalog, ObjectLimits(), Store({}), time.time_ns() // 1000)
+    codec = catalog.definitions["BoxOffice"].codec
+
+    def apply(command: BoundCommand[..., object], *args: object) -> object:
+        arguments = codec.encode(command.method.bind(args, {}))
+        return decode_result(codec, leader.call((f"BoxOffice.{command.method.name}", None, arguments, b"")))
+
+    return apply
 
 
 def _cpu_ms(call: Callable[[int], object], count: int) -> float:

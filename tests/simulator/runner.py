@@ -27,6 +27,8 @@ current_worker: Final[ContextVar[SimulatedWorker]] = ContextVar("zmqraft.simulat
 class Process:
     """A process on the machine of the peer ``host``, whose clocks and partitions it shares. Implements `Platform`."""
 
+    is_time_frozen = False
+
     def __init__(self, cluster: SimulatedCluster, host: SimulatedPeer, name: str, random: Random) -> None:
         self.cluster = cluster
         self.host = host

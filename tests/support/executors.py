@@ -11,13 +11,13 @@ from zmqraft.replicated.calls import Callee, hash_key
 from zmqraft.replicated.hosting import catalog_of
 from zmqraft.replicated.node import manifests
 from zmqraft.replicated.node.executor import Proposal
+from zmqraft.replicated.node.inline import InlineLeader
 from zmqraft.replicated.node.messages import Announce, Invocation, decode_result
 from zmqraft.replicated.store import entries
 from zmqraft.replicated.store.catalog import Objects
 from zmqraft.replicated.store.objects import BoundCommand
 from zmqraft.replicated.store.records import SnapshotLoader, Store
 from zmqraft.replicated.store.view import View
-from zmqraft.testing.replicas import InlineLeader
 
 START_US = 1_800_000_000_000_000
 NO_DATA = Store({})

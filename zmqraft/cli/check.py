@@ -20,12 +20,12 @@ from zmqraft.errors import CommandError
 from zmqraft.replicated import ObjectLimits, Replicated
 from zmqraft.replicated.hosting import catalog_of
 from zmqraft.replicated.node import compatibility
+from zmqraft.replicated.node.inline import InlineLeader
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import Store
 from zmqraft.replicated.store.schema import Age, age_of, read_schema
 from zmqraft.replicated.store.timers import TIMERS, read_timer
 from zmqraft.server.runtime.offline import load_class
-from zmqraft.testing.replicas import InlineLeader
 
 _ERROR_COUNT_MAX: Final = 10
 

@@ -26,6 +26,7 @@ from zmqraft.replicated.calls import (
     value_types,
 )
 from zmqraft.replicated.direct import CallThread
+from zmqraft.replicated.local import local_config
 from zmqraft.replicated.locks import Locking
 from zmqraft.replicated.node.call_queue import COMMAND, QUERY, Kind
 from zmqraft.replicated.node.messages import RESET_TIME, RETURNED, decode_refusal
@@ -157,6 +158,23 @@ class ClientBase(CallerBase):
             ConfigurationError: A variable is missing or invalid, or conflicts with ``ZMQRAFT_CONFIG``.
         """
         return cls(**client_arguments(env_for_clients()), types=types, timeout=timeout)
+
+    @classmethod
+    def local(cls, data_dir: str | Path, *, types: Iterable[type] = (), timeout: float | None = TIMEOUT) -> Self:
+        """Create a client of a `Peer.local` on this machine. Its calls need that peer to be running.
+
+        Args:
+            data_dir: The directory that was passed to `Peer.local`.
+            types: As for the constructor.
+            timeout: As for the constructor.
+
+        Returns:
+            A client that connects in the background.
+
+        Raises:
+            ConfigurationError: `Peer.local` has never used the directory, or would refuse it or the environment.
+        """
+        return cls.from_config(local_config(data_dir, create=False), types=types, timeout=timeout)
 
     def options(
         self, *, object: str | None = None, timeout: float | None = None, idempotency_key: str | None = None

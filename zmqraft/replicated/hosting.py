@@ -11,6 +11,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, cast
 
+from zmqraft._logging import get_logger
 from zmqraft.client.arguments import ClientOptions
 from zmqraft.client.io.io_thread import IoThread
 from zmqraft.constants import PEER_STATUS
@@ -37,6 +38,8 @@ from zmqraft.server.runtime.builder import build_peer, open_log
 from zmqraft.server.runtime.local_updates import PrivateContext
 from zmqraft.server.runtime.peer import ZmqRaft
 
+logger = get_logger(__name__)
+
 #: The longest time for which one thread may hold the GIL while the peer's thread waits, in seconds.
 _SWITCH_INTERVAL: Final = 0.001
 #: The size of a member's log files, in bytes. An entry holds many calls, so by count alone a file would grow to 1 GiB.
@@ -52,6 +55,7 @@ class RealPlatform:
     now = staticmethod(time.monotonic)
     wall_seconds = staticmethod(time.time)
     start_worker = ThreadWorker
+    is_time_frozen = False
 
     def __init__(self, options: ClientOptions) -> None:
         self._options = options
@@ -151,11 +155,16 @@ def member_node(settings: Settings, catalog: Catalog, limits: ObjectLimits | Non
         # Of several workers, the one that holds the data directory also holds the monitor's port.
         owning = candidate.owning(monitor())
         try:
-            return build_peer(settings, state_machine=lambda _: member, log=log, stopped=stopped, while_locked=owning)
+            peer = build_peer(settings, state_machine=lambda _: member, log=log, stopped=stopped, while_locked=owning)
         except ConfigurationError as error:
             if isinstance(error.__cause__, BlockingIOError):
                 candidate.check_owner()
             raise
+        if settings.local:
+            logger.warning(
+                "%s: for development only: the data in %s is not replicated", settings.id, settings.data.path
+            )
+        return peer
 
     candidate = Candidate(settings.id, settings.data.directory, catalog)
     monitor()  # Report a missing package now, and in every worker.

@@ -8,7 +8,7 @@ import os
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Iterator, Mapping
 from inspect import iscoroutinefunction
 from pathlib import Path
-from typing import Any, ClassVar, Literal, ParamSpec, Self, TypeVar, cast, overload
+from typing import Any, ClassVar, Literal, NoReturn, ParamSpec, Self, TypeVar, cast, overload
 
 from zmqraft.client.arguments import ClientOptions, parse_urls
 from zmqraft.client.io.io_thread import wait_result
@@ -25,6 +25,7 @@ from zmqraft.replicated.calls import (
 )
 from zmqraft.replicated.direct import CallThread
 from zmqraft.replicated.hosting import NodeSource, RealPlatform, catalog_of, member_node
+from zmqraft.replicated.local import local_config
 from zmqraft.replicated.locks import Locking
 from zmqraft.replicated.node.call_queue import COMMAND, QUERY
 from zmqraft.replicated.node.messages import DROP, RETURNED, decode_refusal
@@ -164,6 +165,31 @@ class PeerBase(CallerBase):
             ConfigurationError: A variable is missing or invalid, or conflicts with ``ZMQRAFT_CONFIG``.
         """
         return cls._from_settings(settings_from_env(), catalog_of(objects, types), wait, timeout)
+
+    @classmethod
+    def local(
+        cls, objects: Objects, data_dir: str | Path, *, types: Iterable[type] = (), timeout: float | None = TIMEOUT
+    ) -> Self:
+        """Create a cluster of one for development: ``Peer.local(office, "data")``. Nothing is replicated.
+
+        The peer listens on a free loopback port, with a generated secret. Both are kept in the configuration file
+        ``zmqraft.json`` in ``data_dir``. All processes with the same directory share the state.
+
+        Args:
+            objects: The objects to replicate, as for the constructor.
+            data_dir: The directory for that file and the data. It is created if necessary.
+            types: As for the constructor.
+            timeout: As for the constructor.
+
+        Returns:
+            A peer that has not been started.
+
+        Raises:
+            ConfigurationError: The directory is unusable or holds the data of a real cluster, or ``ZMQRAFT_ID``,
+                ``ZMQRAFT_PEERS`` or ``ZMQRAFT_CONFIG`` configures one.
+        """
+        catalog = catalog_of(objects, types)
+        return cls._from_settings(load_settings(local_config(data_dir, create=True)), catalog, True, timeout)
 
     @classmethod
     def _from_settings(cls, settings: Settings, catalog: Catalog, wait: bool, timeout: float | None) -> Self:
@@ -370,6 +396,11 @@ class ObserverBase(PeerBase):
     ) -> Self:
         """Create an observer from the variables of `zmqraft.Client.from_env`, and the arguments of the constructor."""
         return cls(**client_arguments(env_for_clients()), objects=objects, types=types, wait=wait, timeout=timeout)
+
+    @classmethod
+    def local(cls, *_: object, **__: object) -> NoReturn:
+        """Raise TypeError, because an observer stores no data. Use `Peer.local` in every process."""
+        raise TypeError("an Observer cannot be local; use Peer.local() with the same directory in every process")
 
 
 class Peer(PeerBase, Locking):

@@ -37,8 +37,6 @@ class ReplicaChannel(Channel):
         super().__init__(node.new_session())
         self.node = node
         self.random = node.platform.random
-        self.view = View(node.catalog, self._stepwise_store if is_stepwise else self._store, node.platform.wall_seconds)
-        self.view.is_starting = True
         self.events = Emitter()
         #: Called in the driver's thread after the objects have changed, or the node has stopped.
         self.watchers: dict[Callable[[], None], None] = {}
@@ -56,7 +54,15 @@ class ReplicaChannel(Channel):
         self.session.applied = self.advance
         # Code that does not fit the data must not write.
         self.session.held_by = self._problem
-        self.view.adopt(node.catalog)
+        self.adopt_objects()
+
+    def adopt_objects(self) -> None:
+        """Let the objects in the node's catalog show its state."""
+        node, latest = self.node, self._stepwise_store if self._is_stepwise else self._store
+        self.view = view = View(node.catalog, latest, node.platform.wall_seconds)
+        view.is_starting = not self._reader_id
+        view.is_in_use = lambda: node.phase is _RUNNING and self.view is view
+        view.adopt(node.catalog)
 
     def open(self, driver: SessionDriver) -> None:
         """Begin to use a driver for the session. Call this between `Node.claim_start` and `Node.start`."""

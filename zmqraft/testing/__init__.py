@@ -1,4 +1,4 @@
-"""Tests for custom storage backends. The test peer for objects is in `zmqraft.testing.replicas`.
+"""Peers for testing applications, and contracts for testing custom storage backends.
 
 A contract is a test suite for one of the base classes in `zmqraft.api`. Subclass it, and implement its abstract
 method::
@@ -15,5 +15,6 @@ from __future__ import annotations
 from zmqraft.testing.contracts.log import LogContract
 from zmqraft.testing.contracts.persistence import PersistenceContract
 from zmqraft.testing.contracts.snapshot import SnapshotContract
+from zmqraft.testing.peers import AsyncMemoryPeer, MemoryPeer
 
-__all__ = ["LogContract", "PersistenceContract", "SnapshotContract"]
+__all__ = ["AsyncMemoryPeer", "LogContract", "MemoryPeer", "PersistenceContract", "SnapshotContract"]

@@ -29,11 +29,11 @@ from zmqraft.replicated import ObjectLimits
 from zmqraft.replicated.calls import Callee, hash_key
 from zmqraft.replicated.hosting import catalog_of
 from zmqraft.replicated.node import compatibility
+from zmqraft.replicated.node.inline import InlineLeader
 from zmqraft.replicated.node.invoker import Series
 from zmqraft.replicated.node.messages import decode_result
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.view import QueryView, View
-from zmqraft.testing.replicas import InlineLeader
 
 CASE_COUNT = int(os.environ.get("ZMQRAFT_VERSION_CASES", "75"))
 #: Creating classes is slow, so this many consecutive cases share their versions.

@@ -23,6 +23,7 @@ from zmqraft.replicated.keeper import LeaseKeeper, Terms, acquire, locks_codec
 from zmqraft.replicated.node import executor
 from zmqraft.replicated.node.call_queue import Call, Kind
 from zmqraft.replicated.node.executor import Proposal
+from zmqraft.replicated.node.inline import InlineLeader
 from zmqraft.replicated.node.member import Route
 from zmqraft.replicated.node.messages import (
     CALLS_MAX,
@@ -40,7 +41,6 @@ from zmqraft.replicated.node.requests import CallSession
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.locks import LOCKS, Locks
 from zmqraft.replicated.store.records import Store
-from zmqraft.testing.replicas import InlineLeader
 
 TTL = 4.0
 STEP = 0.05

@@ -48,10 +48,12 @@ _CONFIRMATION_TOLERANCE: Final = 60.0
 class LeaderClock:
     """The clocks of one term. Times are in seconds, and ``now`` is monotonic.
 
-    One thread may call `read` and `set_back`, and another one the other methods.
+    One thread may call `read` and `set_back`, and another one the other methods. If ``is_frozen``, the cluster time
+    follows the wall clock exactly, because a test controls that.
     """
 
-    def __init__(self, store: Store, now: float) -> None:
+    def __init__(self, store: Store, now: float, *, is_frozen: bool = False) -> None:
+        self._is_frozen = is_frozen
         #: The uptime of the last committed entry. The owner must keep it current.
         self.committed_uptime_us = store.uptime_us
         #: The leap that the cluster time has not made yet, or 0.
@@ -97,8 +99,8 @@ class LeaderClock:
         return {*self.awaited(members, now)} - silent
 
     def estimate(self, now: float) -> float | None:
-        """Return the approximate cluster time in seconds, or None while it is unknown."""
-        return self._time_us / 1e6 + now - self._read_at if self._is_set else None
+        """Return the approximate cluster time in seconds, or None while it is unknown or frozen."""
+        return self._time_us / 1e6 + now - self._read_at if self._is_set and not self._is_frozen else None
 
     def resume(self, store: Store) -> None:
         """Undo a `set_back` that is not part of ``store``, because the log has refused it."""
@@ -131,7 +133,9 @@ class LeaderClock:
         time_us = self._time_us + elapsed_us
         previous_leap_us, self.pending_leap_us = self.pending_leap_us, 0
         seen_us, self._leap_seen_us = self._leap_seen_us, 0
-        if majority == 1 and self._time_us and wall_us - time_us > _LEAP_MIN * 1e6:
+        if self._is_frozen:
+            time_us = wall_us
+        elif majority == 1 and self._time_us and wall_us - time_us > _LEAP_MIN * 1e6:
             if not previous_leap_us:
                 self._leap_at = now + LEAP_DELAY - (max(wall_us - seen_us, 0) / 1e6 if seen_us else 0)
             if now < self._leap_at:

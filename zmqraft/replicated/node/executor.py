@@ -111,6 +111,7 @@ class Services:
     entry_size_max: int
     #: Raises SchemaError if the code must not start on a state.
     verify: Callable[[Store], None] = lambda _: None
+    is_time_frozen: bool = False
 
 
 @dataclass(slots=True, eq=False)
@@ -236,6 +237,15 @@ class Executor:
     def has_backlog(self) -> bool:
         """Whether the last round has left due timers or expired leases."""
         return self._due_time_us <= self._time_us or self._due_uptime_us <= self._uptime_us
+
+    @property
+    def idle_until_us(self) -> float:
+        """The cluster time until which no timer, migration or requested sweep is due. Any thread may read it."""
+        return -math.inf if self._migrations or -math.inf in (self._due_at, self._sweep_at) else self._due_time_us
+
+    def request_sweep(self) -> None:
+        """Expire sessions and idempotency keys in the next round, after a test has advanced the cluster time."""
+        self._sweep_at = self._due_at = -math.inf
 
     def steps(self) -> Steps[None]:
         """Run forever. Raises SchemaError before code that does not fit the data has written anything."""

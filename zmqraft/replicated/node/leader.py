@@ -141,7 +141,7 @@ class Leader:
         self._engine = peer.engine
         self._start_worker = start_worker
         self._state = state
-        self._clock = LeaderClock(state.store, services.now())
+        self._clock = LeaderClock(state.store, services.now(), is_frozen=services.is_time_frozen)
         self._members = tuple(peer.engine.raft.configuration.urls)
         self._writes, self._reads = _Pending(), _Pending()
         self._is_closed = False
@@ -177,6 +177,11 @@ class Leader:
             self._engine.log, state, self._budget, services.now, peer.call_soon, self._respond, start_worker
         )
         self._start_executor()
+
+    @property
+    def executor(self) -> Executor | None:
+        """The executor, unless it is being restarted."""
+        return None if (running := self._executor) is None else running[0]
 
     @property
     def failures(self) -> dict[str, str]:

@@ -7,6 +7,7 @@ import math
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from functools import partial
 from random import Random
 from typing import Any, Final, NamedTuple, Protocol
@@ -17,7 +18,7 @@ from zmqraft.errors import ConfigurationError, CorruptionError, ReplicaFailedErr
 from zmqraft.protocol import EntryBatch, EntryType
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated.node import compatibility, manifests, migration, sessions
-from zmqraft.replicated.node.executor import Request, Services
+from zmqraft.replicated.node.executor import Executor, Request, Services
 from zmqraft.replicated.node.history import History
 from zmqraft.replicated.node.invoker import Invoker
 from zmqraft.replicated.node.leader import POLL_TIMEOUT, Leader
@@ -78,9 +79,14 @@ class Route(NamedTuple):
 
 
 class Threads(Protocol):
-    """The sources of concurrency and randomness, which the simulator replaces."""
+    """The sources of concurrency, randomness and cluster time, which the simulator and test peers replace."""
 
     random: Random
+    #: Whether the cluster time is exactly `wall_seconds`, because a test controls it.
+    is_time_frozen: bool
+
+    def wall_seconds(self) -> float:
+        """Return the Unix time."""
 
     def start_worker(self, name: str, steps: Steps[None], on_error: Callable[[BaseException], None]) -> Worker:
         """Start a `Worker`."""
@@ -140,6 +146,23 @@ class Member(HostedMachine):
     def abandoned_threads(self) -> int:
         """The number of threads that still run an aborted command or query."""
         return sum(worker.abandoned_count for worker in self._workers)
+
+    @property
+    def executor(self) -> Executor | None:
+        """The running executor, if this peer leads."""
+        return None if (leader := self._leader) is None else leader.executor
+
+    def replace_code(self, catalog: Catalog) -> None:
+        """Let a test peer lead a new term with other code. To its callers, that is a failover. Thread-safe."""
+
+        def switch() -> None:
+            self._catalog, self.manifest = catalog, manifests.encode(catalog)
+            self._services = replace(self._services, catalog=catalog, manifest=self.manifest)
+            raft, now, reason = self._peer.engine.raft, self._peer.now(), "the code was replaced"
+            raft.step_down(now, reason)
+            raft.become_candidate(now, reason)
+
+        self._peer.call_soon(switch)
 
     def submit(self, operation: Operation, reply: Callable[[bytes], None]) -> None:
         """Handle a request from this process. Thread-safe."""
@@ -243,11 +266,12 @@ class Member(HostedMachine):
             self._invoker,
             random,
             peer.now,
-            peer.wall_seconds,
+            self._threads.wall_seconds,
             settings.max_log_entry_data_size,
             self._verify,
+            self._threads.is_time_frozen,
         )
-        self._may_create_cluster = peer.engine.log.last_index == 0
+        self._may_create_cluster = peer.engine.log.last_index == 0 and not settings.local
         self.peer = self._peer = peer
         self._update_route()
 

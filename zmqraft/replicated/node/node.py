@@ -100,9 +100,6 @@ class Platform(Threads, Protocol):
     def now(self) -> float:
         """Return the monotonic time."""
 
-    def wall_seconds(self) -> float:
-        """Return the Unix time."""
-
     def start_driver(self, session: CallSession) -> SessionDriver:
         """Run a session in a new thread."""
 

@@ -411,9 +411,13 @@ class _Detached:
     __contains__ = __len__ = __getattr__
 
 
-def detach(collection: Table[Any, Any] | Queue[Any], path: str) -> None:
-    """Let every use of a collection that ``__init__`` has created raise RuntimeError."""
+def detach(collection: Table[Any, Any] | Queue[Any], path: str) -> Table[Any, Any] | Queue[Any]:
+    """Let every use of a collection that ``__init__`` has created raise RuntimeError. Return one with its items."""
+    successor = attach(type(collection), collection._items)
+    if isinstance(collection, Queue) and isinstance(successor, Queue):
+        successor._first = collection._first
     collection._items = _Detached(path)  # type: ignore[assignment]
+    return successor
 
 
 def attach(cls: type[Table[Any, Any] | Queue[Any]], items: Items) -> Table[Any, Any] | Queue[Any]:

@@ -14,7 +14,7 @@ from zmqraft.replicated.store.codec import Scope, Versioning
 from zmqraft.replicated.store.collections import Queue, Table, as_result, attach, detach, items_of
 from zmqraft.replicated.store.kernel import Items, read_record
 from zmqraft.replicated.store.objects import Replicated, attributes_of, bind, running
-from zmqraft.replicated.store.records import EMPTY, MARKERS, NESTED, Space, Store
+from zmqraft.replicated.store.records import EMPTY, MARKERS, NESTED, Space, Store, within
 from zmqraft.replicated.store.schema import SCHEMAS, Definition, stored_version
 from zmqraft.replicated.store.transaction import COLLECTIONS, Transaction, decode_at, is_convertible, label_of
 
@@ -121,6 +121,10 @@ class View:
     def __init__(self, catalog: Catalog, latest: Callable[[], Store], wall_seconds: Callable[[], float]) -> None:
         #: Whether ``latest`` may still wait for the cluster, or raise.
         self.is_starting = False
+        #: Returns whether a running peer depends on the adopted instances.
+        self.is_in_use: Callable[[], bool] = lambda: True
+        # By path: the attributes that each instance had before `adopt`.
+        self._originals: dict[str, dict[str, Any]] = {}
         self._latest = latest
         self._definitions = catalog.definitions
         self._wall_seconds = wall_seconds
@@ -131,11 +135,17 @@ class View:
         """Turn the application's own instances into views."""
         for path, instance in catalog.instances.items():
             self._instances[path] = bind(instance, self, path)
+            original = self._originals[path] = attributes_of(instance).copy()
             for name, value in attributes_of(instance).items():
                 if isinstance(value, (Table, Queue)):
                     # The application may have kept a reference, which would show the initial items forever.
-                    detach(value, f"{path}.{name}")
+                    original[name] = detach(value, f"{path}.{name}")
             attributes_of(instance).clear()
+
+    def release(self, root: str) -> None:
+        """Undo `adopt` for an object and its nested objects, so that a test peer can use them again."""
+        for path in [path for path in self._originals if within(path, root)]:
+            attributes_of(bind(self._instances.pop(path), None, "")).update(self._originals.pop(path))
 
     def instance(self, path: str) -> Replicated:
         """Return the read-only instance of an object."""

@@ -364,6 +364,8 @@ class Settings(Section):
         data: The storage locations and the compaction policy.
         secret: The cluster secret, which every message must include.
         keys: This peer's key file. Without it, connections are not encrypted. A zmqraft extension.
+        local: Marks the cluster of one that `zmqraft.Peer.local` creates, whose address may change between starts. A
+            zmqraft extension.
         label: A human-readable name.
         router_bind: The URL to bind, ``router.bind`` in files. Required unless this peer is in ``peers`` or ``spares``.
         broadcast: The publisher settings.
@@ -404,6 +406,7 @@ class Settings(Section):
     data: DataSettings = field(metadata={"section": DataSettings})
     secret: bytes = field(default=b"", repr=False, metadata={"check": _bytes, "read": _read_secret})
     keys: Keys | None = field(default=None, metadata={"check": _read_keys, "optional": True})
+    local: bool = setting(False, flag)
     label: str | None = setting(None, text)
     router_bind: str | None = field(default=None, metadata={"internal": True})
     broadcast: BroadcastSettings = field(default_factory=BroadcastSettings)
@@ -466,6 +469,8 @@ class Settings(Section):
         self._set("spares", tuple(self.spares))
         if not self.peers:
             raise self.error("peers", "must list at least one peer")
+        if self.local and [peer.id for peer in self.known_peers] != [self.id]:
+            raise self.error("local", "requires that this peer is the only one; for a real cluster, run zmqraft init")
         ids: set[str] = set()
         urls: dict[str, str] = {}
         for item, peer in self._addresses():

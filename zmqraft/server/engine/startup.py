@@ -93,6 +93,11 @@ def recover_configurations(settings: Settings, log: LogBase, persistence: Persis
             except RemoteProtocolError as error:
                 raise CorruptionError(f"the log contains an invalid configuration: {error}") from error
     context = log.snapshot.context
+    if settings.local:
+        # The stored address may be outdated, and no other member needs to agree on the new one.
+        own = ClusterConfiguration.from_value(settings.peer_urls)
+        changes = [(index, own if each.urls.keys() == own.urls.keys() else each) for index, each in configurations]
+        return ConfigurationHistory(own, context.peers_index, changes)
     if context.peers is not None:
         return ConfigurationHistory(ClusterConfiguration.from_value(context.peers), context.peers_index, configurations)
     base = ClusterConfiguration.from_value(persistence.peers or settings.peer_urls)

@@ -167,6 +167,13 @@ def _check_cluster(settings: Settings, state: PersistenceBase) -> Settings:
         return settings
     stored = ClusterConfiguration.from_value(state.peers).urls
     path = settings.data.raft_path
+    if settings.local:
+        if [*stored] != [settings.id]:
+            raise ConfigurationError(
+                f"{path} belongs to a cluster of {', '.join(sorted(stored))}, but a local peer must be the only "
+                "member; use a configuration file that lists them all"
+            )
+        return settings
     # Skip this check if the state file records its owner, because all configured peers may have been replaced since.
     if not state.is_identified and not set(stored) & {settings.id, *(peer.id for peer in settings.peers)}:
         raise ConfigurationError(

@@ -1,0 +1,90 @@
+"""`Peer.local` and `Client.local`."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import socket
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+import zmqraft.asyncio
+from support.command import WAIT_TIMEOUT_S, free_url
+from support.process import run_process
+from zmqraft import Client, KeyValue, Observer, Peer
+from zmqraft.errors import ConfigurationError
+from zmqraft.protocol.url import host_and_port
+from zmqraft.server.config.loading import load_settings
+
+
+def url_of(directory: Path) -> str:
+    return load_settings(directory / "zmqraft.json").url
+
+
+def test_workers_and_scripts_share_the_state(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    async def worker() -> None:
+        async with zmqraft.asyncio.Peer.local(kv := KeyValue(), tmp_path) as peer:
+            await peer.apply(kv.put, "worker", 1)
+
+    with Peer.local(kv := KeyValue(), tmp_path) as peer, Client.local(tmp_path) as client:
+        asyncio.run(worker())
+        client.apply(KeyValue.put, "script", 2)
+        peer.refresh()
+        assert (kv.get("worker"), kv.get("script")) == (1, 2)
+    assert sum("not replicated" in message for message in caplog.messages) == 1
+    assert "new, empty cluster" not in caplog.text
+    assert (tmp_path / "zmqraft.json").stat().st_mode & 0o777 == 0o600
+
+
+def test_concurrent_first_starts_agree(tmp_path: Path) -> None:
+    with ThreadPoolExecutor(8) as pool:
+        configs = pool.map(lambda _: Peer.local(KeyValue(), tmp_path / "data")._node.config, range(8))
+        assert len({(config.secret, *config.peers.values()) for config in configs}) == 1
+
+
+@pytest.fixture
+def used(tmp_path: Path) -> Path:
+    """A directory with one key, and a snapshot that has the peer's address."""
+    with Peer.local(kv := KeyValue(), tmp_path / "data") as peer:
+        peer.apply(kv.put, "key", "old")
+        assert peer._node.peer is not None
+        peer._node.peer.compact(force=True).result(WAIT_TIMEOUT_S)
+    return tmp_path / "data"
+
+
+def test_moves_away_from_a_port_that_is_taken(used: Path) -> None:
+    with socket.create_server(host_and_port(url_of(used))), Client.local(used) as client, Peer.local(KeyValue(), used):
+        assert client.query(KeyValue.get, "key") == "old"
+        status = run_process(sys.executable, "-m", "zmqraft", "member", "list", "-c", used / "zmqraft.json")
+        assert url_of(used) in status.stdout
+
+
+def test_copy_is_independent(used: Path) -> None:
+    copy, url = shutil.copytree(used, used.with_name("copy")), url_of(used)
+    with Peer.local(kv := KeyValue(), used) as peer, Client.local(copy) as client, Peer.local(KeyValue(), copy):
+        assert client.query(KeyValue.get, "key") == "old"
+        client.apply(KeyValue.put, "key", "new")
+        peer.refresh()
+        assert (kv.get("key"), url_of(used)) == ("old", url)
+
+
+def test_refuses_directory_of_real_cluster(tmp_path: Path) -> None:
+    with Peer("a", {"a": free_url()}, KeyValue(), data_dir=tmp_path, secret="real"):
+        for directory in (tmp_path, tmp_path / "a"):
+            with pytest.raises(ConfigurationError, match="belongs to another cluster"):
+                Peer.local(KeyValue(), directory)
+    assert not [*tmp_path.rglob("zmqraft.*")]
+
+
+def test_misuse_creates_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(ConfigurationError, match=r"start Peer\.local\(\) first"):
+        Client.local(tmp_path / "data")
+    with pytest.raises(TypeError, match=r"use Peer\.local"):
+        Observer.local(KeyValue(), tmp_path / "data")
+    monkeypatch.setenv("ZMQRAFT_PEERS", "a=10.0.0.1:8047")
+    with pytest.raises(ConfigurationError, match="ZMQRAFT_PEERS configures a real cluster"):
+        Peer.local(KeyValue(), tmp_path / "data")
+    assert not [*tmp_path.iterdir()]

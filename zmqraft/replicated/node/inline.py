@@ -1,0 +1,87 @@
+"""Runs an executor without threads, sockets or a log, to try code on a copy of the data."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any, Final, cast
+
+from zmqraft.protocol.keys import Caller, KeyRole
+from zmqraft.replicated.node import manifests
+from zmqraft.replicated.node.clock import LeaderClock
+from zmqraft.replicated.node.executor import Executor, Proposal, Request, Services
+from zmqraft.replicated.node.invoker import Invoker
+from zmqraft.replicated.node.messages import Commands, Invocation, OpenSession, Operation, Status
+from zmqraft.replicated.node.worker import Job
+from zmqraft.replicated.store import entries
+from zmqraft.replicated.store.catalog import Catalog
+from zmqraft.replicated.store.records import Store
+from zmqraft.server.config.settings import ObjectLimits
+
+_TERM: Final = 1
+_ENTRY_SIZE_MAX: Final = 1024 * 1024
+_CALLER: Final = Caller("", "test", KeyRole.PEER)
+
+
+class InlineLeader:
+    """Drives an `Executor` in the calling thread, and commits each of its entries at once. Times are in seconds."""
+
+    def __init__(self, peer_id: str, catalog: Catalog, limits: ObjectLimits, store: Store, wall_us: int) -> None:
+        #: The committed state. As on a follower, it results from applying the entries.
+        self.store = store
+        #: The virtual Unix time, in microseconds.
+        self.wall_us = self._started_us = wall_us
+        self._responses: dict[Request, tuple[Status, Any]] = {}
+        self._session: tuple[bytes, int] = (b"", 0)
+        invoker = Invoker(peer_id, limits, self.now)
+        manifest, clocks = manifests.encode(catalog), (self.now, self.wall_seconds)
+        self.services = Services(peer_id, catalog, manifest, limits, invoker, Random(), *clocks, _ENTRY_SIZE_MAX)
+        self.clock = LeaderClock(store, self.now())
+        self.executor = Executor(self.services, _TERM, store, self.clock, self.commit)
+        self._steps = self.executor.steps()
+
+    def now(self) -> float:
+        """Return the virtual monotonic time."""
+        return (self.wall_us - self._started_us) / 1e6
+
+    def wall_seconds(self) -> float:
+        """Return the virtual Unix time."""
+        # Readers truncate to microseconds, so a rounding error must not make it smaller.
+        return (self.wall_us + 0.5) / 1e6
+
+    def commit(self, proposal: Proposal) -> None:
+        """Apply an entry, and release its responses."""
+        for payload in proposal.payloads:
+            self.store = entries.apply(self.store, _TERM, payload)
+        self._responses.update((request, (status, value)) for request, status, value in proposal.responses)
+        self.executor.committed_cost += proposal.cost
+        self.clock.committed_uptime_us = self.store.uptime_us
+
+    def run(self) -> None:
+        """Do everything that is due."""
+        outcome = None
+        while isinstance(step := self._steps.send(outcome), Job) or step <= self.now() or self.executor.has_backlog:
+            outcome = step.function() if isinstance(step, Job) else None
+
+    def pass_time(self, seconds: float) -> None:
+        """Advance the clocks, and stop at each timer."""
+        end_us = self.wall_us + round(seconds * 1e6)
+        while self.wall_us < end_us:
+            # Skip the sweeps in between, so that a year passes as fast as a minute.
+            stop_us = min(end_us, self.executor.next_timer_us)
+            self.wall_us = max(int(stop_us), self.wall_us + 1)
+            self.run()
+
+    def request(self, operation: Operation, caller: Caller = _CALLER) -> tuple[Status, Any]:
+        """Return the response to a write request."""
+        self.executor.inbox.append(request := Request(operation, caller, None, lambda _: None, 0))
+        self.run()
+        return self._responses.pop(request)
+
+    def call(self, invocation: Invocation) -> bytes:
+        """Run a command, and return its encoded result."""
+        while True:
+            self._session = session_id, number = self._session[0], self._session[1] + 1
+            status, results = self.request(Commands(session_id, number, None, [invocation]))
+            if status is Status.OK:
+                return cast(bytes, results[0])
+            self._session = self.request(OpenSession())[1], 0

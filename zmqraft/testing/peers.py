@@ -1,0 +1,232 @@
+"""Real peers on in-memory storage, whose cluster time a test controls."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import secrets
+import socket
+import time
+import warnings
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from typing import Any, Final, NoReturn
+
+from zmqraft import asyncio as aio
+from zmqraft.client.arguments import ClientOptions
+from zmqraft.client.io.waiting import run
+from zmqraft.errors import CommandError
+from zmqraft.replicated.calls import TIMEOUT, value_types
+from zmqraft.replicated.client import Client
+from zmqraft.replicated.hosting import RealPlatform, catalog_of
+from zmqraft.replicated.node import compatibility
+from zmqraft.replicated.node.call_queue import COMMAND
+from zmqraft.replicated.node.executor import Executor
+from zmqraft.replicated.node.inline import InlineLeader
+from zmqraft.replicated.node.member import Member
+from zmqraft.replicated.node.node import Node, NodeConfig
+from zmqraft.replicated.peer import Peer, PeerBase
+from zmqraft.replicated.store import timers
+from zmqraft.replicated.store.catalog import Catalog, Objects, named
+from zmqraft.replicated.store.objects import path_of, source_of
+from zmqraft.replicated.store.view import View
+from zmqraft.server.config.settings import DataSettings, ObjectLimits, PeerAddress, Settings
+from zmqraft.server.runtime.peer import Parts, ZmqRaft
+from zmqraft.storage.memory import MemoryLog, MemoryPersistence
+
+_PEER_ID: Final = "test"
+#: Seconds for which the history is kept. Otherwise, `pass_time` could expire changes before a watch has read them.
+_HISTORY_TTL: Final = 1e12
+_TIMER_EVENTS: Final = {
+    "retrying": "failed and will be retried",
+    "waiting": "waits for code that can run it",
+    "failed": "failed and is no longer retried",
+}
+
+
+class _FrozenPlatform(RealPlatform):
+    """A platform whose wall clock stands still. Timeouts and leases use the monotonic clock, which remains real."""
+
+    is_time_frozen = True
+
+    def __init__(self, options: ClientOptions) -> None:
+        super().__init__(options)
+        self.wall_us = time.time_ns() // 1000
+        # Readers truncate to microseconds, so a rounding error must not make it smaller.
+        self.wall_seconds = lambda: (self.wall_us + 0.5) / 1e6
+
+
+class _MemoryPeerBase(PeerBase):
+    """Base class of `MemoryPeer` and `AsyncMemoryPeer`."""
+
+    def __init__(
+        self,
+        objects: Objects,
+        *,
+        types: Iterable[type] = (),
+        limits: ObjectLimits | None = None,
+        timeout: float | None = TIMEOUT,
+    ) -> None:
+        with socket.create_server(("127.0.0.1", 0)) as server:
+            address = PeerAddress(_PEER_ID, f"127.0.0.1:{server.getsockname()[1]}")
+        secret = secrets.token_hex(16).encode()
+        settings = Settings(id=_PEER_ID, peers=(address,), secret=secret, data=DataSettings("unused"), local=True)
+
+        def open_peer(member: Member, _: Callable[[], bool]) -> ZmqRaft:
+            (resources := contextlib.ExitStack()).callback(member.close)
+            return ZmqRaft(settings, Parts(settings, MemoryLog(), MemoryPersistence(), member, resources))
+
+        self._types = value_types(types)
+        self._platform = _FrozenPlatform(ClientOptions(secret=secret))
+        self._reported_timers: set[int] = set()
+        limits = replace(limits or ObjectLimits(), history_ttl=_HISTORY_TTL)
+        config = NodeConfig(_PEER_ID, dict(settings.peer_urls), secret, open_peer, limits=limits)
+        self._attach(Node(config, self._catalog_of(objects), self._platform), True, timeout)
+
+    @classmethod
+    def _from_settings(cls, *_: Any, **__: Any) -> NoReturn:
+        raise TypeError(f"a test peer has no configuration or directory; create it with {cls.__name__}(objects)")
+
+    def _catalog_of(self, objects: Objects) -> Catalog:
+        for each in (by_name := named(objects)).values():
+            if isinstance(view := source_of(each), View) and not view.is_in_use():
+                view.release(path_of(each))
+        return catalog_of(by_name, self._types)
+
+    def _client_arguments(self) -> dict[str, Any]:
+        config, timeout = self._node.config, None if self._timeout == math.inf else self._timeout
+        return {"peers": config.peers, "secret": config.secret, "types": self._types, "timeout": timeout}
+
+    async def _settle(self) -> Executor:
+        """Wait until the executor has done everything that is due, and return it."""
+        while True:
+            await self._run_round()
+            assert self._node.member is not None
+            executor = self._node.member.executor
+            if executor is not None and executor.idle_until_us > self._platform.wall_us:
+                return executor
+
+    async def _run_round(self) -> None:
+        """Let the executor read the clock, and wait until the objects show all that it has done so far."""
+        # No command has this name, so it changes nothing, not even the revision.
+        await self._request(COMMAND, "-", None, b"")
+
+    async def _pass_time(self, seconds: float) -> None:
+        if not 0 <= seconds < math.inf:
+            raise ValueError(f"seconds must be finite and not negative, not {seconds!r}")
+        platform, executor = self._platform, await self._settle()
+        end_us = platform.wall_us + round(seconds * 1e6)
+        while platform.wall_us < end_us:
+            platform.wall_us = int(max(platform.wall_us, min(executor.idle_until_us, end_us)))
+            executor = await self._settle()
+        executor.request_sweep()
+        await self._settle()
+        await self._run_round()
+        errors = {
+            timer_id: f"a timer for {timer.name} {_TIMER_EVENTS[state]}: {timer.error}"
+            for state, name in timers.PROBLEMS.items()
+            for timer_id, timer in timers.list_timers(self._node.replica.state.store.spaces, name)
+            if timer_id not in self._reported_timers
+        }
+        self._reported_timers.update(errors)
+        if errors:
+            first, *others = errors.values()
+            raise CommandError(f"{first} (and {len(others)} more)" if others else first)
+
+    async def _deploy(self, objects: Objects, stacklevel: int) -> None:
+        previous = await self._settle()
+        node, catalog, store = self._node, self._catalog_of(objects), self._node.replica.state.store
+        # A trial on a copy, so that the old code and data remain if one of several migrations fails.
+        compatibility.check(catalog, store, expects_all_objects=False).verify()
+        (trial := InlineLeader(_PEER_ID, catalog, node.config.limits, store, self._platform.wall_us)).run()
+        _check_migrations(trial.executor)
+        assert node.member is not None
+        node.catalog = catalog
+        node.member.replace_code(catalog)
+        self._channel.adopt_objects()
+        self._commands.clear()
+        while (executor := await self._settle()) is previous:
+            pass
+        await self._run_round()
+        _check_migrations(executor)
+        if orphans := compatibility.check(catalog, node.replica.state.store, expects_all_objects=True).orphans:
+            warnings.warn(f"the new code lacks stored data: {', '.join(orphans)}", stacklevel=stacklevel)
+
+
+def _check_migrations(executor: Executor) -> None:
+    if executor.failures:
+        raise CommandError("; ".join(executor.failures.values()))
+
+
+class MemoryPeer(_MemoryPeerBase, Peer):
+    """A real `~zmqraft.Peer` for tests: a cluster of one, which writes no files and listens on a free loopback port.
+
+    `~zmqraft.Replicated.now` stands still until `pass_time` is called. Timeouts, leases and locks use real time::
+
+        def test_hold_expires():
+            with MemoryPeer(office) as peer:
+                peer.apply(office.hold, "A1", "ada")
+                peer.pass_time(601)
+                assert "A1" not in office.seats
+
+    Args:
+        objects: The objects to replicate: one, an iterable, or a mapping from name to object. If they belong to a peer
+            that is closed or was never started, they move to this one, and return to their initial state.
+        types: Value classes to support in addition to those in the annotations and the module of an object.
+        limits: Time and size limits. Defaults to ``ObjectLimits()``. ``history_ttl`` has no effect.
+        timeout: The default time limit of each call in seconds, or None for no limit.
+
+    Raises:
+        TypeError: An object cannot be replicated.
+        ValueError: An object belongs to a running peer, or its name is invalid.
+    """
+
+    def client(self) -> Client:
+        """Return a new `~zmqraft.Client` of this peer. Use it as a context manager, or close it."""
+        return Client(**self._client_arguments())
+
+    def pass_time(self, seconds: float) -> None:
+        """Advance `~zmqraft.Replicated.now`, and run each timer at its due time. Leases and locks remain held.
+
+        Args:
+            seconds: The duration.
+
+        Raises:
+            CommandError: A timer has raised an exception and no retry has succeeded so far, or this code cannot run it.
+                Each timer is reported once. The time has passed nevertheless.
+            ValueError: The duration is negative or not finite.
+        """
+        run(self._pass_time(seconds))
+
+    def deploy(self, objects: Objects) -> None:
+        """Continue with other code and the same data, to test an upgrade or a rollback.
+
+        This returns when all migrations have finished. Timers, leases, locks and clients continue. Objects are matched
+        by name, so give a class with another name the old one: ``peer.deploy({"BoxOffice": NewOffice()})``. A
+        `UserWarning` lists any stored objects, attributes, classes and fields that the new code lacks.
+
+        Args:
+            objects: New instances, which replace all objects of this peer.
+
+        Raises:
+            SchemaError: A peer would refuse to start with the new code.
+            CommandError: `~zmqraft.Replicated.upgrade` or another migration has failed. They first run on a copy of the
+                data, and if they fail there, the peer keeps its old objects.
+        """
+        run(self._deploy(objects, stacklevel=4))
+
+
+class AsyncMemoryPeer(_MemoryPeerBase, aio.Peer):
+    """A real `zmqraft.asyncio.Peer` for tests, with the arguments of `MemoryPeer`. Use it with ``async with``."""
+
+    def client(self) -> aio.Client:
+        """Return a new `zmqraft.asyncio.Client` of this peer. Use it with ``async with``, or close it."""
+        return aio.Client(**self._client_arguments())
+
+    async def pass_time(self, seconds: float) -> None:
+        """Advance the time, and run the timers. The argument and errors are those of `MemoryPeer.pass_time`."""
+        await self._pass_time(seconds)
+
+    async def deploy(self, objects: Objects) -> None:
+        """Continue with other code and the same data. The argument and errors are those of `MemoryPeer.deploy`."""
+        await self._deploy(objects, stacklevel=3)
