@@ -1,63 +1,31 @@
-"""A job queue shared by workers on any host. If a worker crashes, its job is requeued.
+"""A job queue. Start any number of workers with `python job_queue.py`, and add jobs with `python job_queue.py ada`."""
 
-Start workers on three hosts with `python job_queue.py a` (or b or c). Enqueue jobs on any host with
-`python job_queue.py`, one per line of input.
-"""
-
+import signal
 import sys
+import threading
 import time
+from dataclasses import dataclass
 
-from zmqraft import Client, Peer, Queue, Replicated, Table, command
-
-PEERS = {"a": "127.0.0.1:8047", "b": "127.0.0.1:8147", "c": "127.0.0.1:8247"}
-
-
-class Jobs(Replicated):
-    def __init__(self) -> None:
-        self.pending: Queue[str] = Queue()
-        self.running: Table[int, str] = Table()  # by claim number
-
-    @command
-    def add(self, text: str) -> None:
-        self.pending.append(text)
-
-    @command
-    def claim(self) -> tuple[int, str] | None:
-        if not self.pending:
-            return None  # another worker claimed the last job
-        claim = self.revision
-        self.running[claim] = self.pending.popleft()
-        self.call_later(60, self.requeue, claim)
-        return claim, self.running[claim]
-
-    @command
-    def finish(self, claim: int) -> None:
-        self.running.pop(claim, None)
-
-    @command
-    def requeue(self, claim: int) -> None:
-        if claim in self.running:
-            self.pending.append(self.running.pop(claim))
+from zmqraft import JobQueue, Peer
 
 
-def work(me: str) -> None:
-    jobs = Jobs()
-    with Peer(me, PEERS, jobs, data_dir="jobs", secret="jobs", timeout=None) as peer:
-        for _ in peer.changes(jobs):
-            while jobs.pending and (job := peer.apply(jobs.claim)):
-                claim, text = job
-                time.sleep(1)  # a real worker would run the job here
-                peer.apply(jobs.finish, claim)
-                print("done:", text, flush=True)
+@dataclass
+class Email:
+    to: str
 
 
-def add_jobs() -> None:
-    with Client(PEERS, secret="jobs", timeout=None) as client:
-        for line in sys.stdin:
-            client.apply(Jobs.add, line.strip())
+def send(email: Email) -> None:
+    time.sleep(1)  # the real work
+    print("sent to", email.to, flush=True)
 
 
-if len(sys.argv) > 1:
-    work(sys.argv[1])
-else:
-    add_jobs()
+jobs, stop = JobQueue[Email](), threading.Event()
+with Peer.local(jobs, "jobs") as peer:  # in production: Peer.from_env(jobs)
+    if recipients := sys.argv[1:]:
+        for recipient in recipients:
+            peer.apply(jobs.put, Email(recipient))
+    else:
+        signal.signal(signal.SIGTERM, lambda *_: stop.set())
+        for job in jobs.consume(peer, stop=stop):
+            with job:  # after an exception or a crash, the job is retried
+                send(job.payload)

@@ -158,23 +158,19 @@ def test_scheduler_runs_missed_job(cluster: ScriptCluster) -> None:
 
 @pytest.mark.slow
 def test_job_queue(cluster: ScriptCluster) -> None:
-    """Jobs of crashed or stalled workers are requeued."""
-    take = 'print("took", text), time.sleep(0 if me == "c" else 3600)'
-    ready = ("as peer:", 'as peer:\n        print("ready")')
-    write(cluster, "job_queue.py", ("call_later(60", "call_later(3"), ("time.sleep(1)", take), ready)
-    for peer in PEERS:
-        cluster.python(peer, "job_queue.py", peer)
-    cluster.wait_for_lines("c", "ready")
-    cluster.kill("c")
-    producer = cluster.python("producer", "job_queue.py")
-    producer.send("1\n2\n3\n4")
-    producer.stdin.close()
-    for peer in "ab":
-        cluster.wait_for_lines(peer, r"took \d")
-    cluster.kill("a")
-    cluster.python("c", "job_queue.py", "c")
-    for number in range(1, 5):
-        cluster.wait_for_lines("c", f"done: {number}")
+    """The job of a killed worker runs again, and a worker that gets SIGTERM finishes its job."""
+    source = (ROOT / "examples/job_queue.py").read_text(encoding="utf-8")
+    assert source in (ROOT / "docs/jobs.md").read_text(encoding="utf-8")
+    source = source.replace("time.sleep(1)", 'print("took"), input()').replace("stop=stop", "stop=stop, ttl=3")
+    (cluster.directory / "job_queue.py").write_text(source)
+    assert cluster.python("producer", "job_queue.py", "ada").wait(WAIT_TIMEOUT_S) == 0
+    assert cluster.python("first", "job_queue.py").readline() == "took"
+    second = cluster.python("second", "job_queue.py")
+    cluster.kill("first")
+    assert second.readline() == "took"
+    second.terminate()
+    second.send("")
+    assert (second.readline(), second.wait(WAIT_TIMEOUT_S)) == ("sent to ada", 0)
 
 
 @pytest.mark.slow

@@ -144,6 +144,7 @@ def test_no_request_stops_the_executor(seed: int, fuzz_seconds: float | None) ->
         messages.ReadState(1, ("Shop", b"notes")),
         messages.ReadEntries(1, b"id"),
         messages.ReadTable("Shop.stock", b"", None),
+        messages.Wait(("Shop.orders", "Shop.stock"), 7, bytes(16)),
         messages.Watch("Shop.stock", b"", None, 1, Position(b"id", 1, 1)),
     ]
     # The second leader waits for an upgrade, so it consults the manifests.

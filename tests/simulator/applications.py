@@ -36,6 +36,7 @@ from simulator.fault_plan import Fault
 from simulator.object_history import ObjectHistory
 from simulator.peer import SimulatedPeer
 from simulator.runner import Process
+from simulator.workers import Workers
 from zmqraft import constants
 from zmqraft.core.raft import Role
 from zmqraft.errors import (
@@ -117,8 +118,9 @@ class Applications:
             history_size=random.choice((2000, 2**25)),
         )
         self._think_seconds = random.choice((0.05, 0.08, 0.15))
-        # The probabilities that an operation takes a lease or starts a watch. Most runs save the time.
+        # The probabilities that an operation takes a lease, starts a watch, or adds a job. Most runs save the time.
         self._lease_rate, self._watch_rate = random.choice((0, 0, 0, 0.3)), random.choice((0, 0, 0, 0.2))
+        self._job_rate = random.choice((0, 0, 0, 0.5))
         first = random.choice(((1,), (1,), (1, 2), (1, 2), (2,)))
         #: The code version with which each peer starts next, and when each peer has first run the latest one.
         self._codes = {peer_id: random.choice(first) for peer_id in cluster.ids}
@@ -134,6 +136,7 @@ class Applications:
         self._first_term = 0
         self._is_calling = True
         self._coordination = Coordination(cluster, self.history, self.counts)
+        self._workers = Workers(self.history, self.counts)
         self._exit_stack = ExitStack()
         cluster.make_machine = self._make_member
         cluster.apply_handler, cluster.commit_handler = self._on_apply, self._on_leader_commit
@@ -311,6 +314,8 @@ class Applications:
                 app.spawn(partial(self._coordination.hold, work=partial(self._set_lease_timer, app)))
             if random.random() < self._watch_rate:
                 self._coordination.start_watch(app)
+            if random.random() < self._job_rate:
+                self._workers.step(app)
         cluster.call_at(cluster.now + random.expovariate(1 / self._think_seconds), self._next_operation)
 
     def _draw_call(self, app: Application) -> _Call:
@@ -517,11 +522,28 @@ class Applications:
         wait_for(_is_idle, "a write and a read")
         self._wait(lambda: not self.history.has_timers, "all timers to fire")
         wait_for(self._coordination.has_caught_up, "the watch")
+        if self._job_rate:
+            self._drain_jobs(lambda: [app for app in self._alive if not is_removed(app)])
         index = len(self.history.stores) - 1
         wait_for(lambda app: app.node is None or _has_reached(app, index), "the replica")
         for app in apps:
             if app.node is not None and app.process.is_alive and not is_removed(app):
                 self.history.check_replica(app.process.name, app.node.replica.state)
+
+    def _drain_jobs(self, healthy: Callable[[], list[Application]]) -> None:
+        """Check that the workers that have waited through the faults are woken, and finish every job."""
+        workers, producer = self._workers, healthy()[0]
+
+        def is_drained() -> bool:
+            if not {*workers.apps}.intersection(healthy()):
+                workers.start_worker(healthy()[0])
+            return workers.is_drained()
+
+        producer.spawn(workers.put)
+        self._wait(lambda: _is_idle(producer) and is_drained(), "all jobs to finish")
+        # A recovery can lose or repeat jobs.
+        self._job_rate = 0
+        workers.stop.set()
 
     def _isolate_survivor(self) -> SimulatedPeer:
         """Stop a follower, let the others commit some entries, and return it."""

@@ -13,6 +13,7 @@ from typing import Any, Final, cast
 from simulator import app_v1, app_v2
 from simulator.cluster import SECRET
 from simulator.runner import Process, SimulatedSignal
+from zmqraft import JobQueue
 from zmqraft.errors import (
     CommandError,
     DiskFullError,
@@ -37,7 +38,9 @@ REFUSALS: Final = (CommandError, DiskFullError, ReplicaFailedError, RequestTimeo
 @functools.cache
 def shared_catalog(code: int) -> Catalog:
     """Return the catalog of a code version. No peer may adopt its instances."""
-    return catalog_of({"Bank": CODE[code]()}, app_v1.VALUE_TYPES if code == 1 else [app_v2.Account])
+    return catalog_of(
+        {"Bank": CODE[code](), "JobQueue": JobQueue()}, app_v1.VALUE_TYPES if code == 1 else [app_v2.Account]
+    )
 
 
 def new_catalog(code: int) -> Catalog:
@@ -88,7 +91,7 @@ class SimulatedObjectClient(ClientBase, _Caller):
         self._object, self._channel.random = "Bank", process.random
 
     def _codec_of(self, owner: type[Any]) -> Any:
-        return shared_catalog(owner.CODE).definitions["Bank"].codec
+        return shared_catalog(getattr(owner, "CODE", LATEST)).definitions[self._object].codec
 
 
 @dataclass(eq=False)

@@ -14,6 +14,7 @@ from zmqraft.replicated.node.member import Member
 from zmqraft.replicated.node.messages import Status
 from zmqraft.replicated.node.node import Node
 from zmqraft.replicated.node.requests import CallSession
+from zmqraft.replicated.node.waiters import Waiters
 from zmqraft.replicated.node.watches import Watches
 from zmqraft.replicated.store import entries
 from zmqraft.replicated.store.codec import Codec, Scope
@@ -226,6 +227,18 @@ OBJECTS = (
         "",
         changed(Executor, "_plan", "self._clock.alive(members, now)", "members"),
         ("unit/replicated/test_migration.py::test_upgrade_stops_waiting_for_silent_member", {"has_reported": True}),
+    ),
+    # Waiting.
+    Mutant(
+        "objects: an item wakes nobody",
+        "",
+        changed(Waiters, "serve", "store.space(queue).length", "store.space(queue).length - 1"),
+    ),
+    RareMutant(
+        "objects: a dead waiter keeps its wakeup",
+        "",
+        changed(Waiters, "serve", "now + WAKEUP_TIMEOUT", "math.inf"),
+        "unit/replicated/test_waiters.py::test_wakes_the_next_caller_if_the_first_is_silent_or_leaves",
     ),
     # Locks and watches.
     Mutant(

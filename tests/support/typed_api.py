@@ -159,6 +159,17 @@ async def use_objects_in_asyncio(peer: zmqraft.asyncio.Peer, store: KeyValue) ->
         assert_type(change, Change[str, Any])
 
 
+def use_jobs(peer: Peer, client: Client) -> None:
+    untyped, jobs = zmqraft.JobQueue(), zmqraft.JobQueue[str]()
+    assert_type(peer.apply(untyped.put, 1), int)
+    assert_type(client.apply(zmqraft.JobQueue[str].put, "text", delay=1), int)
+    assert_type(peer.options(wait=1).apply(jobs.take, 1), zmqraft.Job[str])
+    peer.apply(jobs.put, 1)  # type: ignore[arg-type]
+    for job in (*jobs.consume(peer), *zmqraft.JobQueue[str].consume(client)):
+        with job:
+            assert_type(job.payload, str)
+
+
 def listen(url: str) -> None:
     with ZmqRaftPeerSub(url, secret="secret") as subscriber:
         print(subscriber.get(1.0))

@@ -9,6 +9,7 @@ from __future__ import annotations
 from zmqraft.replicated.client import Client
 from zmqraft.replicated.locks import Lease, Lock
 from zmqraft.replicated.peer import Observer, Peer
+from zmqraft.replicated.recipes.job_queue import Delivery, Job, JobQueue
 from zmqraft.replicated.recipes.key_value import KeyValue
 from zmqraft.replicated.store.collections import Queue, Table
 from zmqraft.replicated.store.locks import LockInfo, LockRequest
@@ -20,6 +21,9 @@ from zmqraft.server.config.settings import ObjectLimits
 __all__ = [
     "Change",
     "Client",
+    "Delivery",
+    "Job",
+    "JobQueue",
     "KeyValue",
     "Lease",
     "Lock",

@@ -6,12 +6,14 @@ Code that waits is written once, as coroutines. Those of the blocking classes ne
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import hashlib
 import os
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from concurrent.futures import Future
 from functools import partial
 from pathlib import Path
 from random import Random, SystemRandom
@@ -20,13 +22,14 @@ from typing import Any, Final, NamedTuple, Self
 from zmqraft.client.arguments import ClientOptions, deadline_after
 from zmqraft.client.io.driver import Signal
 from zmqraft.client.io.io_thread import IoThread, ThreadSignal
-from zmqraft.errors import ClosedError, shown
+from zmqraft.errors import ClosedError, ConfigurationError, RequestTimeoutError, shown
 from zmqraft.replicated.direct import CallThread
 from zmqraft.replicated.node.call_queue import COMMAND, Call, Kind
-from zmqraft.replicated.node.messages import KEY_SIZE, QUERY_SIZE_MAX, Invocation, decode_result
+from zmqraft.replicated.node.messages import KEY_SIZE, QUERY_SIZE_MAX, WATCH_WAIT, Invocation, Wait, decode_result
 from zmqraft.replicated.node.node import SessionDriver
 from zmqraft.replicated.node.requests import CallSession
 from zmqraft.replicated.store.codec import Codec
+from zmqraft.replicated.store.collections import awaited_queues
 from zmqraft.replicated.store.kernel import SIZE_MAX
 from zmqraft.replicated.store.objects import Method, running
 from zmqraft.replicated.store.schema import describe_caller
@@ -65,6 +68,13 @@ def hash_key(idempotency_key: str) -> bytes:
     if not isinstance(idempotency_key, str):
         raise TypeError(f"idempotency_key must be a string, not {shown(idempotency_key)}")
     return hashlib.blake2b(idempotency_key.encode(errors="surrogatepass"), digest_size=KEY_SIZE).digest()
+
+
+def check_wait(wait: object) -> float:
+    """Return the argument ``wait`` in seconds. Raises ConfigurationError."""
+    if isinstance(wait, bool) or not isinstance(wait, (int, float)) or not wait >= 0:
+        raise ConfigurationError(f"wait must be a number of seconds from 0 to math.inf, not {shown(wait)}")
+    return wait
 
 
 class Callee(NamedTuple):
@@ -107,7 +117,7 @@ class Channel:
 
     #: Set when the client is created, or the peer is started.
     driver: SessionDriver
-    #: The source of lease ids.
+    #: The source of the ids of leases and waiters.
     random: Random = SystemRandom()
 
     def __init__(self, session: CallSession) -> None:
@@ -135,8 +145,13 @@ class CallerBase(ABC):
     def __init__(self, timeout: float | None) -> None:
         self._timeout = deadline_after(timeout, 0.0)
         self._key: bytes | None = None
+        self._wait_seconds = 0.0
+        # Ends a wait between two polls.
+        self._stops_waiting: Callable[[], bool] = bool
 
-    def options(self, *, timeout: float | None = None, idempotency_key: str | None = None) -> Self:
+    def options(
+        self, *, timeout: float | None = None, idempotency_key: str | None = None, wait: float | None = None
+    ) -> Self:
         """Return a handle with different call options: ``peer.options(timeout=3).apply(...)``.
 
         Options accumulate: None keeps the current value.
@@ -146,16 +161,20 @@ class CallerBase(ABC):
             idempotency_key: Any string that identifies a call. Repeating a successful call with the same key returns
                 the first result, from any process, for `ObjectLimits.idempotency_ttl`. Using the key for another call
                 raises `~zmqraft.errors.IdempotencyKeyError`. Callers with an admin key have a namespace of their own.
+            wait: If a command fails because it pops an empty `Queue`, wait up to this many seconds for an item, and run
+                it again. After that, its IndexError is raised. ``timeout`` applies to each run separately.
 
         Raises:
             TypeError: The idempotency key is not a string.
-            ConfigurationError: The timeout is not a positive number.
+            ConfigurationError: ``timeout`` is not positive, or ``wait`` is negative.
         """
         other = copy.copy(self)
         if timeout is not None:
             other._timeout = deadline_after(timeout, 0.0)
         if idempotency_key is not None:
             other._key = hash_key(idempotency_key)
+        if wait is not None:
+            other._wait_seconds = check_wait(wait)
         return other
 
     @abstractmethod
@@ -182,7 +201,42 @@ class CallerBase(ABC):
         """Run a command or query."""
         key, size_max = (self._key, SIZE_MAX) if kind is COMMAND else (None, QUERY_SIZE_MAX)
         invocation = callee.invocation(args, kwargs, key, size_max)
+        if self._wait_seconds and kind is COMMAND:
+            return await self._call_waiting(callee.codec, invocation)
         return decode_result(callee.codec, await self._request(kind, *invocation))
+
+    async def _call_waiting(self, codec: Codec, invocation: Invocation) -> Any:
+        """Run a command, and again whenever the leader has an item for it. See `zmqraft.replicated.node.waiters`."""
+        self._channel.check()
+        driver, waiter_id = self._channel.driver, self._channel.random.getrandbits(63)
+        deadline, ticket, has_polled = driver.now() + self._wait_seconds, b"", False
+
+        def poll(queues: tuple[str, ...], until: float) -> Call:
+            call = Call.of(partial(Wait, queues, waiter_id, ticket), until)
+            call.awaits_replica = False
+            return call
+
+        try:
+            while True:
+                try:
+                    # With the full timeout, so that the end of the wait never causes an unknown outcome.
+                    return decode_result(codec, await self._request(COMMAND, *invocation))
+                except IndexError as error:
+                    empty, queues, is_woken = error, awaited_queues(error), False
+                while not is_woken:
+                    if not queues or driver.now() >= deadline:
+                        raise empty
+                    call, has_polled = poll(queues, min(deadline, driver.now() + 2 * WATCH_WAIT)), True
+                    with contextlib.suppress(RequestTimeoutError):
+                        is_woken, ticket = (await self._send(call)).value
+                    if self._stops_waiting():
+                        raise empty
+        finally:
+            if has_polled:
+                # Otherwise, the next caller would only be woken after a timeout.
+                leave = poll((), driver.now() + WATCH_WAIT)
+                leave.sink = Future()
+                driver.post(partial(self._channel.session.submit, leave))
 
 
 class _Waiter:

@@ -177,7 +177,12 @@ class ClientBase(CallerBase):
         return cls.from_config(local_config(data_dir, create=False), types=types, timeout=timeout)
 
     def options(
-        self, *, object: str | None = None, timeout: float | None = None, idempotency_key: str | None = None
+        self,
+        *,
+        object: str | None = None,
+        timeout: float | None = None,
+        idempotency_key: str | None = None,
+        wait: float | None = None,
     ) -> Self:
         """Return a handle with different call options: ``client.options(timeout=3).apply(...)``.
 
@@ -188,12 +193,13 @@ class ClientBase(CallerBase):
                 such as ``App.flags``.
             timeout: The time limit of each call in seconds.
             idempotency_key: Any string that identifies a call; see `Peer.options`.
+            wait: Seconds for which a command waits for an item of an empty `Queue`; see `Peer.options`.
 
         Raises:
             TypeError: The idempotency key is not a string.
-            ConfigurationError: The timeout is not a positive number.
+            ConfigurationError: ``timeout`` is not positive, or ``wait`` is negative.
         """
-        other = super().options(timeout=timeout, idempotency_key=idempotency_key)
+        other = super().options(timeout=timeout, idempotency_key=idempotency_key, wait=wait)
         other._object = object or self._object
         return other
 

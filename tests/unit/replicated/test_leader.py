@@ -26,6 +26,7 @@ from zmqraft.replicated.node.messages import (
     ReadEntries,
     ReadTable,
     Status,
+    Wait,
     decode_response,
 )
 from zmqraft.replicated.node.replica import State
@@ -111,6 +112,21 @@ def test_pending_reads_of_one_key_leave_room_for_others(monkeypatch: pytest.Monk
         harness.leader.receive(remote(ReadEntries(1, TERM), key, number, frames.append))
     harness.apply(3)
     assert (len(frames), harness.engine.dropped) == (5, {"too many pending calls": 1})
+
+
+def test_reader_cannot_wait_for_a_queue() -> None:
+    harness, frames = Harness(), list[bytes]()
+    harness.leader.receive(remote(Wait(("Inbox.items",), 1), "a", 0, frames.append))
+    assert [decode_response([frame]).status for frame in frames] == [Status.REFUSED]
+
+
+def test_waiters_leave_room_for_reads(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zmqraft.replicated.node.leader._PENDING_COUNT_MAX", 2)
+    harness, frames = Harness(), list[bytes]()
+    harness.engine.raft.commit_index = 2
+    for number, operation in enumerate([*[Wait(("Inbox.items",), each) for each in range(3)], ReadEntries(0, TERM)]):
+        harness.leader.receive(Request(operation, executors.WRITER, (b"client", b"%d" % number), frames.append, 0))
+    assert (len(frames), harness.engine.dropped) == (1, {"too many pending calls": 1})
 
 
 def test_entries_are_not_read_for_a_caller_that_reads_no_replies() -> None:

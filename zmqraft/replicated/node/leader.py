@@ -42,11 +42,13 @@ from zmqraft.replicated.node.messages import (
     ReadTable,
     Response,
     Status,
+    Wait,
     Watch,
     decode_request,
     refusal,
 )
 from zmqraft.replicated.node.replica import Replica, State
+from zmqraft.replicated.node.waiters import Waiters
 from zmqraft.replicated.node.watches import Watches, read_table
 from zmqraft.replicated.node.worker import Steps, Worker
 from zmqraft.replicated.store.records import Store
@@ -58,8 +60,8 @@ from zmqraft.server.runtime.host import Host
 #: Seconds for which a request for entries waits for new ones. Clients retransmit after 0.5 s.
 POLL_TIMEOUT: Final = 0.4
 
-#: The limits for the pending requests of one key and their bytes, for reads and writes each. All keys together may have
-#: twice as much. Further requests are dropped and retried.
+#: The limits for the pending requests of one key and their bytes, for reads, writes and waits each. All keys together
+#: may have twice as much. Further requests are dropped and retried.
 _PENDING_COUNT_MAX: Final = 8192
 _PENDING_SIZE_MAX: Final = 64 * 1024 * 1024
 #: The part of those bytes that is reserved for small requests, so that a bulk load does not starve lease renewals.
@@ -143,7 +145,10 @@ class Leader:
         self._state = state
         self._clock = LeaderClock(state.store, services.now(), is_frozen=services.is_time_frozen)
         self._members = tuple(peer.engine.raft.configuration.urls)
-        self._writes, self._reads = _Pending(), _Pending()
+        self._writes, self._reads, self._waits = _Pending(), _Pending(), _Pending()
+        self._waiters = Waiters(
+            self.term, lambda request, value: self._respond(request, Response(Status.OK, value, self._state.position))
+        )
         self._is_closed = False
         self._refresh_at = -math.inf
         self._commands = peer.engine.commands = CommandQueue(
@@ -207,8 +212,8 @@ class Leader:
         if self._reader is not None:
             self._reader.stop()
         with self._lock:
-            requests = [*self._writes.requests.values(), *self._reads.requests.values()]
-            self._writes, self._reads = _Pending(), _Pending()
+            requests = [each for table in (self._writes, self._reads, self._waits) for each in table.requests.values()]
+            self._writes, self._reads, self._waits = _Pending(), _Pending(), _Pending()
             requests += self._take_local()
         return [*self._withdraw(keeps_accepted=False), *requests]
 
@@ -240,7 +245,7 @@ class Leader:
         if isinstance(operation, Announce) and self._is_announced(request, operation):
             return
         with self._lock:
-            reason = (self._writes if is_write else self._reads).add(request)
+            reason = (self._writes if is_write else self._table_of(request)).add(request)
         if reason is not None:
             self._engine.dropped[reason] += 1
         elif is_write:
@@ -254,6 +259,8 @@ class Leader:
             self._read(request, partial(self._send_state, request, operation))
         elif isinstance(operation, ReadTable):
             self._read(request, lambda: self._in_background(request, lambda: read_table(self._state, operation)))
+        elif isinstance(operation, Wait):
+            self._wait(request, operation)
         elif isinstance(operation, Watch):
             watch = partial(self._watches.add, request, operation)
             if self._watches.is_ahead(operation):
@@ -325,7 +332,7 @@ class Leader:
             running[1].wake()
         for request, response in responses:
             request.reply(response.encode())
-        if self._reads.requests:
+        if self._reads.requests or self._confirmed or self._waiters.has_items(state.store):
             self._peer.hurry()
             return True
         return self._services.now() >= self._refresh_at
@@ -340,6 +347,7 @@ class Leader:
         self._watches.on_applied(state)
         while self._confirmed and self._confirmed[0][0] <= applied and state.store.origin:
             self._confirmed.popleft()[1]()
+        self._waiters.serve(state.store, self._services.now())
         if self._polls:
             polls, self._polls = self._polls, deque()
             self._serve_polls(polls)
@@ -352,17 +360,24 @@ class Leader:
             self._poll(self._polls.popleft()[1], -math.inf)
         if self._transfers:
             self._transfers = {key: each for key, each in self._transfers.items() if now < each[1]}
-        return min(self._restart_at, self._polls[0][0] if self._polls else math.inf)
+        if self._waiters.has_items(self._state.store):
+            self.refresh()  # They may have been taken since.
+        waiters_at = self._waiters.serve(self._state.store, now)
+        return min(self._restart_at, waiters_at, self._polls[0][0] if self._polls else math.inf)
+
+    def _table_of(self, read: Request) -> _Pending:
+        return self._waits if isinstance(read.operation, Wait) else self._reads
 
     def _respond(self, request: Request, response: Response | bytes, is_last: bool = True) -> None:
-        if request not in self._reads:
+        if request not in (table := self._table_of(request)):
             return
         if self._is_revoked(request):
             response, is_last = _REVOKED, True
         if is_last:
-            self._reads.remove(request)
+            table.remove(request)
         frame = response if isinstance(response, bytes) else response.encode()
-        self._budget.charge(request.caller, transfer_seconds(len(frame)), self._services.now())
+        if table is self._reads:
+            self._budget.charge(request.caller, transfer_seconds(len(frame)), self._services.now())
         if request.route is None or self._engine.unread.has_capacity(request.route[0], len(frame)):
             request.reply(frame)
         else:
@@ -497,15 +512,29 @@ class Leader:
                 return
             if index is None:
                 self._respond(request, Response(Status.NOT_LEADER))
-            elif index <= self._state.position.log_index and self._state.store.origin:
-                serve()
             else:
-                self._confirmed.append((index, serve))
-                self._peer.hurry()
-                self.refresh()
+                self._when_applied(index, serve)
 
         self._budget.charge(request.caller, _CONFIRMATION_SECONDS, self._services.now())
         self._engine.begin_read(on_confirmed)
+
+    def _when_applied(self, index: int, serve: Callable[[], None]) -> None:
+        if index <= self._state.position.log_index and self._state.store.origin:
+            serve()
+        else:
+            self._confirmed.append((index, serve))
+            self._peer.hurry()
+            self.refresh()
+
+    def _wait(self, request: Request, wait: Wait) -> None:
+        if request.caller.role < KeyRole.WRITER:
+            # A reader cannot take an item, so waking it would only delay the others.
+            error = AccessDeniedError(f"the key {request.caller.name} needs the role writer to wait for a queue")
+            self._respond(request, Response(Status.REFUSED, refusal(error)))
+        else:
+            # An older state could still have the item that the caller has just taken or missed.
+            index, now = self._engine.raft.commit_index, self._services.now
+            self._when_applied(index, lambda: self._waiters.add(request, wait, self._state.store, now()))
 
     def _in_background(self, request: Request, start: Callable[[], Steps[Response]]) -> None:
         self._new_jobs.append((request, start))

@@ -32,7 +32,7 @@ QUERY_SIZE_MAX: Final = 256 * 1024
 #: The size of the hash of an idempotency key. On the wire, the `Codec.fingerprint` of the call follows it.
 KEY_SIZE: Final = 20
 SESSION_ID_SIZE: Final = 12
-#: The maximum seconds for which a `Watch` waits for changes.
+#: The maximum seconds for which a `Watch` waits for changes, or a `Wait` for an item.
 WATCH_WAIT: Final = 2.0
 #: The name of the command that deletes an object. Its arguments are the object's name in UTF-8.
 DROP: Final = "#drop"
@@ -40,6 +40,7 @@ DROP: Final = "#drop"
 RESET_TIME: Final = "#reset-time"
 
 _HEADER_SIZE_MAX: Final = 128 * 1024
+_TICKET_SIZE: Final = 16
 _KEY_FIELD_SIZE: Final = KEY_SIZE + 2 * DIGEST_SIZE
 
 #: A call: the full name of the method, the idempotency key or None, the encoded arguments, and the caller's code as
@@ -148,7 +149,20 @@ class Watch(NamedTuple):
     is_stream: bool = False
 
 
-Operation: TypeAlias = OpenSession | Commands | Queries | Announce | ReadState | ReadEntries | ReadTable | Watch
+class Wait(NamedTuple):
+    """Wait briefly for an item in any of some queues. The value is ``(is_woken, ticket)``.
+
+    A woken caller runs its command again. Then it sends another request, without queues if it has finished waiting.
+    """
+
+    queues: tuple[str, ...]
+    #: A random number that is the same in all requests of one call.
+    waiter_id: int
+    #: The ticket of the previous response, which keeps the caller's place in line.
+    ticket: bytes = b""
+
+
+Operation: TypeAlias = OpenSession | Commands | Queries | Announce | ReadState | ReadEntries | ReadTable | Watch | Wait
 
 
 def encode_request(operation: Operation) -> tuple[bytes, list[bytes]]:
@@ -194,6 +208,9 @@ def decode_request(message_type: bytes, frames: Sequence[bytes]) -> Operation:
                 return ReadEntries(index, term)
             case ("ReadTable", str(space), bytes(start), bytes() | None as stop):
                 return ReadTable(space, start, stop)
+            case ("Wait", tuple() as queues, int() as waiter_id, bytes() as ticket) if len(ticket) <= _TICKET_SIZE:
+                if all(type(each) is str for each in queues):
+                    return Wait(tuple(dict.fromkeys(queues)), waiter_id, ticket)
             case ("Watch", str(space), bytes(start), bytes() | None as stop, int(revision), seen, bool(), bool()):
                 match seen:
                     case None if revision >= 0:

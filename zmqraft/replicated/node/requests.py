@@ -31,6 +31,7 @@ from zmqraft.replicated.node.messages import (
     Queries,
     Response,
     Status,
+    Wait,
     Watch,
     decode_refusal,
     decode_response,
@@ -174,8 +175,9 @@ class _Rpc(Request):
 
     def prepare(self, session: RequestContext, now: float) -> bool:
         message_type, frames = encode_request(operation := self.operation())
-        # A watch may wait for longer than the RPC timeout. If its response is lost, the caller sends a new one.
-        self.liveness = Liveness.LONG_POLL if isinstance(operation, Watch) and operation.wait else Liveness.REPLIES
+        # A long poll may outlast the RPC timeout. If its response is lost, the caller sends a new one.
+        is_long_poll = isinstance(operation, Wait) or (isinstance(operation, Watch) and operation.wait)
+        self.liveness = Liveness.LONG_POLL if is_long_poll else Liveness.REPLIES
         self.frames = [self.id, message_type, session.secret, *frames]
         self.attempts += 1
         if self._link != self._session.link:

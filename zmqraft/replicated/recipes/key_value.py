@@ -52,7 +52,7 @@ class Page(NamedTuple):
     revision: int
 
 
-class _instance_or_class_method(Generic[_P, _R]):  # noqa: N801
+class instance_or_class_method(Generic[_P, _R]):  # noqa: N801
     """A method that gets the instance, or the class if it is called on that."""
 
     def __init__(self, function: Callable[Concatenate[Any, _P], _R]) -> None:
@@ -163,7 +163,7 @@ class KeyValue(Replicated):
             items.append(Item(key, row[0], row[1]))
         return Page(items, None, self.revision)
 
-    @_instance_or_class_method
+    @instance_or_class_method
     def watch(
         self: Any, caller: PeerBase | ClientBase, prefix: str = "", *, revision: int = 0, timeout: float | None = None
     ) -> Watch[str, Any]:

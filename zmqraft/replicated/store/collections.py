@@ -31,6 +31,8 @@ _V = TypeVar("_V")
 _T = TypeVar("_T")
 
 _MISSING: Final[Any] = object()
+#: An attribute of an IndexError, which reaches the caller with it.
+_AWAITED_QUEUES: Final = "_zmqraft_queues"
 _NOT_A_LIST: Final = "keys(), values() and items() return a view of the Table; copy it with list()"
 
 
@@ -294,12 +296,23 @@ class Queue(_Serializable, MutableSequence[_V]):
         self.extend(items)
 
     def __len__(self) -> int:
-        return len(self._items)
+        if not (length := len(self._items)):
+            self._note_empty()
+        return length
+
+    def _note_empty(self) -> tuple[str, ...]:
+        note = getattr(self._items.owner, "note_empty", None)
+        return () if note is None else note(self._items.path)
 
     def _key(self, index: int) -> bytes:
-        if not -len(self) <= (index := operator.index(index)) < len(self):
-            raise IndexError("the queue is empty" if not self else "queue index out of range")
-        return _position_key(self._first + index % len(self))
+        index, length = operator.index(index), len(self._items)
+        if not length:
+            error = IndexError("the queue is empty")
+            setattr(error, _AWAITED_QUEUES, self._note_empty())
+            raise error
+        if not -length <= index < length:
+            raise IndexError("queue index out of range")
+        return _position_key(self._first + index % length)
 
     @overload
     def __getitem__(self, index: int) -> _V: ...
@@ -340,7 +353,7 @@ class Queue(_Serializable, MutableSequence[_V]):
 
     def append(self, value: _V) -> None:
         """Add an item at the right end."""
-        self._items.set(_position_key(self._first + len(self)), value)
+        self._items.set(_position_key(self._first + len(self._items)), value)
 
     def appendleft(self, value: _V) -> None:
         """Add an item at the left end."""
@@ -384,6 +397,11 @@ class Queue(_Serializable, MutableSequence[_V]):
     def copy(self) -> deque[_V]:
         """Return a shallow copy as a deque."""
         return deque(self)
+
+
+def awaited_queues(error: IndexError) -> tuple[str, ...]:
+    """Return the paths of the queues in which an item might let the command that has raised an error succeed."""
+    return getattr(error, _AWAITED_QUEUES, ())
 
 
 def as_result(value: Any) -> Any:

@@ -75,6 +75,7 @@ class Transaction(TransactionBase, WriteSet):
     definition: Definition
     failure: str | None = None
     is_read_only = False
+    _empty_queues: tuple[str, ...] = ()
     # The compiled base class cannot import these.
     _running, _table_class = running, Table
     _as_result = staticmethod(as_result)
@@ -149,6 +150,15 @@ class Transaction(TransactionBase, WriteSet):
             raise AttributeError(f"{type(instance).__name__!r} object has no attribute {name!r}")
         loaded.pop(name, None)
         self._loaded.pop((path, name), None)
+
+    def note_empty(self, path: str) -> tuple[str, ...]:
+        """Record that the command has found a queue empty, and return those that its caller could wait for."""
+        # If the command has emptied the queue itself, its caller would be woken at once, and fail again.
+        if self.spaces_before.get(path, EMPTY).length:
+            return ()
+        if path not in self._empty_queues:
+            self._empty_queues += (path,)
+        return self._empty_queues
 
     def add_timer(self, name: str, arguments: dict[str, Any], delay: float, lease: int | None) -> int:
         due_us = self.time_us + timers.microseconds("delay", delay) if lease is None else None

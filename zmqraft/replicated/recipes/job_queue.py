@@ -1,0 +1,363 @@
+"""A durable job queue, and the loop of its workers. The queue's commands use only the public API."""
+
+from __future__ import annotations
+
+import functools
+import math
+import traceback
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
+from dataclasses import dataclass
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
+
+from zmqraft._logging import get_logger
+from zmqraft.client.io.waiting import iterate, run
+from zmqraft.errors import DiskFullError, LeaseLostError, RequestTimeoutError
+from zmqraft.replicated.calls import BlockingCaller, check_wait
+from zmqraft.replicated.client import ClientBase
+from zmqraft.replicated.locks import TTL, LeaseBase
+from zmqraft.replicated.peer import PeerBase
+from zmqraft.replicated.store.collections import Queue, Table, awaited_queues
+from zmqraft.replicated.store.objects import Replicated, Timer, command, query
+
+if TYPE_CHECKING:
+    import asyncio
+    import threading
+    from builtins import classmethod as instance_or_class_method
+
+    import typing_extensions
+
+    _T = typing_extensions.TypeVar("_T", default=Any)
+else:
+    from zmqraft.replicated.recipes.key_value import instance_or_class_method
+
+    _T = TypeVar("_T")
+
+logger = get_logger(__name__)
+
+#: The longest delay between two attempts, in seconds.
+_BACKOFF_MAX: Final = 3600
+_ERROR_LENGTH_MAX: Final = 2000
+#: Seconds after which an idle worker calls `take` again. A call that has timed out may have given it a job since.
+_TAKE_INTERVAL: Final = 60.0
+#: The errors after which a worker retries a call, and the seconds before it does.
+_OUTAGES: Final = (RequestTimeoutError, DiskFullError)
+_RETRY_DELAY: Final = 1.0
+
+
+@dataclass
+class Job(Generic[_T]):
+    """A job of a `JobQueue`.
+
+    Attributes:
+        id: The id, which is unique in its queue and the same in every attempt.
+        payload: The value that was passed to `JobQueue.put`.
+        attempts_max: The number of attempts after which the job becomes a dead letter.
+        backoff: Seconds before the first retry.
+        attempts: The number of attempts so far, including a running one.
+        error: Why the last attempt has failed, or None.
+    """
+
+    id: int
+    payload: _T
+    attempts_max: int
+    backoff: float
+    attempts: int = 0
+    error: str | None = None
+
+
+class JobQueue(Replicated, Generic[_T]):
+    """A durable job queue with delays, retries and dead letters. Each job is delivered at least once.
+
+    Any process can add jobs, and any number of workers can run them::
+
+        jobs = JobQueue[Email]()
+        with Peer.from_env(jobs) as peer:
+            peer.apply(jobs.put, Email("ada@example.com"))
+            for job in jobs.consume(peer):
+                with job:
+                    send(job.payload)
+
+    The type parameter is optional. It registers the classes of the payloads, like ``types=`` does.
+    """
+
+    def __init__(self) -> None:
+        #: The jobs that are delayed, ready or running, by id.
+        self._jobs: Table[int, Job[_T]] = Table()
+        self._ready: Queue[int] = Queue()
+        #: By lease: the id of its job, and the timer that retries the job if the lease ends.
+        self._running: Table[int, tuple[int, Timer]] = Table()
+        self._dead: Table[int, Job[_T]] = Table()
+        self._last_id = 0
+
+    if not TYPE_CHECKING:
+
+        @classmethod
+        @functools.cache
+        def __class_getitem__(cls, payload):
+            # A real subclass, because the codec finds value classes in annotations.
+            return type(cls.__name__, (cls,), {"__module__": cls.__module__, "__annotations__": {"_payload": payload}})
+
+    @command
+    def put(self, payload: _T, *, delay: float = 0, attempts: int = 5, backoff: float = 1) -> int:
+        """Add a job.
+
+        Args:
+            payload: Any value that a command can store.
+            delay: Seconds before a worker can take the job.
+            attempts: The number of failed attempts after which the job becomes a dead letter.
+            backoff: Seconds before the first retry. The delay doubles with each further one, up to an hour.
+
+        Returns:
+            The id of the job.
+
+        Raises:
+            ValueError: ``delay``, ``attempts`` or ``backoff`` is invalid.
+        """
+        if type(attempts) is not int or attempts < 1:
+            raise ValueError(f"attempts must be a positive integer, not {attempts!r}")
+        if type(backoff) not in (int, float) or not 0 <= backoff <= _BACKOFF_MAX:
+            raise ValueError(f"backoff must be a number of seconds from 0 to {_BACKOFF_MAX}, not {backoff!r}")
+        # Revisions do not repeat after a restore, but one transaction can add several jobs.
+        self._last_id = job_id = max(self._last_id + 1, self.revision)
+        self._jobs[job_id] = Job(job_id, payload, attempts, backoff)
+        self._schedule(job_id, delay)
+        return job_id
+
+    @instance_or_class_method
+    def consume(
+        self: Any,
+        caller: PeerBase | ClientBase,
+        *,
+        wait: float | None = None,
+        stop: threading.Event | asyncio.Event | None = None,
+        ttl: float = TTL,
+    ) -> Consumer[_T]:
+        """Iterate over jobs as a worker: ``jobs.consume(peer)``, or ``JobQueue.consume(client)``.
+
+        Run each job in a ``with job:`` block, which reports its outcome; see `Delivery`. The worker waits for jobs
+        without polling, and continues after an outage.
+
+        Args:
+            caller: The `Peer` or `Observer` of this queue, or a `Client`. It may be blocking or for asyncio.
+            wait: End the loop after this many seconds without a job. With 0, it only runs the jobs that are ready.
+            stop: End the loop once this event is set: after the current job, or within about two seconds if idle.
+            ttl: Seconds after which the job of a dead worker counts as failed. It does not limit a live worker.
+
+        Returns:
+            An iterable for ``for`` or ``async for``. It raises the errors of ``apply``, but those of an outage only if
+            ``wait`` or ``stop`` ends the loop during one.
+        """
+        return Consumer(self, caller, math.inf if wait is None else check_wait(wait), stop, ttl)
+
+    @command
+    def take(self, lease: int) -> Job[_T]:
+        """Start an attempt at the next job. Workers usually call this through `consume`.
+
+        A lease holds one job, and gets the same one until it is `done`. So the call is safe to retry.
+
+        Args:
+            lease: The id of the worker's lease. If the lease ends first, the attempt has failed.
+
+        Returns:
+            The job.
+
+        Raises:
+            IndexError: No job is ready. With ``options(wait=...)``, the call waits for one.
+            LeaseLostError: The lease has ended.
+        """
+        if lease not in self._running:
+            job_id = self._ready.popleft()
+            self._jobs[job_id].attempts += 1
+            error = "the worker has died, lost its lease, or left its loop during the job"
+            self._running[lease] = (job_id, self.call_on_lease_end(lease, self.done, lease, job_id, error))
+        return self._jobs[self._running[lease][0]]
+
+    @command
+    def done(self, lease: int, job_id: int, error: str | None = None) -> bool:
+        """End an attempt. Workers usually call this through `consume`.
+
+        Args:
+            lease: The id of the lease that has taken the job.
+            job_id: The id of the job.
+            error: Why the attempt has failed, or None to delete the job.
+
+        Returns:
+            False if the lease does not hold the job, in which case nothing changes.
+        """
+        if lease not in self._running or self._running[lease][0] != job_id:
+            return False
+        self._running.pop(lease)[1].cancel()
+        if error is None:
+            del self._jobs[job_id]
+            return True
+        job = self._jobs[job_id]
+        job.error = error
+        if job.attempts < job.attempts_max:
+            self._schedule(job_id, min(job.backoff * 2 ** min(job.attempts - 1, 64), _BACKOFF_MAX))
+        else:
+            self._dead[job_id] = self._jobs.pop(job_id)
+        return True
+
+    @query
+    def counts(self) -> dict[str, int]:
+        """Return the numbers of ``"delayed"``, ``"ready"``, ``"running"`` and ``"dead"`` jobs."""
+        ready, running, dead = len(self._ready), len(self._running), len(self._dead)
+        return {"delayed": len(self._jobs) - ready - running, "ready": ready, "running": running, "dead": dead}
+
+    @query
+    def dead_letters(self, *, after: int = 0, limit: int = 100) -> list[Job[_T]]:
+        """Return up to ``limit`` jobs that have no attempts left, ordered by id, with ids above ``after``."""
+        return [job for _, job in islice(self._dead.range(after + 1), limit)]
+
+    @command
+    def retry(self, job_id: int) -> None:
+        """Queue a dead letter again, with all of its attempts. Raises KeyError if there is none with this id."""
+        self._jobs[job_id] = job = self._dead.pop(job_id)
+        job.attempts = 0
+        self._enqueue(job_id)
+
+    @command
+    def discard(self, job_id: int) -> None:
+        """Delete a dead letter. Raises KeyError if there is none with this id."""
+        del self._dead[job_id]
+
+    def _schedule(self, job_id: int, delay: float) -> None:
+        if delay:
+            self.call_later(delay, self._enqueue, job_id)
+        else:
+            self._enqueue(job_id)
+
+    @command
+    def _enqueue(self, job_id: int) -> None:
+        self._ready.append(job_id)
+
+
+class Delivery(Generic[_T]):
+    """One attempt at a job, as yielded by `JobQueue.consume`. Run it in a ``with`` or ``async with`` block.
+
+    When the block ends, the job is done. If the block raises an `Exception`, that is logged and suppressed, and the
+    attempt has failed. The loop raises RuntimeError if it continues before the block has ended.
+
+    Attributes:
+        id: The id of the job, which is the same in every attempt.
+        payload: The value that was passed to `JobQueue.put`.
+        attempts: The number of attempts so far, including this one.
+    """
+
+    def __init__(self, consumer: Consumer[_T], lease: int, job: Job[_T]) -> None:
+        self.id, self.payload, self.attempts = job.id, job.payload, job.attempts
+        self._consumer, self._lease, self._job = consumer, lease, job
+        self._has_ended = False
+
+    def __repr__(self) -> str:
+        return f"job {self.id} (attempt {self.attempts} of {self._job.attempts_max})"
+
+    def __enter__(self) -> Self:
+        return self._enter(is_blocking=True)
+
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> bool:
+        return run(self.__aexit__(_type, error, _traceback))
+
+    async def __aenter__(self) -> Self:
+        return self._enter(is_blocking=False)
+
+    async def __aexit__(self, _type: object, error: BaseException | None, _traceback: object) -> bool:
+        if not isinstance(error, Exception | None):
+            return False
+        reason = None
+        if error is not None:
+            logger.error("%r has failed", self, exc_info=error)
+            reason = "".join(traceback.format_exception_only(error)).strip()[:_ERROR_LENGTH_MAX]
+        if not await self._consumer._report(self._lease, self._job.id, reason):
+            logger.warning("%r may run again, because this worker was cut off from the cluster", self)
+        self._has_ended = True
+        return True
+
+    def _enter(self, *, is_blocking: bool) -> Self:
+        self._consumer._check_statement("with", is_blocking=is_blocking)
+        if self._has_ended:
+            raise RuntimeError(f"{self!r} has ended; enter it once, inside its loop")
+        return self
+
+
+class Consumer(Generic[_T]):
+    """The result of `JobQueue.consume`. Each loop over it is one worker, with a lease of its own."""
+
+    def __init__(
+        self, queue: Any, caller: Any, wait: float, stop: threading.Event | asyncio.Event | None, ttl: float
+    ) -> None:
+        self._queue, self._wait, self._acquire = queue, wait, caller._lease(ttl)
+        self._is_stopped: Callable[[], bool] = bool if stop is None else stop.is_set
+        self._caller = caller.options()
+        self._caller._key, self._caller._stops_waiting = None, self._is_stopped
+
+    def __iter__(self) -> Iterator[Delivery[_T]]:
+        self._check_statement("for", is_blocking=True)
+        deliveries = self._deliveries()
+        try:
+            yield from iterate(deliveries.__anext__)
+        finally:
+            run(deliveries.aclose())
+
+    def __aiter__(self) -> AsyncIterator[Delivery[_T]]:
+        self._check_statement("for", is_blocking=False)
+        return self._deliveries()
+
+    def _check_statement(self, keyword: str, *, is_blocking: bool) -> None:
+        if is_blocking != isinstance(self._caller, BlockingCaller):
+            kind, statement = ("an asyncio", f"async {keyword}") if is_blocking else ("a blocking", keyword)
+            raise TypeError(f"this worker has {kind} peer or client; use `{statement}`")
+
+    async def _deliveries(self) -> AsyncGenerator[Delivery[_T]]:
+        self._caller._channel.check()
+        # The asyncio `Lease` would cancel the worker's task when it is lost, and a generator cannot catch that.
+        lease, deadline = LeaseBase(self._acquire), self._now() + self._wait
+        try:
+            while not self._is_stopped():
+                try:
+                    if not lease.is_held:
+                        await (lease := LeaseBase(self._acquire))._enter()
+                    wait = min(max(deadline - self._now(), 0), _TAKE_INTERVAL)
+                    job = await self._caller.options(wait=wait)._apply(self._queue.take, (lease.id,), {})
+                except IndexError as error:
+                    if not awaited_queues(error):
+                        raise
+                    if self._now() >= deadline:
+                        return
+                except LeaseLostError:
+                    lease._acquired().stop()
+                except _OUTAGES as error:
+                    await self._back_off(error, deadline)
+                else:
+                    delivery = Delivery(self, lease.id, job)
+                    try:
+                        yield delivery
+                    finally:
+                        has_ended, delivery._has_ended = delivery._has_ended, True
+                    if not has_ended:
+                        raise RuntimeError(
+                            f"the loop has continued before {delivery!r} has ended, so that attempt has failed. Run "
+                            "each job in a `with job:` block, and give each thread or task a loop of its own"
+                        )
+                    deadline = self._now() + self._wait
+        finally:
+            if lease.is_held:
+                await lease._acquired().release()
+
+    async def _report(self, lease: int, job_id: int, reason: str | None) -> bool:
+        deadline = self._now() + self._wait
+        while True:
+            try:
+                return bool(await self._caller._apply(self._queue.done, (lease, job_id, reason), {}))
+            except _OUTAGES as error:
+                await self._back_off(error, deadline)
+
+    async def _back_off(self, error: Exception, deadline: float) -> None:
+        if self._now() >= deadline or self._is_stopped():
+            raise error
+        logger.warning("a worker is waiting for the cluster: %s", error)
+        await self._caller._new_signal().wait(self._now() + _RETRY_DELAY)
+
+    def _now(self) -> float:
+        return float(self._caller._channel.driver.now())
