@@ -3,7 +3,7 @@
     sphinx-build -q -W --keep-going -c docs . site
 
 Add `-b linkcheck` to check external links, too. The site mirrors the repository's directories, so relative links work
-in both. The README's "Documentation" list is the source of the site's menu and of llms.txt.
+in both. docs/index.md is the source of the site's menu and of llms.txt.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ copybutton_exclude = ".linenos, .gp, .go"
 copybutton_selector = "div:not(.highlight-text) > div.highlight > pre"
 pygments_dark_style = "github-dark"
 
-#: A group of pages in the README, and a page in it.
+#: A group of pages in docs/index.md, and a page in it.
 _GROUP = re.compile(r"^\*\*(.+)\*\*\n\n((?:[-] .+\n)+)", re.MULTILINE)
 _PAGE = re.compile(r"^- \[(.+?)\]\((.+?)\.(md|rst)\)(.*(?:\n  .+)*)", re.MULTILINE)
 
@@ -67,7 +67,9 @@ def prepare(app: Sphinx, name: str, source: list[str]) -> None:
     copy.parent.mkdir(parents=True, exist_ok=True)
     copy.write_text(text, encoding="utf-8")
     if name == root_doc:
-        groups = [(title, _PAGE.findall(pages)) for title, pages in _GROUP.findall(text)]
+        index = (ROOT / "docs/index.md").read_text(encoding="utf-8").replace("](", "](docs/").replace("docs/../", "")
+        groups = [(title, _PAGE.findall(pages)) for title, pages in _GROUP.findall(index)]
+        text += "\n```{toctree}\n:hidden:\n\nAll pages <docs/index>\n```\n"
         for title, pages in groups:
             entries = "\n".join(f"{page} <{path}>" for page, path, *_ in pages)
             text += f"\n```{{toctree}}\n:hidden:\n:caption: {title}\n\n{entries}\n```\n"

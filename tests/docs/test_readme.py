@@ -86,7 +86,7 @@ def count(process: Process, peer_id: str) -> int:
 
 
 def test_readme_counter(pages: Pages) -> None:
-    (program,) = blocks(pages.read("README.md"), "python")
+    program, _ = blocks(pages.read("README.md"), "python")
     (pages.directory / "counter.py").write_text(program)
     processes = {peer_id: pages.start(f"{sys.executable} -W error counter.py {peer_id}") for peer_id in "abc"}
     numbers = [count(process, peer_id) for peer_id, process in processes.items()]
@@ -96,6 +96,11 @@ def test_readme_counter(pages: Pages) -> None:
         # Skip what it had printed before the kill.
         numbers += [count(process, peer_id) for _ in range(len(process.output) + 1)]
     assert count(pages.start(f"{sys.executable} -W error counter.py a"), "a") > max(numbers)
+
+
+def test_readme_log_layer(pages: Pages) -> None:
+    _, program = blocks(pages.read("README.md"), "python")
+    assert pages.run(f"{sys.executable} -W error -", input=program) == "applied b'hello'\nreceived b'hello'\n"
 
 
 def test_ci_runs_readme_test_command() -> None:
