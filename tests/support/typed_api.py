@@ -165,7 +165,8 @@ def use_jobs(peer: Peer, client: Client) -> None:
     assert_type(client.apply(zmqraft.JobQueue[str].put, "text", delay=1), int)
     assert_type(peer.options(wait=1).apply(jobs.take, 1), zmqraft.Job[str])
     peer.apply(jobs.put, 1)  # type: ignore[arg-type]
-    for job in (*jobs.consume(peer), *zmqraft.JobQueue[str].consume(client)):
+    assert_type(next(iter(jobs.consume(peer))), zmqraft.Delivery[str])
+    for job in zmqraft.JobQueue[str].consume(client):
         with job:
             assert_type(job.payload, str)
 

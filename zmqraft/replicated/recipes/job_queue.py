@@ -126,7 +126,7 @@ class JobQueue(Replicated, Generic[_T]):
 
     @instance_or_class_method
     def consume(
-        self: Any,
+        self,
         caller: PeerBase | ClientBase,
         *,
         wait: float | None = None,
