@@ -151,6 +151,8 @@ class _Cursor:
         # The next page of the contents, until the earlier pages have caught up with it.
         self._page: Response | None = None
         self._changes: deque[RecordChange] = deque()
+        # The revision, decoded key and record of the latest change that was delivered.
+        self._previous: tuple[int, Any, bytes | None] = (0, None, None)
         self._defaults: dict[str, Mapping[str, bytes]] = {}
         self._reply: _Reply | None = None
         self._response_count = 0
@@ -181,12 +183,17 @@ class _Cursor:
             if each.start <= key < each.stop:
                 raise each.error(space, key)
         # A change that cannot be decoded stays in place, because it must not be skipped.
+        item_key = decode_key(key, codec.key_members)
+        if record is None and self._previous[:2] == (mod_revision, item_key):
+            # The transaction has replaced an enum member with an equal key, so the item still exists.
+            _, item_key, record = self._previous
         decode = partial(codec.decode, defaults=self._defaults)
         value = None if record is None else decode_at(decode, record, space, key)
         self._changes.popleft()
+        self._previous = mod_revision, item_key, record
         if self._rest is None and not (self._changes and self._changes[0][0] == mod_revision):
             self.resume_revision = mod_revision
-        return Change(decode_key(key), value, self.resume_revision, mod_revision, record is None)
+        return Change(item_key, value, self.resume_revision, mod_revision, record is None)
 
     async def _fetch(self, deadline: float) -> None:
         space, _, (start, stop, _), *_ = self._selection

@@ -5,9 +5,10 @@ from __future__ import annotations
 from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
-from enum import IntEnum, StrEnum
+from enum import Enum, IntEnum, IntFlag, StrEnum
 from fractions import Fraction
 from itertools import permutations
+from random import Random
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -178,7 +179,8 @@ def test_storage_format_is_stable() -> None:
     [
         (True, TypeError, r"int\(x\)"),
         ((1.5, "id"), TypeError, "scale it to an int"),
-        (Color.RED, TypeError, r"\.value"),
+        (IntFlag("Bits", "A")(1), TypeError, r"\.value"),
+        (Enum("Ratio", {"ONE": 1.0}, type=float)(1.0), TypeError, r"\.value"),
         (Seat(Color.RED, 1), TypeError, r"tuple\(x\)"),
         (subclass(str)(), TypeError, "base class"),
         ([1], TypeError, "list.*Supported types are str, bytes, int"),
@@ -241,3 +243,32 @@ def test_rejects_truncated_or_extended_data(key: Any) -> None:
 def test_rejects_malformed_data(data: bytes) -> None:
     with pytest.raises(ValueError, match="malformed"):
         decode_key(data)
+
+
+@pytest.mark.parametrize("wrap", [lambda key: key, lambda key: (key, "a\0"), lambda key: (11, (key,))])
+@pytest.mark.parametrize(
+    "pool",
+    [
+        [Color.RED, *StrEnum("Word", {"A": "red", "B": "", "C": "re"}), "red", "", "reds"],
+        [Level.HIGH, *IntEnum("Number", {"A": 255, "B": 0, "C": -1}), 2, 0, 11, 255],
+    ],
+)
+def test_enum_keys_work_as_in_a_dict(pool: list[Any], wrap: Any) -> None:
+    random, table, model = Random(1), Table[Any, int](), dict[Any, int]()
+    for number in range(200):
+        key, other = map(wrap, random.choices(pool, k=2))
+        if random.random() < 0.6:
+            table[key] = model[key] = number
+        else:
+            assert table.pop(key, None) == model.pop(key, None)
+        assert (repr(table.copy()), table.get(other), other in table) == (repr(model), model.get(other), other in model)
+        assert repr([*table.range(key, other)]) == repr(
+            sorted(each for each in model.items() if key <= each[0] < other)
+        )
+        if not isinstance(key, int):
+            assert [*table.keys_with_prefix(key)] == sorted(each for each in model if each[: len(key)] == key)
+
+
+def test_rejects_bound_that_would_misplace_enum_member() -> None:
+    with pytest.raises(TypeError, match=r"with the key Color\.RED"):
+        Table({Color.RED: 1}).range("red\0")

@@ -26,6 +26,7 @@ from zmqraft.replicated.node import compatibility, manifests
 from zmqraft.replicated.node.executor import Proposal, Request
 from zmqraft.replicated.node.messages import POSTPONED, Commands, OpenSession, decode_result
 from zmqraft.replicated.store import schema, timers
+from zmqraft.replicated.store.keys import enum_values
 from zmqraft.replicated.store.records import Store, WriteSet
 
 
@@ -755,3 +756,43 @@ def test_renamed_command_moves_leadership_only_to_reachable_newer_code() -> None
     assert manifests.successor(writes.spaces, "App.new", "c", "ab") == "b"
     assert manifests.successor(writes.spaces, "App.new", "c", "a") is None
     assert manifests.successor(writes.spaces, "App.old", "b", "ac") is None
+
+
+@pytest.mark.parametrize("base", [enum.Enum, enum.StrEnum, enum.IntEnum])
+def test_enum_keys_survive_conversion_and_upgrade(base: Any) -> None:
+    def upgrade(self: Any, _: int) -> None:
+        self.jobs[state.B, 1] = self.jobs.pop((state.A, 1))
+
+    state = base("State", "A B")
+    store = Leader(app(jobs=Table()), stored(state, jobs={(state.A, 1): 5}), types=[state]).store
+    leader = Leader(new := app(2, upgrade, lambda self: [*self.jobs], jobs=Table()), store, types=[state])
+    assert repr(leader.apply(new.run)) == repr([*new.jobs.keys_with_prefix((state.B,))]) == repr([(state.B, 1)])
+
+
+@pytest.mark.parametrize(("members", "is_refused"), [({"C": 1}, True), ({"A": 2, "B": 1}, True), ({"B": 2}, False)])
+def test_reports_changed_enum_member_in_key(members: dict[str, int], is_refused: bool) -> None:
+    base: Any = enum.IntEnum
+    old, new = base("State", "A B"), base("State", members)
+    store = stored(old, jobs=Table({old.A: 1}))
+    [problem] = compatibility.check(catalog_of(app(jobs=Table()), [new]), store, expects_all_objects=True).errors
+    assert problem.is_new == is_refused
+    assert problem.text.startswith("cannot read App.jobs: a table key has the enum member 'State.A=1'")
+    view_of(view := app(jobs=Table()), store, [new])
+    with pytest.raises(DecodeError, match=r"State\.A=1"):
+        list(view.jobs)
+
+
+def test_code_without_enum_finds_its_keys_by_value() -> None:
+    state: Any = enum.StrEnum("state", "UNHEARD")
+    store = stored(state, jobs=Table({state.UNHEARD: 1}))
+    enum_values.remove("unheard")  # as in another process
+    Leader(old := app(run=lambda self: self.jobs.update(unheard=2), jobs=Table()), store).apply(old.run)
+    assert (len(old.jobs), old.jobs["unheard"]) == (1, 2)
+
+
+def test_refuses_unknown_enum_in_key() -> None:
+    items = dict.fromkeys(enum.Enum("State", "A"))
+    with pytest.raises(TypeError, match=r"types=\[State\]"):
+        stored(jobs=Table(items))
+    with pytest.raises(TypeError, match=r"types=\[State\]"):
+        Leader(new := app(run=lambda self: self.jobs.update(items), jobs=Table())).apply(new.run)

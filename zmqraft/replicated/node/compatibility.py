@@ -11,9 +11,11 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from zmqraft.errors import DecodeError, SchemaError
+from zmqraft.replicated.store import tree
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.codec import Census
 from zmqraft.replicated.store.codec.layout import ENUM_PREFIX
+from zmqraft.replicated.store.keys import decode_key
 from zmqraft.replicated.store.records import EMPTY, MARKERS, NESTED, QUEUE, TABLE, Space, Store
 from zmqraft.replicated.store.schema import (
     NO_SCHEMA,
@@ -113,7 +115,23 @@ def unreadable(definition: Definition, spaces: Mapping[str, Space]) -> list[Prob
             found = [is_new(cls, layout) for cls, layouts in census.found.items() if cls in names for layout in layouts]
             if found and not problems.get(cause := str(error).rpartition(" a value: ")[2], Problem("", False)).is_new:
                 problems[cause] = Problem(str(error), any(found))
-    return [*problems.values()]
+    return [*problems.values(), *_unreadable_keys(definition, schema, spaces)]
+
+
+def _unreadable_keys(definition: Definition, schema: Schema, spaces: Mapping[str, Space]) -> Iterator[Problem]:
+    """Find keys with enum members that the code lacks. Lookups would miss those of a renamed or renumbered one."""
+    members = definition.codec.key_members
+    names = {label.partition("=")[0] for label in members}
+    has_new_member = not members.keys() <= schema.key_members.keys()
+    for label in sorted(schema.key_members.keys() - members.keys()):
+        text = label.encode("utf-8", "surrogatepass") + b"\0"
+        for name, space in _reachable(definition, schema, spaces).items():
+            leaves = (leaf for leaf in tree.leaves(space.records) if text in leaf)
+            try:
+                for key in (key for leaf in leaves for key, _ in space._replace(records=leaf).items() if text in key):
+                    decode_key(key, members)
+            except DecodeError as error:
+                yield Problem(f"cannot read {name}: {error}", has_new_member or label.partition("=")[0] in names)
 
 
 def undecodable(definition: Definition, spaces: Mapping[str, Space]) -> Iterator[str]:

@@ -17,7 +17,7 @@ import msgpack
 from zmqraft.errors import DecodeError, SchemaError
 from zmqraft.replicated.node import compatibility, manifests
 from zmqraft.replicated.store.codec import Census
-from zmqraft.replicated.store.keys import encode_key
+from zmqraft.replicated.store.keys import encode_key, lookup_key
 from zmqraft.replicated.store.records import EMPTY, MARKERS, NESTED, TABLE, Space, within
 from zmqraft.replicated.store.schema import (
     NO_SCHEMA,
@@ -102,6 +102,11 @@ def _merged(definition: Definition, spaces: Mapping[str, Space]) -> Schema:
         schema.filled_fields | filled,
         {name: names for name, names in retired.items() if names},
         schema.upgraded_at,
+        schema.key_members
+        | {
+            label: lookup_key(each) if isinstance(each, str | int) else None
+            for label, each in codec.key_members.items()
+        },
     )
 
 
@@ -132,6 +137,7 @@ def _upgraded(definition: Definition, spaces: Mapping[str, Space], migrated: Col
         {name: names for name, names in schema.filled_fields.items() if name in fields},
         schema.retired_fields
         | {name: sorted(retired[name].union(schema.retired_fields.get(name, ()))) for name in retired},
+        key_members=schema.key_members,
     )
 
 

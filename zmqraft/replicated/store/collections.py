@@ -19,11 +19,26 @@ from collections.abc import (
     MutableSequence,
     ValuesView,
 )
+from enum import Enum
+from itertools import repeat
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, TypeVar, overload
 
 from zmqraft.replicated.store import tree
+from zmqraft.replicated.store.codec.discovery import key_labels
 from zmqraft.replicated.store.kernel import Items, simple_key
-from zmqraft.replicated.store.keys import KeyRange, decode_key, encode_key, key_range, lookup_key, prefix_range
+from zmqraft.replicated.store.keys import (
+    ENUM_MARK,
+    ENUM_TAG,
+    KeyRange,
+    decode_key,
+    encode_key,
+    enum_values,
+    has_enum_value,
+    key_range,
+    lookup_key,
+    members_in,
+    prefix_range,
+)
 from zmqraft.replicated.store.records import EMPTY, EMPTY_ORDERED
 
 _K = TypeVar("_K")
@@ -54,12 +69,29 @@ def checked_range(items: Items, keys: KeyRange) -> KeyRange:
     return keys
 
 
-def _range(items: Items, keys: KeyRange, reverse: bool) -> Iterator[tuple[Any, Any]]:
+def check_member(member: Enum, members: Mapping[str, Enum]) -> None:
+    """Raise TypeError if a key with this member would not come back, because ``members`` lacks it."""
+    cls = type(member)
+    if members.get(key_labels(cls)[member._name_]) is not member:
+        raise TypeError(
+            f"the enum {cls.__qualname__} in a table key is unknown, or shares its name with another class; name it in "
+            f"an annotation of a command, or pass it as in Peer(..., types=[{cls.__qualname__}])"
+        )
+
+
+def members_of(table: Table[Any, Any]) -> Mapping[str, Enum]:
+    """Return the enum members that the keys of a table may contain, by label."""
+    definition = getattr(table._items.owner, "definition", None)
+    return table._members if definition is None else definition.codec.key_members
+
+
+def _range(table: Table[Any, Any], keys: KeyRange, reverse: bool) -> Iterator[tuple[Any, Any]]:
     """Iterate over items in key order, skipping those that are deleted meanwhile."""
+    items, members = table._items, members_of(table)
     space = items.space
     for key, data in space.items(keys.start, keys.stop, reverse=reverse):
         if (value := items.get(key, _MISSING, data if items.space is space else None)) is not _MISSING:
-            yield decode_key(key), value
+            yield decode_key(key, members), value
 
 
 def _position_key(position: int) -> bytes:
@@ -133,43 +165,71 @@ class Table(_Serializable, MutableMapping[_K, _V]):
         self.seats: Table[str, Hold] = Table()
 
     Changing an attribute from ``{}`` to ``Table()`` keeps its data. Keys are str, bytes, int, None, UUID, date,
-    datetime (naive or UTC), timedelta, or tuples of these. Lookups and changes take O(log n).
+    datetime (naive or UTC), timedelta, enum members, or tuples of these. Lookups and changes take O(log n).
 
     Args:
         items: The initial items, as for `dict`.
     """
 
-    __slots__ = ("_items",)
+    __slots__ = ("_items", "_members")
     __zmqraft_not_a_value__ = "a Table must be an attribute of a Replicated object; use dict(table) for a copy"
 
     def __init__(self, items: Mapping[_K, _V] | Iterable[tuple[_K, _V]] = (), /) -> None:
         self._items = Items(EMPTY_ORDERED)
+        # A stored table has no such attribute, because its codec knows the members.
+        self._members: dict[str, Enum] = {}
         self.update(items)
 
     def __len__(self) -> int:
         return len(self._items)
 
+    def _find(self, key: object, plain: bytes | None) -> bytes | None:
+        """Return the stored key with enum members that equals a key, or else ``plain``, its `lookup_key`."""
+        if plain is not None and enum_values and has_enum_value(key):
+            for stored, _ in tree.items(self._items.space.records, plain + ENUM_MARK, plain + b"\x01"):
+                return stored
+        return plain
+
+    def _key_to_assign(self, key: object) -> bytes:
+        """Encode a key. As in a dict, an equal one that already exists keeps its type."""
+        encoded = encode_key(key)
+        if not (members := members_in(key) if ENUM_TAG in encoded else ()):
+            return self._find(key, encoded) or encoded
+        for member in members:
+            if self._items.owner is None:
+                self._members.setdefault(key_labels(type(member))[member._name_], member)
+            check_member(member, members_of(self))
+        existing = self._find(key, lookup_key(key))
+        return existing if existing is not None and existing in self._items else encoded
+
     def __contains__(self, key: object) -> bool:
-        return (encoded := simple_key(key) or lookup_key(key)) is not None and encoded in self._items
+        if (encoded := simple_key(key)) is None or key in enum_values:
+            encoded = self._find(key, encoded or lookup_key(key))
+        return encoded is not None and encoded in self._items
 
     def __getitem__(self, key: _K) -> _V:
-        encoded = simple_key(key) or lookup_key(key)
+        if (encoded := simple_key(key)) is None or key in enum_values:
+            encoded = self._find(key, encoded or lookup_key(key))
         if encoded is None or (value := self._items.get(encoded, _MISSING)) is _MISSING:
             raise KeyError(key)
         return value  # type: ignore[no-any-return]
 
     def __setitem__(self, key: _K, value: _V) -> None:
-        self._items.set(simple_key(key) or encode_key(key), value)
+        if (encoded := simple_key(key)) is None or key in enum_values:
+            encoded = self._key_to_assign(key)
+        self._items.set(encoded, value)
 
     def __delitem__(self, key: _K) -> None:
-        if (encoded := simple_key(key) or lookup_key(key)) is None or not self._items.delete(encoded):
+        if (encoded := simple_key(key)) is None or key in enum_values:
+            encoded = self._find(key, encoded or lookup_key(key))
+        if encoded is None or not self._items.delete(encoded):
             raise KeyError(key)
 
     def __iter__(self) -> Iterator[_K]:
-        return map(decode_key, keys_of(self._items))
+        return map(decode_key, keys_of(self._items), repeat(members_of(self)))
 
     def __reversed__(self) -> Iterator[_K]:
-        return map(decode_key, keys_of(self._items, reverse=True))
+        return map(decode_key, keys_of(self._items, reverse=True), repeat(members_of(self)))
 
     def __repr__(self) -> str:
         return f"Table({dict(self.items())})"
@@ -193,7 +253,8 @@ class Table(_Serializable, MutableMapping[_K, _V]):
     def get(self, key: _K, default: _V | _T) -> _V | _T: ...
     def get(self, key: _K, default: Any = None) -> Any:
         """Return the value of a key, or ``default`` if it does not exist."""
-        encoded = simple_key(key) or lookup_key(key)
+        if (encoded := simple_key(key)) is None or key in enum_values:
+            encoded = self._find(key, encoded or lookup_key(key))
         return default if encoded is None else self._items.get(encoded, default)
 
     def keys(self) -> _Keys[_K]:
@@ -238,7 +299,7 @@ class Table(_Serializable, MutableMapping[_K, _V]):
         Raises:
             TypeError: A bound is not a valid key, or Python could not compare it with every key of the table.
         """
-        return _range(self._items, checked_range(self._items, key_range(start, stop)), reverse)
+        return _range(self, checked_range(self._items, key_range(start, stop)), reverse)
 
     def prefix(self, prefix: str | bytes | tuple[Any, ...], *, reverse: bool = False) -> Iterator[tuple[_K, _V]]:
         """Iterate over the items whose keys start with a prefix. Otherwise, this works like `range`.
@@ -253,7 +314,7 @@ class Table(_Serializable, MutableMapping[_K, _V]):
         Raises:
             TypeError: As for `range`, except that None in a tuple may stand in for any type.
         """
-        return _range(self._items, checked_range(self._items, prefix_range(prefix)), reverse)
+        return _range(self, checked_range(self._items, prefix_range(prefix)), reverse)
 
     def keys_with_prefix(self, prefix: str | bytes | tuple[Any, ...]) -> Iterator[_K]:
         """Iterate over the keys that `prefix` would yield, without decoding their values.
@@ -264,9 +325,9 @@ class Table(_Serializable, MutableMapping[_K, _V]):
         Returns:
             An iterator of keys, in key order.
         """
-        items = self._items
+        items, members = self._items, members_of(self)
         start, stop, _ = checked_range(items, prefix_range(prefix))
-        return (decode_key(key) for key, _ in items.space.items(start, stop) if key in items)
+        return (decode_key(key, members) for key, _ in items.space.items(start, stop) if key in items)
 
 
 class Queue(_Serializable, MutableSequence[_V]):

@@ -14,6 +14,7 @@ from zmqraft._msgpack import unpack_untrusted
 from zmqraft.errors import SchemaError
 from zmqraft.replicated.store import tree
 from zmqraft.replicated.store.codec import Census, Codec, Versioning
+from zmqraft.replicated.store.keys import decode_key, enum_values
 from zmqraft.replicated.store.objects import Replicated
 from zmqraft.replicated.store.records import EMPTY, MARKERS, Space, within
 
@@ -88,6 +89,8 @@ class Definition:
             versions, fields = decode_caller(caller)
             check_versions(self.versions, schema.versions, "this process")
             check_versions(versions, schema.versions, "the caller")
+            # Even code that lacks a member must find its keys by their plain values, instead of adding a second item.
+            enum_values.update([decode_key(data) for data in schema.key_members.values() if data])
             is_behind = not self.lacking_fields(schema).keys().isdisjoint(shapes)
             is_ahead = any(shapes[name].stored_names.keys() - fields[name] for name in fields.keys() & shapes.keys())
             versioning = cache[caller, is_query] = Versioning(
@@ -119,6 +122,8 @@ class Schema(NamedTuple):
     retired_fields: dict[str, list[str]]
     #: The revision of the last upgrade, or 0.
     upgraded_at: int = 0
+    #: The `Codec.key_members` that any code has had, by label, each with the encoded str or int that it equals, if any.
+    key_members: dict[str, bytes | None] = {}  # noqa: RUF012
 
 
 NO_SCHEMA: Final = Schema({}, [], {}, {}, {}, {})

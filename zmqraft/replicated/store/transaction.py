@@ -17,7 +17,16 @@ import msgpack
 from zmqraft.errors import DecodeError, shown
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.codec import Versioning
-from zmqraft.replicated.store.collections import Queue, Table, as_result, attach, items_of, keys_of
+from zmqraft.replicated.store.collections import (
+    Queue,
+    Table,
+    as_result,
+    attach,
+    check_member,
+    items_of,
+    keys_of,
+    members_of,
+)
 from zmqraft.replicated.store.kernel import SIZE_MAX, Items, TransactionBase
 from zmqraft.replicated.store.keys import decode_key
 from zmqraft.replicated.store.objects import Replicated, attributes_of, running
@@ -252,6 +261,8 @@ class Transaction(TransactionBase, WriteSet):
         if marker == old and items.owner is self and items.path == full_path:
             self._write_changes(items)
         else:
+            for member in members_of(value).values() if marker == TABLE else ():
+                check_member(member, self.definition.codec.key_members)
             loaded = self._loaded.get((path, name))
             read = items_of(loaded[2]).touched if loaded is not None and loaded[1] in COLLECTIONS else {}
             self.scope.unread.extend(data for key, data in self.space(full_path).items() if key not in read)

@@ -24,7 +24,7 @@ from weakref import WeakValueDictionary
 
 from zmqraft.errors import DecodeError, SchemaError, shown
 from zmqraft.replicated.store.codec import layout
-from zmqraft.replicated.store.codec.discovery import find_classes
+from zmqraft.replicated.store.codec.discovery import find_classes, key_labels
 from zmqraft.replicated.store.codec.encoded import (
     Census,
     canonical,
@@ -88,6 +88,7 @@ class Codec:
     Attributes:
         shapes: The classes with fields, by stored name.
         fields: The field names of each class, and the member names of each enum, whose name has `layout.ENUM_PREFIX`.
+        key_members: The enum members that table keys can contain, by their `key_labels`.
 
     Raises:
         TypeError: One of ``types`` is not supported, or two classes have the same stored name.
@@ -100,6 +101,11 @@ class Codec:
         self.shapes: Mapping[str, Shape] = registry.shapes
         self.fields: Mapping[str, tuple[str, ...]] = {name: shape.names for name, shape in self.shapes.items()} | {
             enum.header: tuple(enum.cls.__members__) for enum in registry.enums.values()
+        }
+        self.key_members: Mapping[str, Any] = {
+            label: enum.cls.__members__[name]
+            for enum in registry.enums.values()
+            for name, label in key_labels(enum.cls).items()
         }
 
     @cached_property

@@ -141,6 +141,8 @@ class EnumKind(Kind):
     combines other members, is never stored, because it may grow later.
     """
 
+    cls: type[Enum]
+
     def __init__(self, cls: type[Enum], name: str) -> None:
         super().__init__(cls, ENUM_PREFIX + name)
         self.name = name
@@ -178,7 +180,7 @@ class EnumKind(Kind):
             cached.pop(bits, None)
         return value
 
-    def _member(self, name: object) -> Any:
+    def _member(self, name: Any) -> Any:
         if name not in self.cls.__members__:
             raise ValueError(f"{self.name} has no member {shown(name)} in this version of the code")
         return self.cls.__members__[name]
