@@ -39,10 +39,10 @@ def cluster(tmp_path: Path) -> Iterator[ScriptCluster]:
         yield cluster
 
 
-@pytest.mark.parametrize("name", ["recipes", "migration"])
+@pytest.mark.parametrize("name", ["recipes", "migration", "django", "rate-limits"])
 def test_page_matches_examples(name: str) -> None:
     page = (ROOT / f"docs/{name}.md").read_text(encoding="utf-8")
-    shown = re.findall(r"^`examples/(\w+\.py)`:\n\n```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    shown = re.findall(r"^`examples/([\w/]+\.py)`:\n\n```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     assert len(shown) == page.count("```python")
     for name, source in shown:
         assert source == (ROOT / "examples" / name).read_text(encoding="utf-8"), name
@@ -86,28 +86,6 @@ def test_shared_state(cluster: ScriptCluster) -> None:
     assert [request("POST", address, "/votes/tea") for address in hosts.values()] == [13, 14]
     for address in hosts.values():
         wait_for(lambda address=address: request("GET", address, "/votes") == {"tea": 14}, "the votes")
-
-
-@pytest.mark.slow
-def test_rate_limiting(cluster: ScriptCluster) -> None:
-    write(cluster, "flask_workers.py", ("call_later(60", "call_later(3"))
-    hosts = dict(zip(PEERS, (f"127.0.0.1:{port}" for port in free_ports(3)), strict=True))
-    for peer, address in hosts.items():
-        cluster.python(peer, "-m", "gunicorn", "flask_workers:app", "--bind", address, "--workers", "2", PEER=peer)
-    for address in hosts.values():
-        request("POST", address, f"/login/{address}")
-
-    def status_codes() -> set[int]:
-        """Log in on each host, and return the status codes."""
-        codes = set()
-        for address in hosts.values():
-            with contextlib.closing(HTTPConnection(address)) as connection:
-                connection.request("POST", "/login/Ada")
-                codes.add(connection.getresponse().status)
-        return codes
-
-    wait_for(lambda: status_codes() == {429}, "the rate limit")
-    wait_for(lambda: status_codes() == {200}, "the next window")
 
 
 @pytest.mark.slow

@@ -11,12 +11,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Annotated, Any, Literal
 
-import django
 import fastapi
 import pydantic
 import pytest
 import yaml
-from django.conf import settings
 from django.core.cache.backends.locmem import LocMemCache
 from django.core.serializers.json import DjangoJSONEncoder
 from django.db import models
@@ -25,13 +23,13 @@ from django.template import Context, Engine
 from fastapi.encoders import jsonable_encoder
 
 from support import values
+from support.django_settings import configure_django
 from support.executors import Leader
 from support.values import Box, Crate, Model, Pair, Point, Slotted, describe, examples
 from zmqraft import Queue, Replicated, Table
 
 orjson = pytest.importorskip("orjson")
-settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}})
-django.setup()
+configure_django()
 ROW: Any = type("Row", (models.Model,), {"__module__": __name__, "Meta": type("Meta", (), {"app_label": "test"})})
 
 

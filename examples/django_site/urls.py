@@ -1,0 +1,12 @@
+from django.core.cache import cache
+from django.http import JsonResponse
+from django.urls import path
+
+
+def visit(request):
+    request.session["visits"] = request.session.get("visits", 0) + 1
+    cache.add("visits", 0, timeout=None)
+    return JsonResponse({"yours": request.session["visits"], "total": cache.incr("visits")})
+
+
+urlpatterns = [path("", visit)]

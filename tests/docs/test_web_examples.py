@@ -1,0 +1,147 @@
+"""The examples in docs/django.md and docs/rate-limits.md work as written, on several workers and hosts."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import shutil
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from http.client import HTTPConnection
+from pathlib import Path
+
+import pytest
+
+from support.applications import ScriptCluster
+from support.command import WAIT_TIMEOUT_S, free_ports
+from support.local_cluster import wait_for
+from support.process_cluster import SECRET
+
+pytestmark = pytest.mark.slow
+
+EXAMPLES = Path(__file__).parents[2] / "examples"
+DJANGO = {"DJANGO_SETTINGS_MODULE": "settings", "SECRET_KEY": "example"}
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[ScriptCluster]:
+    for path in (EXAMPLES / "django_site").glob("*.py"):
+        shutil.copy(path, tmp_path)
+    with ScriptCluster(tmp_path) as cluster:
+        yield cluster
+
+
+def gunicorn(cluster: ScriptCluster, name: str, *arguments: str, **env: str) -> int:
+    """Start two workers, and return their port."""
+    (port,) = free_ports(1)
+    options = "--bind", f"127.0.0.1:{port}", "--workers", "2", "--timeout", "0"
+    cluster.python(name, "-m", "gunicorn", *arguments, *options, **env).wait_logged("Listening at")
+    return port
+
+
+def three_hosts(cluster: ScriptCluster, *arguments: str, **env: str) -> dict[str, int]:
+    peers = ",".join(f"{name}={address}" for name, address in cluster.peers.items())
+    env |= {"ZMQRAFT_PEERS": peers, "ZMQRAFT_SECRET": SECRET, "ZMQRAFT_DATA_DIR": "data"}
+    ports = {name: gunicorn(cluster, name, *arguments, ZMQRAFT_ID=name, **env) for name in cluster.peers}
+    cluster.client().read_index()
+    return ports
+
+
+class Browser:
+    """An HTTP client that keeps a cookie."""
+
+    cookie = ""
+
+    def request(self, port: int, method: str, path: str) -> tuple[int, bytes]:
+        with contextlib.closing(HTTPConnection("127.0.0.1", port, timeout=WAIT_TIMEOUT_S)) as connection:
+            connection.request(method, path, headers={"Cookie": self.cookie})
+            response = connection.getresponse()
+            self.cookie = response.getheader("Set-Cookie", self.cookie).partition(";")[0]
+            return response.status, response.read()
+
+    def visit(self, port: int) -> dict[str, int]:
+        status, body = self.request(port, "GET", "/")
+        assert status == 200
+        return json.loads(body)
+
+
+def test_django_on_a_laptop(cluster: ScriptCluster) -> None:
+    def manage(*arguments: str) -> None:
+        process = cluster.python("manage", "-m", "django", *arguments, **DJANGO)
+        assert process.finish() == 0, process
+        cluster.kill("manage")
+
+    manage("test")
+    assert "OK" in cluster.lines("manage")
+    assert not (cluster.directory / "data").exists()
+    browser, port = Browser(), gunicorn(cluster, "web", "wsgi", **DJANGO)
+    assert [browser.visit(port)["yours"] for _ in range(5)] == [1, 2, 3, 4, 5]
+    manage("shell", "-c", "from django.core.cache import cache; assert cache.get('visits') == 5; cache.clear()")
+    cluster.kill("web")
+    assert browser.visit(gunicorn(cluster, "web", "wsgi", **DJANGO)) == {"yours": 6, "total": 1}
+
+
+@pytest.mark.parametrize("options", [[], ["--preload"]], ids=["default", "preload"])
+def test_django_stays_exact_while_the_leader_is_killed(cluster: ScriptCluster, options: list[str]) -> None:
+    with (cluster.directory / "settings.py").open("a") as file:
+        file.write(f"for each in CACHES.values(): each['OPTIONS'] = {{'timeout': {WAIT_TIMEOUT_S}}}\n")
+    ports = three_hosts(cluster, "wsgi", *options, CACHE_LOCATION="env", **DJANGO)
+    browsers, stop = [Browser() for _ in range(4)], threading.Event()
+    totals = [browser.visit(port)["total"] for browser in browsers for port in ports.values()]
+    leader = cluster.client().request_config().leader_id
+    # A request that dies with its web worker has an unknown outcome, which would rule out an exact comparison.
+    survivors = [port for name, port in ports.items() if name != leader]
+
+    def browse(browser: Browser) -> None:
+        count = len(ports)
+        while not stop.is_set():
+            count += 1
+            visit = browser.visit(survivors[count % 2])
+            assert visit["yours"] == count
+            totals.append(visit["total"])
+
+    def wait_for_visits() -> None:
+        goal = len(totals) + 100
+        wait_for(lambda: len(totals) >= goal or any(future.done() for future in futures), "100 more visits")
+
+    with ThreadPoolExecutor(len(browsers)) as pool:
+        futures = [pool.submit(browse, browser) for browser in browsers]
+        try:
+            wait_for_visits()
+            cluster.kill(leader)
+            wait_for_visits()
+        finally:
+            stop.set()
+    for future in futures:
+        future.result()
+    assert sorted(totals) == [*range(1, len(totals) + 1)]
+
+
+def test_rate_limits(cluster: ScriptCluster) -> None:
+    source = (EXAMPLES / "rate_limits.py").read_text(encoding="utf-8")
+    (cluster.directory / "rate_limits.py").write_text(source.replace("5/minute", "5/day"), encoding="utf-8")
+    ports = three_hosts(cluster, "rate_limits:app", LIMITS_URI="zmqraft://env")
+    with ThreadPoolExecutor(6) as pool:
+        codes = pool.map(lambda port: Browser().request(port, "POST", "/login/ada")[0], [*ports.values()] * 6)
+    assert sorted(codes) == [200] * 5 + [429] * 13
+    assert Browser().request(ports["a"], "POST", "/login/bob")[0] == 200
+
+
+def test_slowapi(cluster: ScriptCluster) -> None:
+    source = """if True:
+        import fastapi, slowapi, zmqraft.limits
+        from slowapi.util import get_remote_address
+
+        app = fastapi.FastAPI()
+        limiter = slowapi.Limiter(key_func=get_remote_address, storage_uri="zmqraft://local:data")
+        limiter.limiter.storage.connection.start_peer()
+
+        @app.get("/")
+        @limiter.limit("2/day")
+        async def index(request: fastapi.Request): ...
+    """
+    (cluster.directory / "app.py").write_text(source, encoding="utf-8")
+    (port,) = free_ports(1)
+    cluster.python("web", "-m", "uvicorn", "app:app", "--port", str(port)).wait_logged("Uvicorn running")
+    assert [Browser().request(port, "GET", "/")[0] for _ in range(3)] == [200, 200, 429]

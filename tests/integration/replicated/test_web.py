@@ -1,0 +1,183 @@
+"""The Django cache and the rate limit storage, beyond what the suites in tests/upstream cover."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from django.test import override_settings
+from limits.errors import StorageError
+from limits.strategies import MovingWindowRateLimiter, SlidingWindowCounterRateLimiter
+
+from support.command import free_url
+from support.django_settings import configure_django
+from support.process import run_python
+from zmqraft import KeyValue, Replicated, RequestError, command
+from zmqraft.connection import Connection
+from zmqraft.django import RaftCache, SessionStore
+from zmqraft.errors import ConfigurationError
+from zmqraft.limits import RaftStorage
+
+configure_django()
+
+
+@pytest.fixture
+def cache() -> Iterator[RaftCache]:
+    yield (cache := RaftCache("memory", {}))
+    cache.connection.close()
+
+
+@pytest.fixture
+def outage(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setenv("ZMQRAFT_PEERS", f"a={free_url()}")
+    monkeypatch.setenv("ZMQRAFT_SECRET", "test")
+    yield
+    Connection("env").close()
+
+
+def test_values_keep_their_types(cache: RaftCache) -> None:
+    for value in (None, True, 0, 1.0, b"", 2**64, 2**1023 - 1, 1 - 2**1023, 2**1023, -(2**5000)):
+        cache.set("key", value)
+        assert repr(cache.get("key", "missing")) == repr(value)
+
+
+def test_incr_never_wraps(cache: RaftCache) -> None:
+    cache.set_many({"large": 2**64 - 1, "largest": 2**1023 - 1, "pickled": 2**1023})
+    assert cache.incr("large") == 2**64
+    with pytest.raises(ValueError, match="bits"):
+        cache.incr("largest")
+    for key, delta in (("pickled", 1), ("large", 0.5)):
+        with pytest.raises(TypeError, match="must be integers"):
+            cache.incr(key, delta)
+
+
+def test_badly_signed_value_is_a_miss(cache: RaftCache) -> None:
+    client = cache.connection.client
+    cache.set("admin", "secret")
+    copied = client.query(KeyValue.items)["django//:1:admin"]
+    for forged in (copied, b"", "text", 1.5, True):
+        client.apply(KeyValue.update, {f"django//:1:{key}": forged for key in "abc"})
+        assert cache.get_many("abc") == {}
+        assert not cache.has_key("a")
+        assert not cache.touch("a")
+        with pytest.raises(ValueError, match="not found"):
+            cache.incr("a")
+        assert not cache.delete("a")
+        assert client.query(KeyValue.get, "django//:1:a") is None
+        assert cache.get_or_set("b", "new") == cache.get("b") == "new"
+        with ThreadPoolExecutor(4) as pool:
+            assert sum(pool.map(cache.add, "cccc", "1234")) == 1
+
+
+def test_secret_key_rotation(cache: RaftCache) -> None:
+    cache.set("old", "value")
+    with override_settings(SECRET_KEY="new", SECRET_KEY_FALLBACKS=["test"]):
+        cache.set("new", cache.get("old"))
+    with override_settings(SECRET_KEY="new"):
+        assert cache.get_many(["old", "new"]) == {"new": "value"}
+
+
+def test_aincr_is_atomic_and_keeps_the_deadline(cache: RaftCache) -> None:
+    async def main() -> None:
+        await cache.aset_many({"count": 0, "other": 0}, 10)
+        assert sorted(await asyncio.gather(*(cache.aincr("count") for _ in range(10)))) == [*range(1, 11)]
+        await cache.adelete_many(["other"])
+        assert await cache.aget_many(["count", "other"]) == {"count": 10}
+
+    asyncio.run(main())
+    cache.connection.pass_time(10)
+    assert "count" not in cache
+
+
+def test_clear_and_reset_delete_only_their_own_keys(cache: RaftCache) -> None:
+    client, storage = cache.connection.client, RaftStorage("zmqraft://memory")
+    client.apply(KeyValue.put, "own", 1)
+    storage.incr("hits", 60)
+    for prefix in ("sessions", "/", ":1"):
+        RaftCache("memory", {"KEY_PREFIX": prefix}).set("key", 1)
+    others = client.query(KeyValue.items)
+    cache.set_many(many := {f"{number:0240}": number for number in range(1200)})
+    assert cache.get_many(many) == many
+    cache.clear()
+    assert client.query(KeyValue.items) == others
+    assert storage.reset() == 1
+    assert len(client.query(KeyValue.items)) == 4
+
+
+@pytest.mark.usefixtures("outage")
+def test_outage_keeps_the_session() -> None:
+    backend = {"BACKEND": "zmqraft.django.RaftCache", "LOCATION": "env", "OPTIONS": {"timeout": 0.01}}
+    with override_settings(CACHES={"default": backend}):
+        session = SessionStore("12345678")
+        with pytest.raises(RequestError):
+            session.get("user")
+        with pytest.raises(RequestError):
+            asyncio.run(session.aget("user"))
+    assert session.session_key == "12345678"
+
+
+@pytest.mark.usefixtures("outage")
+def test_outage_of_the_storage() -> None:
+    storage = RaftStorage("zmqraft://env", wrap_exceptions=True, timeout=0.01)
+    assert not storage.check()
+    with pytest.raises(StorageError):
+        storage.incr("hits", 60)
+
+
+def test_invalid_configuration() -> None:
+    for location in ("", "local", "local:", "127.0.0.1:8047"):
+        with pytest.raises(ConfigurationError, match="the location must be"):
+            RaftCache(location, {})
+    with pytest.raises(ConfigurationError, match="MAX_ENTRIES"):
+        RaftCache("env", {"OPTIONS": {"MAX_ENTRIES": 10}})
+    with pytest.raises(ConfigurationError, match="needs the location 'memory'"):
+        Connection("env").pass_time(1)
+    for strategy in (MovingWindowRateLimiter, SlidingWindowCounterRateLimiter):
+        with pytest.raises(NotImplementedError):
+            strategy(RaftStorage("zmqraft://env"))
+
+
+class Counter(Replicated):
+    def __init__(self) -> None:
+        self.total = 0
+
+    @command
+    def add(self) -> int:
+        self.total += 1
+        return self.total
+
+
+@pytest.mark.parametrize(("location", "totals"), [("memory", [1, 1]), ("local:{}", [1, 2])])
+def test_own_objects(location: str, totals: list[int], tmp_path: Path) -> None:
+    with override_settings(ZMQRAFT_OBJECTS=[f"{__name__}:Counter"]):
+        connection = RaftCache(location.format(tmp_path), {}).connection
+    for total in totals:
+        try:
+            assert connection.client.apply(Counter.add) == total
+        finally:
+            connection.close()
+
+
+@pytest.mark.slow
+def test_fork(tmp_path: Path) -> None:
+    """Parallel test processes each get their own memory. Workers share a directory, and outlive their parent."""
+    code = """if True:
+        import os
+        from zmqraft.limits import RaftStorage
+
+        def count():
+            print(*(RaftStorage(f"zmqraft://{each}").incr("key", 600) for each in ("memory", "local:data")), flush=True)
+
+        count()
+        reader, writer = os.pipe()
+        if os.fork() == 0:
+            os.close(writer)
+            count()
+            os.read(reader, 1)
+            count()
+    """
+    result = run_python(code, tmp_path)
+    assert result.stdout.splitlines() == ["1 1", "1 2", "2 3"], result.stderr

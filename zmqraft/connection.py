@@ -1,0 +1,134 @@
+"""The connection to a cluster that `zmqraft.django` and `zmqraft.limits` share."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import pkgutil
+import signal
+import threading
+from dataclasses import dataclass, field
+from typing import Final
+
+from zmqraft.errors import ConfigurationError
+from zmqraft.replicated.client import Client
+from zmqraft.replicated.peer import Peer
+from zmqraft.replicated.recipes.key_value import KeyValue
+from zmqraft.replicated.store.objects import Replicated
+from zmqraft.testing import MemoryPeer
+
+#: The number of keys per call in bulk operations, which keeps each call short and within the size limit of a query.
+BATCH_COUNT: Final = 500
+
+
+@dataclass
+class _State:
+    lock: threading.RLock = field(default_factory=threading.RLock)
+    peer: Peer | None = None
+    client: Client | None = None
+
+
+# Django creates a backend per thread and per async request, so this cannot belong to an instance. The key includes the
+# process id, because a forked child can use neither the peer of its parent nor a lock that was held during the fork.
+_states: dict[tuple[int, Connection], _State] = {}
+
+
+@dataclass(frozen=True)
+class Connection:
+    """The ``connection`` attribute of a Django cache or a rate limit storage.
+
+    It connects on first use, once per process, and is thread-safe.
+
+    Args:
+        location: ``"env"`` for the cluster of `Client.from_env`, ``"local:DIR"`` for that of `Peer.local`, or
+            ``"memory"`` for a `MemoryPeer`.
+        objects: The dotted paths of classes or functions that create the objects to replicate besides a `KeyValue`.
+
+    Raises:
+        ConfigurationError: The location is invalid.
+    """
+
+    location: str
+    objects: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        kind, _, directory = str(self.location).partition(":")
+        if self.location not in ("env", "memory") and not (kind == "local" and directory):
+            raise ConfigurationError(f"the location must be 'env', 'local:DIR' or 'memory', not {self.location!r}")
+
+    @property
+    def client(self) -> Client:
+        """The client of this process. At ``"local:DIR"`` and ``"memory"``, the first use also starts a peer."""
+        with (state := self._state()).lock:
+            if state.client is None:
+                if self.location == "env":
+                    state.client = Client.from_env()
+                elif isinstance(peer := self._peer(), MemoryPeer):
+                    state.client = peer.client()
+                else:
+                    state.client = Client.local(self.location.removeprefix("local:"))
+                atexit.register(self.close)
+            return state.client
+
+    def start_peer(self) -> None:
+        """Make this process a member of the cluster, without waiting for a quorum. Idempotent.
+
+        Call this where the web server loads the application. If the peer fails, as after a disk error, the process
+        sends itself SIGTERM, so that its supervisor restarts it. This has an effect only at ``"env"``, because the
+        other locations start their peer on first use.
+
+        Raises:
+            ConfigurationError: A variable of `Peer.from_env` is missing or invalid.
+        """
+        if self.location == "env":
+            self._peer()
+
+    def pass_time(self, seconds: float) -> None:
+        """Advance the clock of the location ``"memory"``, so that keys expire and timers run.
+
+        Raises:
+            ConfigurationError: The location is another one.
+        """
+        if self.location != "memory":
+            raise ConfigurationError(f"pass_time() needs the location 'memory', not {self.location!r}")
+        peer = self._peer()
+        assert isinstance(peer, MemoryPeer)
+        peer.pass_time(seconds)
+
+    def close(self) -> None:
+        """Close the client and the peer of this process. The next use connects again, and finds ``"memory"`` empty."""
+        with (state := self._state()).lock:
+            for each in (state.client, state.peer):
+                if each is not None:
+                    each.close()
+            state.client = state.peer = None
+
+    def _state(self) -> _State:
+        key = os.getpid(), self
+        return _states.get(key) or _states.setdefault(key, _State())
+
+    def _peer(self) -> Peer:
+        with (state := self._state()).lock:
+            if state.peer is None:
+                objects: list[Replicated] = [KeyValue(), *(pkgutil.resolve_name(path)() for path in self.objects)]
+                if self.location == "env":
+                    # gunicorn would kill a worker that waits for the other hosts.
+                    peer = Peer.from_env(objects, wait=False)
+                    peer.on("failure", lambda _: os.kill(os.getpid(), signal.SIGTERM))
+                elif self.location == "memory":
+                    peer = MemoryPeer(objects)
+                else:
+                    peer = Peer.local(objects, self.location.removeprefix("local:"))
+                peer.start()
+                state.peer = peer
+            return state.peer
+
+
+def delete_all(client: Client, prefix: str) -> int:
+    """Delete any number of keys with a prefix, in batches, and return that number."""
+    total, count = 0, BATCH_COUNT
+    # Waiting for an empty batch could take forever while others keep writing.
+    while count == BATCH_COUNT:
+        count = client.apply(KeyValue.delete_prefix, prefix, limit=BATCH_COUNT)
+        total += count
+    return total

@@ -1,0 +1,197 @@
+"""A cache backend and a session engine for Django. See docs/django.md. Requires the extra ``django``."""
+
+from __future__ import annotations
+
+import hmac
+import pickle
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+from urllib.parse import quote
+
+from asgiref.sync import sync_to_async
+from django.conf import settings
+from django.contrib.sessions.backends import cache as cache_sessions
+from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
+from django.utils.crypto import salted_hmac
+
+from zmqraft.connection import BATCH_COUNT, Connection, delete_all
+from zmqraft.errors import ConfigurationError, ZmqRaftError
+from zmqraft.replicated.client import Client
+from zmqraft.replicated.recipes.key_value import KeyValue
+from zmqraft.replicated.store.codec.layout import INT_SIZE_MAX
+
+__all__ = ["RaftCache", "SessionStore"]
+
+_SIGNATURE_SIZE: Final = 32
+
+
+def _sign(key: str, data: bytes, secret: str | bytes) -> bytes:
+    # Covering the key prevents copying a value, such as an administrator's session, to another key.
+    message = b"%d:%s%s" % (len(name := key.encode()), name, data)
+    return bytes(salted_hmac("zmqraft.django", message, secret, algorithm="sha256").digest())
+
+
+def _encode(key: str, value: object) -> int | bytes:
+    """Return a signature and a pickle. An integer stays as it is, so that the leader can increment it."""
+    if type(value) is int and value.bit_length() < 8 * INT_SIZE_MAX:
+        return value
+    data = pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
+    return _sign(key, data, settings.SECRET_KEY) + data
+
+
+def _is_valid(key: str, stored: object) -> bool:
+    """Return whether a value is safe to decode. Unpickling others would let any client run code in the site."""
+    if not isinstance(stored, bytes):
+        return type(stored) is int
+    signature, data = stored[:_SIGNATURE_SIZE], stored[_SIGNATURE_SIZE:]
+    secrets = settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS
+    return any(hmac.compare_digest(signature, _sign(key, data, secret)) for secret in secrets)
+
+
+class RaftCache(BaseCache):
+    """A Django cache backend that stores its entries in the `KeyValue` of a cluster, and never evicts them.
+
+    Every method raises `~zmqraft.errors.RequestError` if the cluster does not respond in time.
+
+    Args:
+        location: The ``LOCATION`` of the cache: ``"env"``, ``"local:DIR"`` or ``"memory"``.
+        params: Its other settings. ``OPTIONS`` may contain ``timeout``, the time limit of each call in seconds.
+
+    Attributes:
+        connection: The `Connection` to the cluster, with the objects of the setting ``ZMQRAFT_OBJECTS``.
+
+    Raises:
+        ConfigurationError: The location or an option is invalid.
+    """
+
+    def __init__(self, location: str, params: Mapping[str, Any]) -> None:
+        super().__init__(params)
+        options = dict(params.get("OPTIONS", {}))
+        self._call_timeout = options.pop("timeout", None)
+        if options:
+            raise ConfigurationError(f"RaftCache never evicts, and has only the option 'timeout'; remove {[*options]}")
+        self.connection = Connection(location, tuple(getattr(settings, "ZMQRAFT_OBJECTS", ())))
+        # clear() cannot rely on the key function, which may put KEY_PREFIX anywhere.
+        self._namespace = f"django/{quote(str(self.key_prefix), safe='')}/"
+
+    @property
+    def _client(self) -> Client:
+        return self.connection.client.options(timeout=self._call_timeout)
+
+    def _key(self, key: object, version: int | None) -> str:
+        return f"{self._namespace}{self.make_and_validate_key(key, version)}"
+
+    def get_backend_timeout(self, timeout: float | None = DEFAULT_TIMEOUT) -> float | None:
+        """Return the lifetime of an entry in seconds: 0 if it expires at once, or None if it never does."""
+        if timeout is DEFAULT_TIMEOUT:
+            timeout = self.default_timeout
+        return None if timeout is None else max(0, timeout)
+
+    def get(self, key: str, default: Any = None, version: int | None = None) -> Any:
+        return self.get_many([key], version).get(key, default)
+
+    def get_many(self, keys: Iterable[str], version: int | None = None) -> dict[str, Any]:
+        originals = {self._key(key, version): key for key in keys}
+        names, found = [*originals], dict[str, Any]()
+        for start in range(0, len(names), BATCH_COUNT):
+            found |= self._client.query(KeyValue.get_many, names[start : start + BATCH_COUNT])
+        return {
+            originals[name]: stored if type(stored) is int else pickle.loads(stored[_SIGNATURE_SIZE:])
+            for name, stored in found.items()
+            if _is_valid(name, stored)
+        }
+
+    def has_key(self, key: str, version: int | None = None) -> bool:
+        name = self._key(key, version)
+        return _is_valid(name, self._client.query(KeyValue.get, name))
+
+    def set(self, key: str, value: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None) -> None:
+        self.set_many({key: value}, timeout, version)
+
+    def set_many(
+        self, data: Mapping[str, Any], timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> list[str]:
+        if (ttl := self.get_backend_timeout(timeout)) == 0:
+            self.delete_many(data, version)
+        elif values := {(name := self._key(key, version)): _encode(name, value) for key, value in data.items()}:
+            self._client.apply(KeyValue.update, values, ttl=ttl)
+        return []
+
+    def add(self, key: str, value: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
+        if (ttl := self.get_backend_timeout(timeout)) == 0:
+            return not self.has_key(key, version)
+        name = self._key(key, version)
+        encoded, revision = _encode(name, value), 0
+        # A badly signed value counts as missing, and only one caller may replace it.
+        while not self._client.apply(KeyValue.put, name, encoded, ttl=ttl, revision=revision):
+            stored, revision = self._client.query(KeyValue.get_with_revision, name)
+            if _is_valid(name, stored):
+                return False
+        return True
+
+    def touch(self, key: str, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
+        if (ttl := self.get_backend_timeout(timeout)) == 0:
+            return self.delete(key, version)
+        return self.has_key(key, version) and self._client.apply(KeyValue.touch, self._key(key, version), ttl)
+
+    def incr(self, key: str, delta: int = 1, version: int | None = None) -> int:
+        try:
+            return self._client.apply(KeyValue.incr, self._key(key, version), delta, create=False)
+        except KeyError:
+            pass
+        except TypeError:
+            if self.has_key(key, version):
+                raise TypeError(f"cannot add {delta!r} to {key!r}: both must be integers of up to 1,024 bits") from None
+        raise ValueError(f"Key {key!r} not found")
+
+    def delete(self, key: str, version: int | None = None) -> bool:
+        name = self._key(key, version)
+        stored = self._client.query(KeyValue.get, name)
+        # A badly signed value is deleted too, because it may be valid for a host with another SECRET_KEY.
+        return stored is not None and self._client.apply(KeyValue.delete, name) != 0 and _is_valid(name, stored)
+
+    def delete_many(self, keys: Iterable[str], version: int | None = None) -> None:
+        if values := {self._key(key, version): None for key in keys}:
+            self._client.apply(KeyValue.update, values)
+
+    def clear(self) -> None:
+        """Delete all entries with the ``KEY_PREFIX`` of this cache, and nothing else in the cluster."""
+        delete_all(self._client, self._namespace)
+
+    # The inherited versions of these methods make several calls, so they are not atomic.
+
+    async def aincr(self, key: str, delta: int = 1, version: int | None = None) -> int:
+        return await sync_to_async(self.incr)(key, delta, version)
+
+    async def aget_many(self, keys: Iterable[str], version: int | None = None) -> dict[str, Any]:
+        return await sync_to_async(self.get_many)(keys, version)
+
+    async def aset_many(
+        self, data: Mapping[str, Any], timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> list[str]:
+        return await sync_to_async(self.set_many)(data, timeout, version)
+
+    async def adelete_many(self, keys: Iterable[str], version: int | None = None) -> None:
+        await sync_to_async(self.delete_many)(keys, version)
+
+
+class SessionStore(cache_sessions.SessionStore):
+    """Django's cache session engine, except that an outage raises an error instead of logging the user out.
+
+    Select it with ``SESSION_ENGINE = "zmqraft.django"``.
+    """
+
+    def load(self) -> Any:
+        try:
+            data = self._cache.get(self.cache_key)
+        except ZmqRaftError:
+            raise
+        except Exception:
+            # As in Django: an invalid cookie, or a pickle of a removed class, must not lock the user out.
+            data = None
+        if data is None:
+            self._session_key = None
+        return data or {}
+
+    async def aload(self) -> Any:
+        return await sync_to_async(self.load)()
