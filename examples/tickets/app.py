@@ -1,5 +1,6 @@
 """The HTTP API of a ticket service. docs/tutorial.md runs it on one host, and then on three."""
 
+import os
 from decimal import Decimal
 from typing import Annotated
 from uuid import UUID
@@ -24,7 +25,7 @@ STATUS_CODES = {
 }
 
 office = BoxOffice()
-peer = Peer.from_env(office)
+peer = Peer.local(office, "laptop") if os.environ.get("TICKETS_DEV") == "1" else Peer.from_env(office)
 app = FastAPI(lifespan=peer.lifespan)
 
 

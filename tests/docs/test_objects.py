@@ -25,8 +25,8 @@ def blocks(page: str) -> list[tuple[str, str]]:
     return re.findall(r"^```python\n(.*?)^```\n(?:\n```text\n(.*?)^```$)?", read(page), re.MULTILINE | re.DOTALL)
 
 
-QUICK_START, *OBJECTS = blocks("objects")
-PROGRAMS = {"objects": OBJECTS, "troubleshooting": blocks("troubleshooting")}
+LOCAL_START, QUICK_START, *OBJECTS, WEB_APP, WEB_TESTS = blocks("objects")
+PROGRAMS = {"objects": [LOCAL_START, *OBJECTS], "troubleshooting": blocks("troubleshooting")}
 
 
 def check(source: str, output: str, directory: Path, port: int) -> None:
@@ -34,15 +34,15 @@ def check(source: str, output: str, directory: Path, port: int) -> None:
     path.write_text(source.replace("8047", str(port)), encoding="utf-8")
     command: list[str | Path] = [sys.executable, "-W", "error", path]
     if count := source.count("def test_"):
-        # An installed zmqraft already registers the plugin, and pytest refuses to load it twice.
-        command = [sys.executable, "-m", "pytest", "-qq", "-p", "no:zmqraft", "-p", "zmqraft.pytest_plugin", path]
+        # Starlette warns about its choice of HTTP client, which depends on its version.
+        command = [sys.executable, "-m", "pytest", "-qq", "-W", "ignore:Using `httpx`", path]
         output = f"{'.' * count}  [100%]\n"
     assert output
     result = run_process(*command, cwd=directory)
     assert (re.sub("  +", "  ", result.stdout), NEW_CLUSTER_WARNING.sub("", result.stderr)) == (output, "")
 
 
-def test_first_block_matches_counter_example() -> None:
+def test_quick_start_matches_counter_example() -> None:
     """`test_recipes.py` runs it."""
     example = (ROOT / "examples/counter.py").read_text(encoding="utf-8")
     assert (re.sub(r"^#.*\n|  #.*", "", example), "") == QUICK_START
@@ -51,6 +51,11 @@ def test_first_block_matches_counter_example() -> None:
 @pytest.mark.parametrize(("page", "number"), [(page, n) for page in PROGRAMS for n in range(len(PROGRAMS[page]))])
 def test_code_block(page: str, number: int, tmp_path: Path) -> None:
     check(*PROGRAMS[page][number], tmp_path, *free_ports(1))
+
+
+def test_web_application(tmp_path: Path) -> None:
+    (tmp_path / "main.py").write_text(WEB_APP[0], encoding="utf-8")
+    check(*WEB_TESTS, tmp_path, 0)
 
 
 def test_successive_versions_share_their_data(tmp_path: Path) -> None:

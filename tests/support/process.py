@@ -24,7 +24,7 @@ PYTHONPATH = os.pathsep.join([str(Path(zmqraft.__file__).resolve().parents[1]), 
 PROXIED = {"PYTHONPATH": os.pathsep.join([str(Path(__file__).parent / "proxied"), PYTHONPATH])}
 
 #: The line that a peer with objects logs on its first start.
-NEW_CLUSTER_WARNING = re.compile(r"^\w+: created a new, empty cluster.*\n", re.MULTILINE)
+NEW_CLUSTER_WARNING = re.compile(r"^\w+: (?:created a new, empty cluster|for development only).*\n", re.MULTILINE)
 
 #: Changes to the environment of a child process. None removes a variable.
 Env = Mapping[str, str | None] | None

@@ -152,18 +152,6 @@ class Member(HostedMachine):
         """The running executor, if this peer leads."""
         return None if (leader := self._leader) is None else leader.executor
 
-    def replace_code(self, catalog: Catalog) -> None:
-        """Let a test peer lead a new term with other code. To its callers, that is a failover. Thread-safe."""
-
-        def switch() -> None:
-            self._catalog, self.manifest = catalog, manifests.encode(catalog)
-            self._services = replace(self._services, catalog=catalog, manifest=self.manifest)
-            raft, now, reason = self._peer.engine.raft, self._peer.now(), "the code was replaced"
-            raft.step_down(now, reason)
-            raft.become_candidate(now, reason)
-
-        self._peer.call_soon(switch)
-
     def submit(self, operation: Operation, reply: Callable[[bytes], None]) -> None:
         """Handle a request from this process. Thread-safe."""
         request, leader = Request(operation, self._own_caller, None, reply, 0), self._leader
@@ -274,6 +262,18 @@ class Member(HostedMachine):
         self._may_create_cluster = peer.engine.log.last_index == 0 and not settings.local
         self.peer = self._peer = peer
         self._update_route()
+
+    def replace_code(self, catalog: Catalog) -> None:
+        """Let a test peer lead a new term with other code. To its callers, that is a failover. Thread-safe."""
+
+        def switch() -> None:
+            self._catalog, self.manifest = catalog, manifests.encode(catalog)
+            self._services = replace(self._services, catalog=catalog, manifest=self.manifest)
+            raft, now, reason = self._peer.engine.raft, self._peer.now(), "the code was replaced"
+            raft.step_down(now, reason)
+            raft.become_candidate(now, reason)
+
+        self._peer.call_soon(switch)
 
     def _verify(self, store: Store) -> None:
         if not self.is_verified:
