@@ -84,7 +84,9 @@ def test_commands_print_what_is_shown(tmp_path: Path) -> None:
 
     def adapt(text: str) -> str:
         """Use free ports, and a timeout that an overloaded machine can meet."""
-        text = re.sub(r"((?:Peer\.local|Peer\.from_env|Client\.from_config)\(.*?)\)", rf"\1, timeout={WAIT_TIMEOUT_S})", text)
+        text = re.sub(
+            r"((?:Peer\.local|Peer\.from_env|Client\.from_config)\(.*?)\)", rf"\1, timeout={WAIT_TIMEOUT_S})", text
+        )
         return re.sub(rf"\b({'|'.join(ports)})\b", lambda match: ports[match[0]], text)
 
     example = shutil.copytree(EXAMPLE, tmp_path / "examples/tickets")

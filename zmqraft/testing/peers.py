@@ -116,9 +116,21 @@ class _MemoryPeerBase(PeerBase):
             raise ValueError(f"seconds must be finite and not negative, not {seconds!r}")
         platform, executor = self._platform, await self._settle()
         end_us = platform.wall_us + round(seconds * 1e6)
-        while platform.wall_us < end_us:
-            platform.wall_us = int(max(platform.wall_us, min(executor.idle_until_us, end_us)))
-            executor = await self._settle()
+
+        def advance() -> bool:
+            if is_idle := platform.wall_us < (next_us := min(executor.idle_until_us, end_us)):
+                platform.wall_us = int(next_us)
+            return is_idle
+
+        # In the executor's thread, so that a timer need not wait for the commit of the previous one.
+        executor.skip_idle_time = advance
+        try:
+            while platform.wall_us < end_us:
+                if await self._settle() is not executor:
+                    raise RuntimeError("the peer has restarted during pass_time(); do not call deploy() concurrently")
+        finally:
+            executor.skip_idle_time = bool
+        await self._settle()
         executor.request_sweep()
         await self._settle()
         await self._run_round()
@@ -189,7 +201,7 @@ class MemoryPeer(_MemoryPeerBase, Peer):
         """Advance `~zmqraft.Replicated.now`, and run each timer at its due time. Leases and locks remain held.
 
         Args:
-            seconds: The duration.
+            seconds: The duration. The cost depends only on the timers that run: up to about a millisecond each.
 
         Raises:
             CommandError: A timer has raised an exception and no retry has succeeded so far, or this code cannot run it.

@@ -185,6 +185,8 @@ class Executor:
         self.refill: Callable[[], bool] = bool
         #: Returns why the state must not grow, or None. Called in the worker's thread.
         self.shortage: Callable[[], str | None] = lambda: None
+        #: For a test peer: advances the wall clock, and returns whether it did. Called in the worker's thread.
+        self.skip_idle_time: Callable[[], bool] = bool
         #: The ids of the members.
         self.members: Sequence[str] = (services.peer_id,)
         #: The total `Proposal.cost` of the committed proposals.
@@ -269,7 +271,7 @@ class Executor:
                 yield self._resume_at
                 continue
             yield from self._round(now)
-            if not self.inbox and not self._migrations:
+            if not self.skip_idle_time() and not self.inbox and not self._migrations:
                 yield self._idle_until(now)
 
     def _round(self, now: float) -> Steps[None]:
