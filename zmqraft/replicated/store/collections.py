@@ -10,6 +10,7 @@ import operator
 import sys
 from collections import deque
 from collections.abc import (
+    Callable,
     ItemsView,
     Iterable,
     Iterator,
@@ -490,13 +491,10 @@ class _Detached:
     __contains__ = __len__ = __getattr__
 
 
-def detach(collection: Table[Any, Any] | Queue[Any], path: str) -> Table[Any, Any] | Queue[Any]:
-    """Let every use of a collection that ``__init__`` has created raise RuntimeError. Return one with its items."""
-    successor = attach(type(collection), collection._items)
-    if isinstance(collection, Queue) and isinstance(successor, Queue):
-        successor._first = collection._first
-    collection._items = _Detached(path)  # type: ignore[assignment]
-    return successor
+def detach(collection: Table[Any, Any] | Queue[Any], path: str) -> Callable[[], None]:
+    """Let every use of a collection that ``__init__`` has created raise RuntimeError. The result undoes that."""
+    items, collection._items = collection._items, _Detached(path)  # type: ignore[assignment]
+    return lambda: setattr(collection, "_items", items)
 
 
 def attach(cls: type[Table[Any, Any] | Queue[Any]], items: Items) -> Table[Any, Any] | Queue[Any]:

@@ -123,8 +123,8 @@ class View:
         self.is_starting = False
         #: Returns whether a running peer depends on the adopted instances.
         self.is_in_use: Callable[[], bool] = lambda: True
-        # By path: the attributes that each instance had before `adopt`.
-        self._originals: dict[str, dict[str, Any]] = {}
+        # By path: the attributes that each instance had before `adopt`, and the results of `detach` for them.
+        self._originals: dict[str, tuple[dict[str, Any], list[Callable[[], None]]]] = {}
         self._latest = latest
         self._definitions = catalog.definitions
         self._wall_seconds = wall_seconds
@@ -135,17 +135,21 @@ class View:
         """Turn the application's own instances into views."""
         for path, instance in catalog.instances.items():
             self._instances[path] = bind(instance, self, path)
-            original = self._originals[path] = attributes_of(instance).copy()
+            undos: list[Callable[[], None]] = []
+            self._originals[path] = attributes_of(instance).copy(), undos
             for name, value in attributes_of(instance).items():
                 if isinstance(value, (Table, Queue)):
                     # The application may have kept a reference, which would show the initial items forever.
-                    original[name] = detach(value, f"{path}.{name}")
+                    undos.append(detach(value, f"{path}.{name}"))
             attributes_of(instance).clear()
 
     def release(self, root: str) -> None:
         """Undo `adopt` for an object and its nested objects, so that a test peer can use them again."""
         for path in [path for path in self._originals if within(path, root)]:
-            attributes_of(bind(self._instances.pop(path), None, "")).update(self._originals.pop(path))
+            attributes, undos = self._originals.pop(path)
+            attributes_of(bind(self._instances.pop(path), None, "")).update(attributes)
+            for undo in undos:
+                undo()
 
     def instance(self, path: str) -> Replicated:
         """Return the read-only instance of an object."""
