@@ -25,7 +25,15 @@ from zmqraft.client.io.io_thread import IoThread, ThreadSignal
 from zmqraft.errors import ClosedError, ConfigurationError, RequestTimeoutError, shown
 from zmqraft.replicated.direct import CallThread
 from zmqraft.replicated.node.call_queue import COMMAND, Call, Kind
-from zmqraft.replicated.node.messages import KEY_SIZE, QUERY_SIZE_MAX, WATCH_WAIT, Invocation, Wait, decode_result
+from zmqraft.replicated.node.messages import (
+    CALLS_MAX,
+    KEY_SIZE,
+    QUERY_SIZE_MAX,
+    WATCH_WAIT,
+    Invocation,
+    Wait,
+    decode_result,
+)
 from zmqraft.replicated.node.node import SessionDriver
 from zmqraft.replicated.node.requests import CallSession
 from zmqraft.replicated.store.codec import Codec
@@ -223,6 +231,8 @@ class CallerBase(ABC):
                     return decode_result(codec, await self._request(COMMAND, *invocation))
                 except IndexError as error:
                     empty, queues, is_woken = error, awaited_queues(error), False
+                if len(queues) > CALLS_MAX:
+                    raise ValueError(f"a call can wait for {CALLS_MAX} queues, not {len(queues)}") from empty
                 while not is_woken:
                     if not queues or driver.now() >= deadline:
                         raise empty

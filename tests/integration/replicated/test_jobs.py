@@ -33,6 +33,11 @@ class Email:
     to: str
 
 
+@dataclass
+class Report:
+    day: int
+
+
 class Inbox(Replicated):
     def __init__(self) -> None:
         self.items: Queue[int] = Queue()
@@ -145,6 +150,55 @@ def test_type_parameter_registers_the_payload(single: Cluster) -> None:
     assert drain(JobQueue[Email], client) == [(Email("ada"), 1)]
 
 
+@pytest.mark.parametrize("outdated", ["worker", "leader"])
+def test_undecodable_payload_fails_only_its_job(single: Cluster, outdated: str) -> None:
+    peer, jobs = single.start(JobQueue[Email | Report])
+    for payload in (Report(1), Email("ada")):
+        peer.apply(jobs.put, payload, attempts=1)
+    if outdated == "leader":
+        single.start(JobQueue[Email])
+    assert drain(JobQueue[Email], single.client()) == [(Email("ada"), 1)]
+    _, jobs = single.start(JobQueue[Email | Report])
+    assert [(job.payload, "DecodeError" in job.error) for job in jobs.dead_letters()] == [(Report(1), True)]
+
+
+def test_payload_can_exceed_half_of_a_transaction() -> None:
+    with MemoryPeer(jobs := JobQueue()) as peer:
+        peer.apply(jobs.put, bytes(5 << 20))
+        assert [len(payload) for payload, _ in drain(jobs, peer)] == [5 << 20]
+
+
+def test_interrupted_job_fails_although_its_iterator_lives_on() -> None:
+    with MemoryPeer(jobs := JobQueue()) as peer:
+        peer.apply(jobs.put, "x")
+        iterator = iter(jobs.consume(peer))
+        with pytest.raises(KeyboardInterrupt), next(iterator):
+            raise KeyboardInterrupt
+        wait_for(lambda: jobs.counts()["delayed"], "the retry")
+
+
+def test_cancelled_subtask_fails_only_its_job() -> None:
+    async def main() -> None:
+        async with AsyncMemoryPeer(jobs := JobQueue()) as peer:
+            await peer.apply(jobs.put, "x", attempts=1)
+            async for job in jobs.consume(peer, wait=0):
+                async with job:
+                    (subtask := asyncio.Future()).cancel()
+                    await subtask
+            assert "CancelledError" in jobs.dead_letters()[0].error
+
+    asyncio.run(main())
+
+
+def test_mistakes_are_explained() -> None:
+    with MemoryPeer(jobs := JobQueue()) as peer, peer.client() as client:
+        for queue, caller in ((jobs, client), (JobQueue, peer)):
+            with pytest.raises(TypeError, match=r"JobQueue.consume\(client\)"):
+                queue.consume(caller)
+        with pytest.raises(KeyError, match="not a dead letter"):
+            peer.apply(jobs.discard, peer.apply(jobs.put, "x"))
+
+
 def test_lease_holds_one_job_until_it_is_done() -> None:
     with MemoryPeer(jobs := JobQueue()) as peer, peer.lease() as lease, peer.lease() as other:
         first, second = peer.apply(jobs.put, 1), peer.apply(jobs.put, 2)
@@ -176,7 +230,7 @@ def test_worker_continues_after_losing_its_lease(caplog: pytest.LogCaptureFixtur
         for job in jobs.consume(peer, wait=0):
             with job:
                 if job.attempts == 1:
-                    run(peer._call_locks(COMMAND, "release", lease=job._lease))
+                    run(peer._call_locks(COMMAND, "release", lease=job._lease.id))
                     peer.pass_time(0)
         assert (job.attempts, jobs.counts()) == (2, IDLE)
     assert "may run again" in caplog.text

@@ -149,7 +149,9 @@ def missing_method(services: Services, name: str, kind: str) -> str:
     """Explain that the leader's code lacks a command or query."""
     root = name.partition(".")[0]
     lacking = f"{kind} {shown(name)}" if root in services.catalog.definitions else f"object {shown(root)}"
-    return f"the code of the leader, {services.peer_id}, has no {lacking}"
+    paths = [path for path, each in services.catalog.instances.items() if type(each).__name__ == root]
+    hint = f"; a client can name one with options(object={paths[0]!r})" if paths and root not in paths else ""
+    return f"the code of the leader, {services.peer_id}, has no {lacking}{hint}"
 
 
 def outdated_leader(services: Services, name: str) -> str:

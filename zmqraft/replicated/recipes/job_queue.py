@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import functools
 import math
+import threading
 import traceback
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from dataclasses import dataclass
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar, cast
 
 from zmqraft._logging import get_logger
 from zmqraft.client.io.waiting import iterate, run
-from zmqraft.errors import DiskFullError, LeaseLostError, RequestTimeoutError
+from zmqraft.errors import CommandError, DiskFullError, LeaseLostError, RequestTimeoutError
 from zmqraft.replicated.calls import BlockingCaller, check_wait
 from zmqraft.replicated.client import ClientBase
 from zmqraft.replicated.locks import TTL, LeaseBase
@@ -21,8 +24,6 @@ from zmqraft.replicated.store.collections import Queue, Table, awaited_queues
 from zmqraft.replicated.store.objects import Replicated, Timer, command, query
 
 if TYPE_CHECKING:
-    import asyncio
-    import threading
     from builtins import classmethod as instance_or_class_method
 
     import typing_extensions
@@ -45,21 +46,25 @@ _OUTAGES: Final = (RequestTimeoutError, DiskFullError)
 _RETRY_DELAY: Final = 1.0
 
 
-@dataclass
+@dataclass(frozen=True)
 class Job(Generic[_T]):
     """A job of a `JobQueue`.
 
     Attributes:
         id: The id, which is unique in its queue and the same in every attempt.
         payload: The value that was passed to `JobQueue.put`.
-        attempts_max: The number of attempts after which the job becomes a dead letter.
-        backoff: Seconds before the first retry.
         attempts: The number of attempts so far, including a running one.
         error: Why the last attempt has failed, or None.
     """
 
     id: int
     payload: _T
+    attempts: int
+    error: str | None
+
+
+@dataclass
+class _Retries:
     attempts_max: int
     backoff: float
     attempts: int = 0
@@ -82,12 +87,14 @@ class JobQueue(Replicated, Generic[_T]):
     """
 
     def __init__(self) -> None:
-        #: The jobs that are delayed, ready or running, by id.
-        self._jobs: Table[int, Job[_T]] = Table()
+        #: By job id. They are separate, so that a job can fail even if its payload cannot be decoded.
+        self._payloads: Table[int, _T] = Table()
+        #: The jobs that are delayed, ready or running.
+        self._jobs: Table[int, _Retries] = Table()
         self._ready: Queue[int] = Queue()
         #: By lease: the id of its job, and the timer that retries the job if the lease ends.
         self._running: Table[int, tuple[int, Timer]] = Table()
-        self._dead: Table[int, Job[_T]] = Table()
+        self._dead: Table[int, _Retries] = Table()
         self._last_id = 0
 
     if not TYPE_CHECKING:
@@ -120,7 +127,7 @@ class JobQueue(Replicated, Generic[_T]):
             raise ValueError(f"backoff must be a number of seconds from 0 to {_BACKOFF_MAX}, not {backoff!r}")
         # Revisions do not repeat after a restore, but one transaction can add several jobs.
         self._last_id = job_id = max(self._last_id + 1, self.revision)
-        self._jobs[job_id] = Job(job_id, payload, attempts, backoff)
+        self._payloads[job_id], self._jobs[job_id] = payload, _Retries(attempts, backoff)
         self._schedule(job_id, delay)
         return job_id
 
@@ -142,12 +149,20 @@ class JobQueue(Replicated, Generic[_T]):
             caller: The `Peer` or `Observer` of this queue, or a `Client`. It may be blocking or for asyncio.
             wait: End the loop after this many seconds without a job. With 0, it only runs the jobs that are ready.
             stop: End the loop once this event is set: after the current job, or within about two seconds if idle.
-            ttl: Seconds after which the job of a dead worker counts as failed. It does not limit a live worker.
+            ttl: Seconds after which the job of a dead worker counts as failed. A job may take longer, unless it holds
+                the GIL or blocks the event loop all that time.
 
         Returns:
             An iterable for ``for`` or ``async for``. It raises the errors of ``apply``, but those of an outage only if
             ``wait`` or ``stop`` ends the loop during one.
+
+        Raises:
+            TypeError: An instance was combined with a client, or the class with a peer.
         """
+        if not isinstance(caller, ClientBase if isinstance(cast(object, self), type) else PeerBase):
+            raise TypeError(
+                "with a peer, call jobs.consume(peer) on its queue; with a client, JobQueue.consume(client)"
+            )
         return Consumer(self, caller, math.inf if wait is None else check_wait(wait), stop, ttl)
 
     @command
@@ -166,12 +181,8 @@ class JobQueue(Replicated, Generic[_T]):
             IndexError: No job is ready. With ``options(wait=...)``, the call waits for one.
             LeaseLostError: The lease has ended.
         """
-        if lease not in self._running:
-            job_id = self._ready.popleft()
-            self._jobs[job_id].attempts += 1
-            error = "the worker has died, lost its lease, or left its loop during the job"
-            self._running[lease] = (job_id, self.call_on_lease_end(lease, self.done, lease, job_id, error))
-        return self._jobs[self._running[lease][0]]
+        job_id = self._claim(lease)
+        return self._describe(job_id, self._jobs[job_id])
 
     @command
     def done(self, lease: int, job_id: int, error: str | None = None) -> bool:
@@ -189,7 +200,7 @@ class JobQueue(Replicated, Generic[_T]):
             return False
         self._running.pop(lease)[1].cancel()
         if error is None:
-            del self._jobs[job_id]
+            del self._jobs[job_id], self._payloads[job_id]
             return True
         job = self._jobs[job_id]
         job.error = error
@@ -206,21 +217,45 @@ class JobQueue(Replicated, Generic[_T]):
         return {"delayed": len(self._jobs) - ready - running, "ready": ready, "running": running, "dead": dead}
 
     @query
-    def dead_letters(self, *, after: int = 0, limit: int = 100) -> list[Job[_T]]:
-        """Return up to ``limit`` jobs that have no attempts left, ordered by id, with ids above ``after``."""
-        return [job for _, job in islice(self._dead.range(after + 1), limit)]
+    def dead_letters(self, *, after: int = 0, limit: int | None = None) -> list[Job[_T]]:
+        """Return the jobs that have no attempts left, ordered by id.
+
+        Args:
+            after: Skip the jobs up to this id.
+            limit: The maximum number of jobs. Through a `Client`, they must fit in one result of 8 MiB.
+        """
+        return [self._describe(*item) for item in islice(self._dead.range(after + 1), limit)]
 
     @command
     def retry(self, job_id: int) -> None:
         """Queue a dead letter again, with all of its attempts. Raises KeyError if there is none with this id."""
-        self._jobs[job_id] = job = self._dead.pop(job_id)
+        self._jobs[job_id] = job = self._pop_dead(job_id)
         job.attempts = 0
         self._enqueue(job_id)
 
     @command
     def discard(self, job_id: int) -> None:
         """Delete a dead letter. Raises KeyError if there is none with this id."""
-        del self._dead[job_id]
+        self._pop_dead(job_id)
+        del self._payloads[job_id]
+
+    def _pop_dead(self, job_id: int) -> _Retries:
+        if job_id not in self._dead:
+            raise KeyError(f"job {job_id!r} is not a dead letter")
+        return self._dead.pop(job_id)
+
+    def _describe(self, job_id: int, retries: _Retries) -> Job[_T]:
+        return Job(job_id, self._payloads[job_id], retries.attempts, retries.error)
+
+    @command
+    def _claim(self, lease: int) -> int:
+        """Like `take`, but return only the id."""
+        if lease not in self._running:
+            job_id = self._ready.popleft()
+            self._jobs[job_id].attempts += 1
+            error = "the worker has died, lost its lease, or left its loop during the job"
+            self._running[lease] = (job_id, self.call_on_lease_end(lease, self.done, lease, job_id, error))
+        return self._running[lease][0]
 
     def _schedule(self, job_id: int, delay: float) -> None:
         if delay:
@@ -245,13 +280,13 @@ class Delivery(Generic[_T]):
         attempts: The number of attempts so far, including this one.
     """
 
-    def __init__(self, consumer: Consumer[_T], lease: int, job: Job[_T]) -> None:
+    def __init__(self, consumer: Consumer[_T], lease: LeaseBase, job: Job[_T]) -> None:
         self.id, self.payload, self.attempts = job.id, job.payload, job.attempts
-        self._consumer, self._lease, self._job = consumer, lease, job
+        self._consumer, self._lease = consumer, lease
         self._has_ended = False
 
     def __repr__(self) -> str:
-        return f"job {self.id} (attempt {self.attempts} of {self._job.attempts_max})"
+        return f"job {self.id} (attempt {self.attempts})"
 
     def __enter__(self) -> Self:
         return self._enter(is_blocking=True)
@@ -263,14 +298,11 @@ class Delivery(Generic[_T]):
         return self._enter(is_blocking=False)
 
     async def __aexit__(self, _type: object, error: BaseException | None, _traceback: object) -> bool:
-        if not isinstance(error, Exception | None):
+        if error is not None and self._consumer._is_interrupted_by(error):
+            # Without waiting for the end of the loop, whose iterator may stay referenced.
+            await self._lease._acquired().release(error)
             return False
-        reason = None
-        if error is not None:
-            logger.error("%r has failed", self, exc_info=error)
-            reason = "".join(traceback.format_exception_only(error)).strip()[:_ERROR_LENGTH_MAX]
-        if not await self._consumer._report(self._lease, self._job.id, reason):
-            logger.warning("%r may run again, because this worker was cut off from the cluster", self)
+        await self._consumer._report(self._lease.id, self.id, error)
         self._has_ended = True
         return True
 
@@ -289,7 +321,7 @@ class Consumer(Generic[_T]):
     ) -> None:
         self._queue, self._wait, self._acquire = queue, wait, caller._lease(ttl)
         self._is_stopped: Callable[[], bool] = bool if stop is None else stop.is_set
-        self._caller = caller.options()
+        self._caller = caller.options(wait=0)
         self._caller._key, self._caller._stops_waiting = None, self._is_stopped
 
     def __iter__(self) -> Iterator[Delivery[_T]]:
@@ -309,6 +341,13 @@ class Consumer(Generic[_T]):
             kind, statement = ("an asyncio", f"async {keyword}") if is_blocking else ("a blocking", keyword)
             raise TypeError(f"this worker has {kind} peer or client; use `{statement}`")
 
+    def _is_interrupted_by(self, error: BaseException) -> bool:
+        if isinstance(error, asyncio.CancelledError):
+            # It may come from a task that the job has awaited.
+            task = None if isinstance(self._caller, BlockingCaller) else asyncio.current_task()
+            return task is not None and task.cancelling() > 0
+        return not isinstance(error, Exception)
+
     async def _deliveries(self) -> AsyncGenerator[Delivery[_T]]:
         self._caller._channel.check()
         # The asyncio `Lease` would cancel the worker's task when it is lost, and a generator cannot catch that.
@@ -318,8 +357,8 @@ class Consumer(Generic[_T]):
                 try:
                     if not lease.is_held:
                         await (lease := LeaseBase(self._acquire))._enter()
-                    wait = min(max(deadline - self._now(), 0), _TAKE_INTERVAL)
-                    job = await self._caller.options(wait=wait)._apply(self._queue.take, (lease.id,), {})
+                    if (job := await self._take(lease.id, min(max(deadline - self._now(), 0), _TAKE_INTERVAL))) is None:
+                        continue
                 except IndexError as error:
                     if not awaited_queues(error):
                         raise
@@ -330,7 +369,7 @@ class Consumer(Generic[_T]):
                 except _OUTAGES as error:
                     await self._back_off(error, deadline)
                 else:
-                    delivery = Delivery(self, lease.id, job)
+                    delivery = Delivery(self, lease, job)
                     try:
                         yield delivery
                     finally:
@@ -345,11 +384,28 @@ class Consumer(Generic[_T]):
             if lease.is_held:
                 await lease._acquired().release()
 
-    async def _report(self, lease: int, job_id: int, reason: str | None) -> bool:
-        deadline = self._now() + self._wait
+    async def _take(self, lease: int, wait: float) -> Any:
+        """Return the next job, or None if its attempt has failed because its payload cannot be delivered."""
+        with contextlib.suppress(CommandError):
+            return await self._caller.options(wait=wait)._apply(self._queue.take, (lease,), {})
+        # Such a job would block the queue. Another one may be first by now, so claim it before blaming it.
+        job_id = await self._caller._apply(self._queue._claim, (lease,), {})
+        try:
+            return await self._caller._apply(self._queue.take, (lease,), {})
+        except CommandError as error:
+            await self._report(lease, job_id, error)
+            return None
+
+    async def _report(self, lease: int, job_id: int, failure: BaseException | None) -> None:
+        reason, deadline = None, self._now() + self._wait
+        if failure is not None:
+            logger.error("job %d has failed", job_id, exc_info=failure)
+            reason = "".join(traceback.format_exception_only(failure)).strip()[:_ERROR_LENGTH_MAX]
         while True:
             try:
-                return bool(await self._caller._apply(self._queue.done, (lease, job_id, reason), {}))
+                if not await self._caller._apply(self._queue.done, (lease, job_id, reason), {}):
+                    logger.warning("job %d may run again: its worker no longer holds it; consider a longer ttl", job_id)
+                return
             except _OUTAGES as error:
                 await self._back_off(error, deadline)
 
