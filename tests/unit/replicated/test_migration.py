@@ -782,6 +782,14 @@ def test_reports_changed_enum_member_in_key(members: dict[str, int], is_refused:
         list(view.jobs)
 
 
+@pytest.mark.parametrize(("base", "members"), [(enum.Enum, {"B": 2, "A": 2}), (enum.Flag, {"A": 1, "B": 2})])
+def test_refuses_key_member_that_became_an_alias_or_flag(base: Any, members: dict[str, int]) -> None:
+    old: Any = enum.Enum("State", "A B")
+    catalog = catalog_of(app(jobs=Table()), [base("State", members)])
+    with pytest.raises(SchemaError, match=r"State\.A"):
+        compatibility.check(catalog, stored(old, jobs=Table({old.A: 1})), expects_all_objects=True).verify()
+
+
 def test_code_without_enum_finds_its_keys_by_value() -> None:
     state: Any = enum.StrEnum("state", "UNHEARD")
     store = stored(state, jobs=Table({state.UNHEARD: 1}))

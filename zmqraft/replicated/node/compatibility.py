@@ -121,7 +121,9 @@ def unreadable(definition: Definition, spaces: Mapping[str, Space]) -> list[Prob
 def _unreadable_keys(definition: Definition, schema: Schema, spaces: Mapping[str, Space]) -> Iterator[Problem]:
     """Find keys with enum members that the code lacks. Lookups would miss those of a renamed or renumbered one."""
     members = definition.codec.key_members
-    names = {label.partition("=")[0] for label in members}
+    # Unlike the labels, these include aliases and flags.
+    enums = {cls: each for cls, each in definition.codec.fields.items() if cls.startswith(ENUM_PREFIX)}
+    names = {f"{cls.removeprefix(ENUM_PREFIX)}.{name}" for cls, each in enums.items() for name in each}
     has_new_member = not members.keys() <= schema.key_members.keys()
     for label in sorted(schema.key_members.keys() - members.keys()):
         text = label.encode("utf-8", "surrogatepass") + b"\0"
