@@ -107,7 +107,18 @@ def finish(app: Sphinx, error: Exception | None) -> None:
             shutil.copy(picture, Path(app.outdir, "docs"))
 
 
+def unwrap_commands() -> None:
+    """Turn the commands and queries of the ready-made objects into plain methods, because autodoc would skip them."""
+    import zmqraft
+
+    for cls in (zmqraft.JobQueue, zmqraft.KeyValue):
+        for name, member in [*vars(cls).items()]:
+            if hasattr(member, "function"):
+                setattr(cls, name, member.function)
+
+
 def setup(app: Sphinx) -> None:
+    unwrap_commands()
     app.connect("source-read", prepare)
     app.connect("missing-reference", resolve_short_name)
     app.connect("html-page-context", link_markdown)

@@ -22,6 +22,7 @@ def test_reference(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-c", sphinx, "-q", "-W", "-c", ROOT / "docs", ROOT, tmp_path], check=True)
     page = (tmp_path / "docs/reference.html").read_text(encoding="utf-8")
     anchors = [f'id="zmqraft.{"errors." * name.endswith("Error")}{name}"' for name in zmqraft.__all__]
+    anchors += ['id="zmqraft.JobQueue.put"', 'id="zmqraft.KeyValue.get"']
     assert [anchor for anchor in anchors if anchor not in page] == []
     refresh = page.partition('id="zmqraft.Peer.refresh"')[2].partition('id="zmqraft.')[0]
     assert 'href="#zmqraft.errors.RequestTimeoutError"' in refresh
