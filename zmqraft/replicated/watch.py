@@ -6,9 +6,10 @@ continue it. A request streams changes for a short time and up to a page, which 
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
@@ -16,7 +17,7 @@ from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
 from zmqraft.client.arguments import deadline_after
 from zmqraft.client.io.driver import Signal
 from zmqraft.client.io.waiting import run
-from zmqraft.errors import CommandError, HistoryLostError, RequestTimeoutError, shown
+from zmqraft.errors import CommandError, DecodeError, HistoryLostError, RequestTimeoutError, shown
 from zmqraft.replicated.calls import BlockingCaller, CallerBase
 from zmqraft.replicated.node import messages
 from zmqraft.replicated.node.call_queue import Call
@@ -141,6 +142,10 @@ class _Cursor:
         self.caller = caller
         #: The revision from which a new watch would continue this one.
         self.resume_revision = revision
+        #: Takes a value and the time of its page, and returns whether it belongs to the contents.
+        self.is_live: Callable[[Any, int], bool] | None = None
+        # The keys that were left out of the contents, and have not changed since.
+        self._omitted: set[bytes] = set()
         self._selection = selection
         self._timeout = timeout
         # The keys before ``_rest`` have been fetched up to ``_revision``. None stands for all keys.
@@ -201,7 +206,7 @@ class _Cursor:
             is_stream = self._response_count >= _STREAM_AFTER
             watch = messages.Watch(space, start, stop, self._revision, self._position, is_stream=is_stream)
             _, (_, self._revision, changes, _), self._position = await self._send(watch, deadline)
-            self._changes.extend(changes)
+            self._add_changes(changes)
             self._response_count += 1
         elif (page := self._page) is None:
             await self._fetch_page(self._rest, deadline)
@@ -209,12 +214,28 @@ class _Cursor:
             watch = messages.Watch(space, start, self._rest, self._revision, self._position, wait=False)
             _, (_, self._revision, changes, _), position = await self._send(watch, deadline)
             # The later changes are fetched again, together with those of the page.
-            self._changes.extend(change for change in changes if change[0] <= page.value[0])
+            self._add_changes(change for change in changes if change[0] <= page.value[0])
             self._position = min(position, page.position)
         else:
-            _, (self._revision, items, self._rest, _), self._position = page
-            self._changes.extend((self._revision, key, record) for key, record in items)
+            _, (self._revision, items, self._rest, _, time_us), self._position = page
+            self._omitted.update(key for key, record in items if self._has_expired(record, time_us))
+            self._changes.extend((self._revision, key, record) for key, record in items if key not in self._omitted)
             self._page = None
+
+    def _has_expired(self, record: bytes, time_us: int) -> bool:
+        if self.is_live is not None:
+            with contextlib.suppress(DecodeError):  # `read` raises it once the earlier items are delivered.
+                return not self.is_live(self._selection.codec.decode(record, defaults=self._defaults), time_us)
+        return False
+
+    def _add_changes(self, changes: Iterable[RecordChange]) -> None:
+        if not self._omitted:
+            self._changes.extend(changes)
+            return
+        for revision, key, record in changes:
+            if record is not None or key not in self._omitted:
+                self._changes.append((revision, key, record))
+            self._omitted.discard(key)
 
     async def _fetch_page(self, start: bytes, deadline: float) -> None:
         space, _, (first, stop, _), is_declared, _ = self._selection

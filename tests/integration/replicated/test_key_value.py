@@ -13,7 +13,7 @@ import pytest
 import zmqraft.asyncio
 from support.command import WAIT_TIMEOUT_S
 from support.embedded import Cluster, Item, Shop
-from zmqraft import Change, ClosedError, CommandError, HistoryLostError, KeyValue, Watch
+from zmqraft import Change, ClosedError, CommandError, HistoryLostError, KeyValue, Watch, command
 
 KINDS = ("peer", "observer", "client")
 
@@ -123,6 +123,30 @@ def test_watch_continues_from_scan(single: Cluster) -> None:
     client.apply(KeyValue.update, {"b": large, "a": None})
     watch = KeyValue.watch(client, revision=page.revision, timeout=WAIT_TIMEOUT_S)
     assert take(watch, 2) == [("a", None), ("b", large)]
+
+
+class Stalled(KeyValue):
+    @command
+    def put_without_timer(self, key: str) -> None:
+        self.put(key, "expired", ttl=1e-6)
+        assert self._timer is not None
+        self._timer[1].cancel()
+
+
+def test_watch_omits_expired_keys_and_their_deletion(single: Cluster) -> None:
+    peer = single.enter_context(single.peer("a", kv := Stalled()))
+    peer.apply(kv.put, "a", "live", ttl=3600)
+    revision = peer.apply(kv.put, "b", "plain")
+    peer.apply(kv.put_without_timer, "z")
+    assert (client := single.client()).query(Stalled.get, "z") is None
+    watches = [kv.watch(peer, timeout=WAIT_TIMEOUT_S), Stalled.watch(client, timeout=WAIT_TIMEOUT_S)]
+    for watch in watches:
+        assert take(watch, 2) == [("a", "live"), ("b", "plain")]
+        assert watch.revision > revision
+    for key in "cz":
+        peer.apply(kv.put, key, "new", ttl=0.01)
+        for watch in watches:
+            assert take(watch, 2) == [(key, "new"), (key, None)]
 
 
 def test_watches_any_table(single: Cluster) -> None:

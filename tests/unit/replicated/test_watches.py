@@ -177,7 +177,7 @@ class Cluster(BlockingCaller):
         request = SimpleNamespace(operation=operation, call=call, caller=READER)
         if isinstance(operation, ReadTable):
             with pytest.raises(StopIteration) as end:
-                next(watches.read_table(self.states[-1], operation))
+                next(watches.read_table(self.states[-1], operation, 0.0))
             self._respond(request, end.value.value.encode())
         else:
             assert isinstance(operation, messages.Watch)

@@ -258,7 +258,7 @@ class Leader:
         elif isinstance(operation, ReadState):
             self._read(request, partial(self._send_state, request, operation))
         elif isinstance(operation, ReadTable):
-            self._read(request, lambda: self._in_background(request, lambda: read_table(self._state, operation)))
+            self._read(request, partial(self._send_page, request, operation))
         elif isinstance(operation, Wait):
             self._wait(request, operation)
         elif isinstance(operation, Watch):
@@ -612,6 +612,9 @@ class Leader:
         elif find_successor(self._clock.awaited(self._members, now)) is None:
             return refusal(error)
         return POSTPONED + str(error).encode()
+
+    def _send_page(self, request: Request, operation: ReadTable) -> None:
+        self._in_background(request, lambda: read_table(self._state, operation, self._read_time()))
 
     def _send_state(self, request: Request, operation: ReadState) -> None:
         def on_last() -> None:

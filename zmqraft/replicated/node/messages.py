@@ -119,8 +119,9 @@ class ReadEntries(NamedTuple):
 class ReadTable(NamedTuple):
     """Read the first page of the records with ``start <= key < stop``, linearizably.
 
-    The value is ``(revision, [(key, record), ...], rest, schema)``, where ``rest`` is the start of the next page or
-    None, and ``schema`` is as for `Watch`. The value is None if no such `Table` is stored.
+    The value is ``(revision, [(key, record), ...], rest, schema, time_us)``, where ``rest`` is the start of the next
+    page or None, ``schema`` is as for `Watch`, and ``time_us`` is the `Source.steady_time_us` of the read. The value is
+    None if no such `Table` is stored.
     """
 
     space: str

@@ -36,7 +36,7 @@ from zmqraft.replicated.node.messages import (
 )
 from zmqraft.replicated.node.replica import State
 from zmqraft.replicated.node.worker import Steps, Worker
-from zmqraft.replicated.store import entries, gaps
+from zmqraft.replicated.store import entries, gaps, timers
 from zmqraft.replicated.store.codec import Defaults, defaults_for
 from zmqraft.replicated.store.records import TABLE, Store, changed_at_in_snapshot
 from zmqraft.replicated.store.schema import NO_SCHEMA, read_schema
@@ -453,8 +453,8 @@ class Watches:
             self._refuse(group, _COMPACTED)
 
 
-def read_table(state: State, operation: ReadTable) -> Steps[Response]:
-    """Serve a `ReadTable` request, on a worker."""
+def read_table(state: State, operation: ReadTable, time: float) -> Steps[Response]:
+    """Serve a `ReadTable` request, on a worker. ``time`` is the cluster time in seconds."""
     yield from ()
     (path, _, name), store = operation.space.rpartition("."), state.store
     if store.space(path).get(name.encode()) != TABLE:
@@ -468,7 +468,8 @@ def read_table(state: State, operation: ReadTable) -> Steps[Response]:
         items.append((key, record))
         size += len(key) + len(record)
     schema = _schema_for(store, path, [record for _, record in items])
-    return Response(Status.OK, (store.revision, items, rest, schema), state.position)
+    time_us = max(store.time_us, int(time * 1e6)) + timers.set_back_us(store.spaces)
+    return Response(Status.OK, (store.revision, items, rest, schema, time_us), state.position)
 
 
 def _schema_for(store: Store, path: str, records: list[bytes]) -> tuple[dict[str, int], Defaults]:

@@ -182,7 +182,9 @@ class KeyValue(Replicated):
             An iterator for ``for`` or ``async for``. The value of a change is None if the key was deleted, and its
             ``mod_revision`` is the one for compare-and-swap.
         """
-        return caller.watch(self, "_items", prefix=prefix, revision=revision, timeout=timeout).map(_unwrap)
+        watch = caller.watch(self, "_items", prefix=prefix, revision=revision, timeout=timeout)
+        watch._cursor.is_live = _is_live
+        return watch.map(_unwrap)
 
     def __getitem__(self, key: str) -> Any:
         row = self._items[key]
