@@ -142,8 +142,9 @@ async def test_watch_starts_over(cluster: Cluster) -> None:
             peer.apply(office.assign, "C1", "Eve")
             cluster.compact("a")
 
-    async with zmqraft.asyncio.Client(cluster.urls, **cluster.options()) as client, asyncio.TaskGroup() as group:
-        with running("except HistoryLost", group, peer=client, office=Office, seat_map=seat_map, update=update):
+    observer = zmqraft.asyncio.Observer(cluster.urls, observed := Office(), **cluster.options())
+    async with observer, asyncio.TaskGroup() as group:
+        with running("except HistoryLost", group, peer=observer, office=observed, seat_map=seat_map, update=update):
             await until(lambda: "C1" in seat_map)
     assert seat_map == {"B1": "Bob", "C1": "Eve"}
 

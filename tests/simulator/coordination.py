@@ -141,8 +141,11 @@ class Coordination:
     async def _watch(self, app: Application) -> None:
         """Check that the changes add up to each committed state in turn."""
         history, name, random = self._history, app.process.name, app.process.random
+        # On a blocking peer, naming the table would wait in real time.
+        while app.node is not None and not app.caller._is_stepwise and not app.node.started.done():
+            await app.process.sleep(0.05)
         was_recovered, length_min = history.is_recovered, history.length
-        watch = app.caller.watch(app.bank, "recent")
+        watch = _watch_recent(app, 0)
         contents: dict[int, Any] = {}
         length: int | None = None
         while True:
@@ -168,4 +171,9 @@ class Coordination:
             self._watched[app] = length
             if random.random() < 0.15:
                 await app.process.sleep(random.choice((0.0, 0.4)))
-                watch = app.caller.watch(app.bank, "recent", revision=change.revision)
+                watch = _watch_recent(app, change.revision)
+
+
+def _watch_recent(app: Application, revision: int) -> Any:
+    table = (app.bank, "recent") if app.node is None else (app.bank.recent,)
+    return app.caller.watch(*table, revision=revision)

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, assert_type
 
 import zmqraft.asyncio
-from zmqraft import Change, Client, KeyValue, Lease, Lock, Peer, RequestTimeoutError
+from zmqraft import Change, Client, KeyValue, Lease, Lock, Peer, Replicated, RequestTimeoutError, Table
 from zmqraft.api import LogBase, PeerHandle, PersistenceBase, StateMachineBase
 from zmqraft.client import (
     ClusterInfo,
@@ -169,6 +169,33 @@ def use_jobs(peer: Peer, client: Client) -> None:
     for job in zmqraft.JobQueue[str].consume(client):
         with job:
             assert_type(job.payload, str)
+
+
+class Office(Replicated):
+    def __init__(self) -> None:
+        self.seats: Table[str, int] = Table()
+        self.visits = KeyValue()
+
+
+def coordinate(peer: Peer, office: Office) -> None:
+    peer.start(timeout=30)
+    assert_type(next(peer.watch(office.seats, prefix="A")), Change[str, int])
+    assert_type(next(peer.changes(office, timeout=1)), int)
+    assert_type(peer.apply(office.visits.incr, "ada", ttl=60), int)
+    assert_type(peer.apply(office.visits.touch, "ada", None), bool)
+    assert_type(office.visits.ttl("ada"), float | None)
+    lock = peer.lock("name")
+    assert_type(lock.acquire(timeout=5), bool)
+    lock.release()
+
+
+async def coordinate_in_asyncio(peer: zmqraft.asyncio.Peer, office: Office) -> None:
+    await peer.start(timeout=30)
+    assert_type(await anext(peer.watch(office.seats)), Change[str, int])
+    assert_type(await anext(peer.changes(office, timeout=1)), int)
+    lock = peer.lock("name")
+    assert_type(await lock.acquire(timeout=5), bool)
+    await lock.release()
 
 
 def listen(url: str) -> None:

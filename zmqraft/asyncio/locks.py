@@ -71,6 +71,20 @@ class Lock(LockBase, Lease):
     and the cancellation, so call `check` after it.
     """
 
+    async def acquire(self, *, timeout: float | None = None) -> bool:
+        """Wait for the lock, where ``async with`` does not fit. A loss then cancels nothing, so call `check`.
+
+        The argument and errors are those of `zmqraft.Lock.acquire`.
+
+        Returns:
+            True if the lock was acquired, and False if someone else still has it after the timeout.
+        """
+        return await self._acquire(timeout)
+
+    async def release(self) -> None:
+        """Release the lock after `acquire`. The errors are those of `zmqraft.Lock.release`."""
+        await self._exit(None)
+
 
 class Locking(LockingBase):
     """The methods for leases and locks of the asyncio `Peer`, `Observer` and `Client`."""

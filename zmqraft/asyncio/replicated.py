@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import signal
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from functools import partial
 from threading import current_thread, main_thread
 from types import FrameType
@@ -17,10 +18,11 @@ from zmqraft.asyncio.direct import CallDriver
 from zmqraft.asyncio.locks import Locking
 from zmqraft.asyncio.loop_driver import LoopDriver, LoopSignal
 from zmqraft.asyncio.peer import uninterrupted
+from zmqraft.client.arguments import deadline_after
 from zmqraft.errors import ClosedError
 from zmqraft.replicated.client import ClientBase
 from zmqraft.replicated.node.call_queue import Call
-from zmqraft.replicated.peer import ObserverBase, PeerBase
+from zmqraft.replicated.peer import Changes, ObserverBase, PeerBase
 from zmqraft.replicated.store.objects import BoundCommand, ClassCommand, ClassQuery, Replicated
 
 logger = get_logger(__name__)
@@ -139,28 +141,34 @@ class Peer(PeerBase, _AsyncCaller):
 
     _is_stepwise = True
 
-    async def start(self) -> None:
+    async def start(self, *, timeout: float | None = None) -> None:
         """Start the peer and, unless ``wait=False``, wait until it is `ready`. ``async with`` calls this.
 
+        Args:
+            timeout: The longest wait for the cluster in seconds, or None for no limit. If it is given, this waits even
+                with ``wait=False``.
+
         Raises:
+            RequestTimeoutError: The peer was not ready in time, and is now closed. The message says why.
             ConfigurationError: An address or the data directory cannot be used, or this process already runs the peer
                 with an earlier definition of a class.
             StorageError: The stored data cannot be used.
             ClosedError: The peer was already started or closed.
         """
+        seconds = deadline_after(timeout, 0.0)
         self._channel.check_process()
         self._node.claim_start()  # first, so that a second start() cannot close a running peer
         try:
             self._channel.open(CallDriver(self._channel.session, self._options))
             await uninterrupted(self._node.start)
-            if self._wait:
-                await self._wait_ready()
+            if self._wait or timeout is not None:
+                await self._wait_ready(seconds)
             self._channel.advance()
         except BaseException:
             await self.close()
             raise
 
-    async def _wait_ready(self) -> None:
+    async def _wait_ready(self, seconds: float) -> None:
         """Wait until the peer is ready, or until SIGINT or SIGTERM.
 
         uvicorn acts on signals only after application startup, so Ctrl-C would otherwise have no effect.
@@ -168,7 +176,9 @@ class Peer(PeerBase, _AsyncCaller):
         ready = asyncio.wrap_future(self._node.started)
         try:
             with _cancel_on_signal(ready):
-                await asyncio.wait([ready])
+                await asyncio.wait([ready], timeout=None if seconds == math.inf else seconds)
+            if not ready.done():
+                raise self._channel.start_timeout_error(seconds)
         finally:
             ready.cancel()
         if not ready.cancelled():
@@ -239,17 +249,19 @@ class Peer(PeerBase, _AsyncCaller):
         """
         await self._refresh()
 
-    def changes(self, target: Replicated) -> AsyncGenerator[int]:
+    def changes(self, target: Replicated, *, timeout: float | None = None) -> AsyncIterator[int]:
         """Iterate over the changes of an object. Changes that happen while the caller is busy are coalesced.
 
         Args:
             target: One of this peer's objects.
+            timeout: The longest wait for each change in seconds, or None for no limit.
 
         Returns:
             An iterator that yields the revision of the last write to the object, once the peer has caught up and then
-            after each change. It raises `~zmqraft.errors.ClosedError` when the peer closes.
+            after each change. It raises `~zmqraft.errors.ClosedError` when the peer closes, and
+            `~zmqraft.errors.RequestTimeoutError` after the timeout. After a timeout, it can be iterated further.
         """
-        return self._changes(target)
+        return Changes(self, target, timeout)
 
 
 class Observer(ObserverBase, Peer):

@@ -216,9 +216,9 @@ class ClientBase(CallerBase):
     ) -> Watch[Any, Any]:
         """Iterate over the current contents of a `Table`, and then over every change.
 
-        ``target`` is the class of the object: ``client.watch(BoxOffice, "seats")``. Otherwise, the arguments and
-        guarantees are those of `Peer.watch`, except that a client has no copy of the table against which to check the
-        type of a bound. It only checks the keys that arrive.
+        A client has no objects, so it names the class and the attribute: ``client.watch(BoxOffice, "seats")``. The
+        other arguments and the guarantees are those of `Peer.watch`, except that the type of a bound is only checked
+        against the keys that arrive.
 
         Returns:
             An iterator for ``for``, or with asyncio, for ``async for``.

@@ -6,12 +6,12 @@ import math
 import os
 import socket
 import weakref
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, Self, TypeAlias, TypeVar, cast
+from typing import Any, Final, NamedTuple, Self, TypeVar, cast
 
 from zmqraft.client.io.waiting import run
-from zmqraft.errors import shown
+from zmqraft.errors import LockTimeoutError, shown
 from zmqraft.replicated.calls import BlockingCaller, CallerBase
 from zmqraft.replicated.keeper import LeaseKeeper, Terms, acquire, locks_codec
 from zmqraft.replicated.node.call_queue import Kind
@@ -29,9 +29,14 @@ from zmqraft.replicated.store.locks import (
 #: The default duration of a lease, in seconds.
 TTL: Final = 10.0
 
-Acquire: TypeAlias = Callable[[Callable[[], object]], Coroutine[Any, Any, LeaseKeeper]]
-
 _F = TypeVar("_F", bound=Callable[..., object])
+
+
+class LeaseRequest(NamedTuple):
+    """Who wants a lease or a lock, and on which terms."""
+
+    caller: CallerBase
+    terms: Terms
 
 
 class _ExitMethod:
@@ -60,8 +65,8 @@ def exit_method(function: _F) -> _F:
 class LeaseBase:
     """Base class of the blocking and asyncio `Lease`."""
 
-    def __init__(self, acquire: Acquire) -> None:
-        self._acquire: Acquire | None = acquire
+    def __init__(self, request: LeaseRequest) -> None:
+        self._request: LeaseRequest | None = request
         self._keeper: LeaseKeeper | None = None
         self._was_lost = False
         self._exit_method: Callable[[], object] = lambda: None
@@ -81,7 +86,7 @@ class LeaseBase:
 
         Raises:
             LeaseLostError: It was lost or released. The message says why.
-            RuntimeError: The ``with`` block has not been entered.
+            RuntimeError: It has not been acquired.
         """
         if (error := self._acquired().loss()) is not None:
             raise error
@@ -91,13 +96,19 @@ class LeaseBase:
             raise RuntimeError(f"this {type(self).__name__} is not acquired; use it in a `with` or `async with` block")
         return self._keeper
 
-    async def _enter(self) -> None:
-        acquire, self._acquire = self._acquire, None
-        if acquire is None:
+    async def _enter(self, timeout: float | None = None) -> None:
+        request, self._request = self._request, None
+        if request is None:
             name = type(self).__name__
-            raise RuntimeError(f"a {name} can only be used once; call {name.lower()}() again for each block")
+            raise RuntimeError(f"a {name} can only be used once; call {name.lower()}() again for each use")
         # Without a `with` statement, as in an ExitStack, whoever refers to this object is the holder.
-        self._keeper = await acquire(weakref.ref(self) if self._exit_method() is None else self._exit_method)
+        holder = weakref.ref(self) if self._exit_method() is None else self._exit_method
+        try:
+            terms = request.terms if timeout is None else request.terms._replace(timeout=_wait_seconds(timeout))
+            self._keeper = await acquire(request.caller._channel, request.caller._new_signal, terms, holder)
+        except BaseException:
+            self._request, self._exit_method = request, lambda: None
+            raise
 
     async def _exit(self, error: BaseException | None) -> None:
         keeper = self._acquired()
@@ -119,6 +130,20 @@ class LockBase(LeaseBase):
         it has seen. That also stops a holder that was paused between checking the lock and writing.
         """
         return cast(LockRequest, self._acquired().request).token
+
+    async def _acquire(self, timeout: float | None) -> bool:
+        try:
+            await self._enter(timeout)
+        except LockTimeoutError:
+            return False
+        return True
+
+
+def _wait_seconds(timeout: object) -> float:
+    seconds = math.inf if timeout is None else timeout
+    if not isinstance(seconds, (int, float)) or not seconds >= 0:
+        raise ValueError(f"timeout must be None or a number of seconds from 0 on, not {shown(timeout)}")
+    return seconds
 
 
 class Lease(LeaseBase):
@@ -150,20 +175,46 @@ class Lease(LeaseBase):
 
 
 class Lock(LockBase, Lease):
-    """A distributed lock that is held during a ``with`` block. `Peer.lock` returns it.
+    """A distributed lock, held during a ``with`` block or from `acquire` to `release`. `Peer.lock` returns it.
 
     `is_held` turns False before anyone else can get the lock: at the latest, once no renewal has succeeded for 80% of
     the ttl. The block is not interrupted then, so call `check` before each step. If the lock was lost, leaving the
     block raises `~zmqraft.errors.LeaseLostError`, unless another exception is propagating.
     """
 
+    def acquire(self, *, timeout: float | None = None) -> bool:
+        """Wait for the lock, where a ``with`` block does not fit. Keep this object, or the lock is released.
+
+        This can also raise the errors of ``apply``. After a failed attempt, it can be called again.
+
+        Args:
+            timeout: Seconds to wait, or 0 to try once. Defaults to the ``timeout`` of `Peer.lock`.
+
+        Returns:
+            True if the lock was acquired, and False if someone else still has it after the timeout.
+
+        Raises:
+            RequestTimeoutError: The cluster was unavailable until the timeout.
+            RuntimeError: This object has been acquired before.
+        """
+        return run(self._acquire(timeout))
+
+    def release(self) -> None:
+        """Release the lock after `acquire`. If the cluster is unavailable, it expires after its ttl instead.
+
+        Raises:
+            LeaseLostError: The lock was already lost or released.
+            RuntimeError: It has not been acquired.
+        """
+        run(self._exit(None))
+
 
 class LockingBase(CallerBase):
     """What the blocking and asyncio methods for leases and locks share. They ignore the idempotency key."""
 
-    def _lease(self, ttl: float) -> Acquire:
+    def _lease(self, ttl: float) -> LeaseRequest:
         check_ttl(ttl)
-        return partial(acquire, self._channel, self._new_signal, Terms(float(ttl), self._timeout))
+        return LeaseRequest(self, Terms(float(ttl), self._timeout))
 
     async def _grant_lease(self, ttl: float) -> int:
         check_ttl(ttl)
@@ -171,16 +222,13 @@ class LockingBase(CallerBase):
         await self._call_locks(Kind.COMMAND, "grant", lease=lease, ttl=float(ttl))
         return lease
 
-    def _lock(self, name: str, ttl: float, timeout: float | None, label: str | None) -> Acquire:
+    def _lock(self, name: str, ttl: float, timeout: float | None, label: str | None) -> LeaseRequest:
         label = f"{socket.gethostname()}:{os.getpid()}" if label is None else label
         check_text("name", name)
         check_text("label", label)
         check_ttl(ttl, LOCK_TTL_MAX)
-        seconds: object = math.inf if timeout is None else timeout
-        if not isinstance(seconds, (int, float)) or not seconds >= 0:
-            raise ValueError(f"timeout must be None or a number of seconds from 0 on, not {shown(timeout)}")
-        terms = Terms(float(ttl), self._timeout, str(name), str(label), seconds)
-        return partial(acquire, self._channel, self._new_signal, terms)
+        terms = Terms(float(ttl), self._timeout, str(name), str(label), _wait_seconds(timeout))
+        return LeaseRequest(self, terms)
 
     async def _locks(self, name: str | None) -> dict[str, LockInfo]:
         if name is not None:

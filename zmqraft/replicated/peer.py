@@ -5,15 +5,17 @@ from __future__ import annotations
 import atexit
 import contextlib
 import os
-from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
+from concurrent import futures
 from inspect import iscoroutinefunction
 from pathlib import Path
+from threading import TIMEOUT_MAX
 from typing import Any, ClassVar, Literal, NoReturn, ParamSpec, Self, TypeVar, cast, overload
 
-from zmqraft.client.arguments import ClientOptions, parse_urls
+from zmqraft.client.arguments import ClientOptions, deadline_after, parse_urls
 from zmqraft.client.io.io_thread import wait_result
-from zmqraft.client.io.waiting import iterate, run
-from zmqraft.errors import ConfigurationError, shown
+from zmqraft.client.io.waiting import run
+from zmqraft.errors import ConfigurationError, RequestTimeoutError, shown
 from zmqraft.protocol.keys import Keys
 from zmqraft.replicated.calls import (
     TIMEOUT,
@@ -32,9 +34,8 @@ from zmqraft.replicated.node.messages import DROP, RETURNED, decode_refusal
 from zmqraft.replicated.node.node import Node, NodeConfig
 from zmqraft.replicated.replica_channel import ReplicaChannel
 from zmqraft.replicated.store.catalog import Catalog, Objects
-from zmqraft.replicated.store.collections import Table, checked_range, items_of
+from zmqraft.replicated.store.collections import Table, Unreadable, checked_range, items_of
 from zmqraft.replicated.store.objects import BoundCommand, Method, Replicated, path_of, source_of
-from zmqraft.replicated.store.records import TABLE
 from zmqraft.replicated.store.schema import Definition
 from zmqraft.replicated.watch import Selection, Watch, key_bounds, open_watch
 from zmqraft.server.config.loading import (
@@ -55,6 +56,8 @@ from zmqraft.server.config.settings import (
     WebMonitorSettings,
 )
 
+_K = TypeVar("_K")
+_V = TypeVar("_V")
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
 
@@ -262,26 +265,24 @@ class PeerBase(CallerBase):
 
     def watch(
         self,
-        target: Replicated,
-        attribute: str,
+        table: Table[_K, _V],
         *,
         prefix: str | bytes | tuple[Any, ...] | None = None,
         start: Any = None,
         stop: Any = None,
         revision: int = 0,
         timeout: float | None = None,
-    ) -> Watch[Any, Any]:
+    ) -> Watch[_K, _V]:
         """Iterate over the current contents of a `Table` in key order, and then over every change in commit order.
 
         The watch continues across reconnects and leader changes. It never skips a change: if it cannot continue, it
         raises `~zmqraft.errors.HistoryLostError`. When it yields a change, the local objects already reflect it::
 
-            for change in peer.watch(office, "seats", prefix="A"):
+            for change in peer.watch(office.seats, prefix="A"):
                 print(change.key, "is free" if change.is_deleted else change.value)
 
         Args:
-            target: One of this peer's objects.
-            attribute: The name of one of its tables.
+            table: A table of one of this peer's objects. The peer need not have started yet.
             prefix: Watch only the keys with this prefix, as in `Table.prefix`.
             start: Instead, watch only the keys from this one on, as in `Table.range`.
             stop: Watch only the keys before this one.
@@ -292,17 +293,21 @@ class PeerBase(CallerBase):
             An iterator for ``for``, or with asyncio, for ``async for``.
 
         Raises:
-            TypeError: The attribute is not a table, or a bound is unsupported or cannot be compared with its keys.
+            TypeError: It is not such a table, or a bound is unsupported or cannot be compared with its keys.
             ValueError: Another argument is invalid.
         """
-        path, keys = self._path_of(target), key_bounds(prefix, start, stop)
-        definition = self._definition_of(target)
-        # A watch may be created before the objects can be read.
-        if self._channel.has_caught_up or definition.initial_record(path, attribute.encode()) != TABLE:
-            if not isinstance(table := getattr(target, attribute, None), Table):
-                raise TypeError(f"{path}.{attribute} is not a Table; to follow other attributes, use changes()")
-            checked_range(items_of(table), keys)
-        selection = Selection(f"{path}.{attribute}", definition.codec, keys, True, definition.versions)
+        if not isinstance(cast(object, table), Table):
+            raise TypeError(
+                f"watch() needs a Table, such as office.seats, not {type(table).__name__}; to follow other attributes, "
+                "use changes()"
+            )
+        if not self._channel.view.owns(table):
+            raise TypeError("this Table was not read from one of the objects that were passed to this peer")
+        items, keys = items_of(table), key_bounds(prefix, start, stop)
+        if not isinstance(cast(object, items), Unreadable):
+            checked_range(items, keys)
+        definition = self._node.catalog.definitions[items.path.partition(".")[0]]
+        selection = Selection(items.path, definition.codec, keys, True, definition.versions)
         return open_watch(self, selection, revision, timeout)
 
     def _path_of(self, target: object) -> str:
@@ -332,17 +337,31 @@ class PeerBase(CallerBase):
     async def _refresh(self) -> None:
         await self._request(QUERY, "", None, b"")
 
-    async def _changes(self, target: Replicated) -> AsyncGenerator[int]:
-        path, channel, signal, seen = self._path_of(target), self._channel, self._new_signal(), -1
+
+class Changes:
+    """The iterator behind `Peer.changes`. Unlike a generator, it survives a timeout or a cancellation."""
+
+    def __init__(self, peer: PeerBase, target: Replicated, timeout: float | None) -> None:
+        self._peer, self._path, self._timeout = peer, peer._path_of(target), deadline_after(timeout, 0.0)
+        self._seen = -1
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> int:
+        channel = self._peer._channel
+        channel.check()
+        signal, deadline = self._peer._new_signal(), channel.driver.now() + self._timeout
         channel.watchers[signal.set] = None
         try:
             while True:
                 channel.check()
-                if not channel.has_caught_up or (revision := channel.view.current().changed_at(path)) == seen:
-                    await signal.wait()
-                else:
-                    seen = revision
-                    yield revision
+                if channel.has_caught_up and (revision := channel.view.current().changed_at(self._path)) != self._seen:
+                    self._seen = revision
+                    return revision
+                if channel.driver.now() >= deadline:
+                    raise RequestTimeoutError(f"no change of {self._path} has arrived within {self._timeout:g} s")
+                await signal.wait(deadline)
         finally:
             del channel.watchers[signal.set]
 
@@ -448,27 +467,35 @@ class Peer(PeerBase, Locking):
         ValueError: Another argument is invalid.
     """
 
-    def start(self) -> None:
+    def start(self, *, timeout: float | None = None) -> None:
         """Start the peer and, unless ``wait=False``, wait until it is `ready`.
 
         Call this where a ``with`` block does not fit, as in a Flask or Django application. The peer runs until `close`
         is called or the process exits. In processes that are forked after this call, calls and reads raise
         `~zmqraft.errors.ClosedError`.
 
+        Args:
+            timeout: The longest wait for the cluster in seconds, or None for no limit. If it is given, this waits even
+                with ``wait=False``.
+
         Raises:
+            RequestTimeoutError: The peer was not ready in time, and is now closed. The message says why.
             ConfigurationError: An address or the data directory cannot be used, gevent or eventlet is active, or this
                 process already runs the peer with an earlier definition of a class.
             StorageError: The stored data cannot be used.
             SchemaError: The code cannot read the stored data without a migration.
             ClosedError: The peer was already started or closed.
         """
+        seconds = deadline_after(timeout, 0.0)
         self._channel.check_process()
         self._node.claim_start()
         atexit.register(self.close)
         try:
             self._channel.open(CallThread(self._channel.session, self._options))
             self._node.start()
-            if self._wait:
+            if timeout is not None and not futures.wait([self._node.started], min(seconds, TIMEOUT_MAX)).done:
+                raise self._channel.start_timeout_error(seconds)
+            if self._wait or timeout is not None:
                 wait_result(self._node.started)
         except BaseException:
             self.close()
@@ -536,17 +563,20 @@ class Peer(PeerBase, Locking):
         """
         run(self._refresh())
 
-    def changes(self, target: Replicated) -> Iterator[int]:
+    def changes(self, target: Replicated, *, timeout: float | None = None) -> Iterator[int]:
         """Iterate over the changes of an object. Changes that happen while the caller is busy are coalesced.
 
         Args:
             target: One of this peer's objects.
+            timeout: The longest wait for each change in seconds, or None for no limit.
 
         Returns:
             An iterator that yields the revision of the last write to the object, once the peer has caught up and then
-            after each change. It raises `~zmqraft.errors.ClosedError` when the peer closes.
+            after each change. It raises `~zmqraft.errors.ClosedError` when the peer closes, and
+            `~zmqraft.errors.RequestTimeoutError` after the timeout. After a timeout, it can be iterated further.
         """
-        return iterate(self._changes(target).__anext__)
+        changes = Changes(self, target, timeout)
+        return iter(lambda: run(changes.__anext__()), None)
 
 
 class Observer(ObserverBase, Peer):

@@ -114,6 +114,15 @@ class ReplicaChannel(Channel):
     def _problem(self) -> str:
         return self.node.problem or "no leader has responded, or the data is still loading"
 
+    def start_timeout_error(self, seconds: float) -> RequestTimeoutError:
+        """Return the error for a start that has timed out."""
+        problem = self._problem()
+        error = RequestTimeoutError(
+            f"{self.node.id} has not caught up with the cluster within {seconds:g} s: {problem}"
+        )
+        error.problem = problem
+        return error
+
     def _not_caught_up(self, has_waited: bool) -> RequestTimeoutError:
         problem = self._problem()
         when = f"within {self._timeout:g} s" if has_waited else "yet"

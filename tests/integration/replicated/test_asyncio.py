@@ -33,7 +33,6 @@ def test_calls(cluster: Cluster) -> None:
             await change
             await observer.refresh()
             assert shop.total == observed.total == 901
-            await changes.aclose()
 
     asyncio.run(asyncio.wait_for(scenario(), WAIT_TIMEOUT_S))
 

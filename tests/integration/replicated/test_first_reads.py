@@ -76,12 +76,26 @@ def test_read_times_out_without_quorum(stopped: Cluster) -> None:
 def test_reads_and_callbacks_wait_for_catch_up(stopped: Cluster) -> None:
     peer, totals = stopped.peer("a", shop := Shop(), wait=False), queue.Queue[int]()
     peer.on("leader", lambda *_: totals.put(shop.total))
-    watch = peer.watch(shop, "items")
+    watch = peer.watch(shop.items)
     with ThreadPoolExecutor() as threads, peer:
         total, revision = threads.submit(lambda: shop.total), threads.submit(next, peer.changes(shop))
         stopped.start(ids="bc")
         assert (total.result(), totals.get(timeout=WAIT_TIMEOUT_S), next(watch).key) == (3, 3, "pen")
         assert revision.result() > 0
+
+
+@pytest.mark.parametrize("cls", [zmqraft.Peer, zmqraft.asyncio.Peer])
+def test_start_times_out_with_reason(cluster: Cluster, cls: Any) -> None:
+    async def start(node: str, timeout: float) -> None:
+        peer = cluster.peer(node, shop := Shop(), cls, wait=False)
+        await (peer.start(timeout=timeout) or asyncio.sleep(0))
+        assert shop.total == 0
+        await (peer.close() or asyncio.sleep(0))
+
+    with pytest.raises(RequestTimeoutError, match=r"a has not caught up with the cluster within 0\.01 s: \w"):
+        asyncio.run(start("a", 0.01))
+    cluster.start(ids="bc", wait=False)
+    asyncio.run(start("a", WAIT_TIMEOUT_S))
 
 
 def test_close_ends_waiting_read(stopped: Cluster) -> None:
@@ -109,9 +123,13 @@ def test_asyncio_read_raises_at_once_and_works_after_refresh(stopped: Cluster) -
         async with stopped.peer("a", shop := Shop(), zmqraft.asyncio.Peer, wait=False) as peer:
             check_reads_raise(shop, RequestTimeoutError, r"await peer\.refresh\(\)")
             revision = asyncio.ensure_future(anext(peer.changes(shop)))
+            watch = peer.watch(early := shop.items)
             stopped.start(ids="bc", wait=False)
             await peer.refresh()
             assert shop.total == 3
             assert await revision > 0
+            assert (await anext(watch)).key == "pen"
+            with pytest.raises(RequestTimeoutError, match="read the attribute again"):
+                len(early)
 
     asyncio.run(main())

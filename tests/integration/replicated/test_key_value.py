@@ -138,7 +138,8 @@ def test_watch_omits_expired_keys_and_their_deletion(single: Cluster) -> None:
     peer.apply(kv.put, "a", "live", ttl=3600)
     revision = peer.apply(kv.put, "b", "plain")
     peer.apply(kv.put_without_timer, "z")
-    assert (client := single.client()).query(Stalled.get, "z") is None
+    client = single.client()
+    assert client.query(Stalled.get, "z") is None
     watches = [kv.watch(peer, timeout=WAIT_TIMEOUT_S), Stalled.watch(client, timeout=WAIT_TIMEOUT_S)]
     for watch in watches:
         assert take(watch, 2) == [("a", "live"), ("b", "plain")]
@@ -155,31 +156,55 @@ def test_watches_any_table(single: Cluster) -> None:
     for name in "abc":
         peer.apply(shop.put, Item(name))
     peer.apply(shop.settings.put, "color", "blue")
-    assert take(peer.watch(shop, "items", start="b", timeout=WAIT_TIMEOUT_S), 1) == [("b", Item("b"))]
+    assert take(peer.watch(shop.items, start="b", timeout=WAIT_TIMEOUT_S), 1) == [("b", Item("b"))]
     assert take(client.watch(Shop, "items", prefix="c", timeout=WAIT_TIMEOUT_S), 1) == [("c", Item("c"))]
     for watch in (shop.settings.watch(peer), KeyValue.watch(client.options(object="Shop.settings"))):
         assert take(watch, 1) == [("color", "blue")]
     with pytest.raises(TimeoutError, match=r"no change of Shop\.items has arrived within 0\.05 s"):
-        next(peer.watch(shop, "items", stop="a", timeout=0.05))
+        next(peer.watch(shop.items, stop="a", timeout=0.05))
+
+
+def test_changes_continue_after_timeout(single: Cluster) -> None:
+    peer, shop = single.start()
+    first = next(changes := peer.changes(shop, timeout=0.01))
+    with pytest.raises(TimeoutError, match=r"no change of Shop has arrived within 0\.01 s"):
+        next(changes)
+    assert first < peer.apply(shop.settings.put, "a", 1) == next(changes)
+    peer.close()
+
+    async def main() -> None:
+        async with single.peer("a", shop := Shop(), zmqraft.asyncio.Peer) as peer:
+            await anext(changes := peer.changes(shop, timeout=0.01))
+            with pytest.raises(TimeoutError):
+                await anext(changes)
+            assert await peer.apply(shop.settings.put, "a", 2) == await anext(changes)
+
+    asyncio.run(main())
 
 
 def test_rejects_misuse(single: Cluster) -> None:
     peer, shop = single.start()
     client = single.client()
-    with pytest.raises(TypeError, match=r"Shop\.total is not a Table"):
-        peer.watch(shop, "total")
+    with pytest.raises(TypeError, match="needs a Table"):
+        peer.watch(shop.total)
+    single.observer(observed := Shop())
+    for other in (Shop(), observed):
+        with pytest.raises(TypeError, match="passed to this peer"):
+            peer.watch(other.items)
+    with pytest.raises(TypeError, match="not on the class"):
+        KeyValue.watch(peer)
     with pytest.raises(TypeError, match="watches a class"):
         client.watch(shop, "items")
     with pytest.raises(ValueError, match="either prefix"):
-        peer.watch(shop, "items", prefix="a", start="b")
+        peer.watch(shop.items, prefix="a", start="b")
     with pytest.raises(ValueError, match="revision must be"):
-        peer.watch(shop, "items", revision=-1)
+        peer.watch(shop.items, revision=-1)
     with pytest.raises(CommandError, match=r"Shop\.itmes: the cluster has no such Table"):
         next(client.watch(Shop, "itmes"))
     with pytest.raises(HistoryLostError, match="another history"):
         next(client.watch(Shop, "items", revision=1000))
     with pytest.raises(TypeError, match="blocking"):
-        asyncio.run(peer.watch(shop, "items").__anext__())
+        asyncio.run(peer.watch(shop.items).__anext__())
 
 
 def test_lease_deletes_its_keys(single: Cluster) -> None:

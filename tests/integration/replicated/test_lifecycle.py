@@ -120,7 +120,7 @@ class Subject(contextlib.ExitStack):
             async for _ in changes:
                 pass
 
-        return consume() if inspect.isasyncgen(changes) else [*changes]
+        return consume() if hasattr(changes, "__anext__") else [*changes]
 
     def check_calls_raise(self, message: str) -> None:
         for call in (self.write, self.read, self.wait):

@@ -123,6 +123,30 @@ def test_lifecycle(peers: Peers, peer: Peer, name: str, kind: str) -> None:
             assert second.token > lock.token
 
 
+def test_acquire_and_release(peers: Peers, peer: Peer, name: str) -> None:
+    async def main() -> None:
+        async with async_client(peers) as client:
+            first, second = peer.lock(name, ttl=TTL), client.lock(name, ttl=TTL, timeout=0)
+            with pytest.raises(RuntimeError, match="not acquired"):
+                first.release()
+            with pytest.raises(ValueError, match="timeout must be"):
+                first.acquire(timeout=-1)
+            assert first.acquire()
+            assert not peer.lock(name).acquire(timeout=0)
+            assert not await second.acquire()
+            waiter = asyncio.create_task(second.acquire(timeout=WAIT_TIMEOUT_S))
+            await asyncio.to_thread(wait_for, lambda: waiters(peer, name), "the waiter")
+            first.release()
+            assert await waiter
+            assert second.token > first.token
+            await second.release()
+            assert not peer.locks(name)
+            with pytest.raises(LeaseLostError, match="released"):
+                first.release()
+
+    asyncio.run(main())
+
+
 def test_lease_end_runs_bound_command(member: tuple[Peers, Peer, Registry]) -> None:
     _, peer, registry = member
     with peer.lease(ttl=TTL) as lease:

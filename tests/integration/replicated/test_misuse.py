@@ -132,6 +132,6 @@ def test_watch_rejects_bound_of_other_type(single: Cluster) -> None:
     peer, shop = single.start()
     peer.apply(shop.put, Item("pen"))
     with pytest.raises(TypeError, match=r"compare b'p' with the key 'pen' of Shop\.items"):
-        peer.watch(shop, "items", prefix=b"p")
+        peer.watch(shop.items, prefix=b"p")
     with pytest.raises(TypeError, match=r"compare 5 with the key 'pen' of Shop\.items"):
         next(single.client().watch(Shop, "items", stop=5))

@@ -181,8 +181,16 @@ class KeyValue(Replicated):
         Returns:
             An iterator for ``for`` or ``async for``. The value of a change is None if the key was deleted, and its
             ``mod_revision`` is the one for compare-and-swap.
+
+        Raises:
+            TypeError: This was called on the class with a peer, or on an object with a client.
         """
-        watch = caller.watch(self, "_items", prefix=prefix, revision=revision, timeout=timeout)
+        if isinstance(caller, ClientBase):
+            watch = caller.watch(self, "_items", prefix=prefix, revision=revision, timeout=timeout)
+        elif isinstance(self, type):
+            raise TypeError(f"with a peer, call watch() on the object, not on the class {self.__name__}")
+        else:
+            watch = caller.watch(self._items, prefix=prefix, revision=revision, timeout=timeout)
         watch._cursor.is_live = _is_live
         return watch.map(_unwrap)
 

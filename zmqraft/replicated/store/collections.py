@@ -476,24 +476,25 @@ def items_of(collection: Table[Any, Any] | Queue[Any]) -> Items:
     return collection._items
 
 
-class _Detached:
-    """Takes the place of the `Items` of a collection that can no longer be used."""
+class Unreadable:
+    """Takes the place of the `Items` of a collection whose every use must raise ``error``."""
 
-    def __init__(self, path: str) -> None:
-        self.path = path
+    def __init__(self, path: str, owner: object, error: Exception) -> None:
+        self.path, self.owner, self._error = path, owner, error
 
     def __getattr__(self, _: object = None) -> NoReturn:
-        raise RuntimeError(
-            f"this reference to {self.path} is from before the object was passed to a peer, so it is not replicated; "
-            "read the attribute again"
-        )
+        raise self._error.with_traceback(None)
 
     __contains__ = __len__ = __getattr__
 
 
 def detach(collection: Table[Any, Any] | Queue[Any], path: str) -> Callable[[], None]:
     """Let every use of a collection that ``__init__`` has created raise RuntimeError. The result undoes that."""
-    items, collection._items = collection._items, _Detached(path)  # type: ignore[assignment]
+    error = RuntimeError(
+        f"this reference to {path} is from before the object was passed to a peer, so it is not replicated; "
+        "read the attribute again"
+    )
+    items, collection._items = collection._items, Unreadable(path, None, error)  # type: ignore[assignment]
     return lambda: setattr(collection, "_items", items)
 
 

@@ -6,15 +6,16 @@ import contextlib
 from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final, NoReturn, Self
+from typing import Any, Final, NoReturn, Self, cast
 
+from zmqraft.errors import ClosedError, RequestTimeoutError
 from zmqraft.replicated.store import codec, timers
 from zmqraft.replicated.store.catalog import Catalog, Target
 from zmqraft.replicated.store.codec import Scope, Versioning
-from zmqraft.replicated.store.collections import Queue, Table, as_result, attach, detach, items_of
+from zmqraft.replicated.store.collections import Queue, Table, Unreadable, as_result, attach, detach, items_of
 from zmqraft.replicated.store.kernel import Items, read_record
 from zmqraft.replicated.store.objects import Replicated, attributes_of, bind, running
-from zmqraft.replicated.store.records import EMPTY, MARKERS, NESTED, Space, Store, within
+from zmqraft.replicated.store.records import EMPTY, MARKERS, NESTED, TABLE, Space, Store, within
 from zmqraft.replicated.store.schema import SCHEMAS, Definition, stored_version
 from zmqraft.replicated.store.transaction import COLLECTIONS, Transaction, decode_at, is_convertible, label_of
 
@@ -157,6 +158,11 @@ class View:
             self._instances[path] = bind(object.__new__(self._definition(path).classes[path]), self, path)
         return self._instances[path]
 
+    def owns(self, table: Table[Any, Any]) -> bool:
+        """Return whether a table was read from one of this view's instances."""
+        owner = items_of(table).owner
+        return (owner.view if isinstance(owner, _Reader) else owner) is self
+
     def pinned(self) -> Store | None:
         """Return the store of the enclosing `reading` block, if any."""
         return None if (pin := _pin_of(self)) is None else pin.store
@@ -197,7 +203,9 @@ class View:
         time_us = max(self.current().time_us, int(self._wall_seconds() * 1e6))
         pin, outermost = _pin.get(), None
         while pin is not None:
-            pin, outermost = pin.outer, pin if pin.view is self else outermost
+            if pin.view is self:
+                outermost = pin
+            pin = pin.outer
         if outermost is not None:
             time_us = outermost.time_us = outermost.time_us or time_us
         return time_us
@@ -242,6 +250,13 @@ class View:
                 return self._instances[f"{path}.{name}"]
             if name.startswith("__") and self._definition(path).initial_record(path, name.encode()) is None:
                 raise AttributeError(f"{type(instance).__name__!r} object has no attribute {name!r}")
+            if self._definition(path).initial_record(path, name.encode()) == TABLE:
+                try:
+                    self.current()
+                except (ClosedError, RequestTimeoutError) as error:
+                    # Naming a table for `watch` must not fail.
+                    error.add_note(f"{path}.{name} was read before the peer had caught up; read the attribute again")
+                    return attach(Table, cast(Items, Unreadable(f"{path}.{name}", self, error)))
         spaces: dict[str, Space] = self.current().spaces
         reader = self.reader(path, spaces)
         space, cached = spaces.get(path), reader.attributes.get((path, name))
