@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import hashlib
 import os
 import pkgutil
 import signal
@@ -10,6 +11,7 @@ import threading
 from dataclasses import dataclass, field
 from typing import Final
 
+from zmqraft._logging import LOG_QUEUE, get_logger
 from zmqraft.errors import ConfigurationError
 from zmqraft.replicated.client import Client
 from zmqraft.replicated.peer import Peer
@@ -17,8 +19,12 @@ from zmqraft.replicated.recipes.key_value import KeyValue
 from zmqraft.replicated.store.objects import Replicated
 from zmqraft.testing import MemoryPeer
 
+logger = get_logger(__name__)
+
 #: The number of keys per call in bulk operations, which keeps each call short and within the size limit of a query.
 BATCH_COUNT: Final = 500
+#: Keys with more bytes are hashed. Visitors can often choose them.
+_KEY_SIZE_MAX: Final = 250
 
 
 @dataclass
@@ -26,11 +32,15 @@ class _State:
     lock: threading.RLock = field(default_factory=threading.RLock)
     peer: Peer | None = None
     client: Client | None = None
+    #: The `Connection.objects` of the peer.
+    objects: tuple[str, ...] = ()
 
 
 # Django creates a backend per thread and per async request, so this cannot belong to an instance. The key includes the
 # process id, because a forked child can use neither the peer of its parent nor a lock that was held during the fork.
-_states: dict[tuple[int, Connection], _State] = {}
+_states: dict[tuple[int, str], _State] = {}
+# By location: the objects of all connections, because any of them may be the one that starts the peer.
+_objects: dict[str, dict[str, None]] = {}
 
 
 @dataclass(frozen=True)
@@ -55,11 +65,13 @@ class Connection:
         kind, _, directory = str(self.location).partition(":")
         if self.location not in ("env", "memory") and not (kind == "local" and directory):
             raise ConfigurationError(f"the location must be 'env', 'local:DIR' or 'memory', not {self.location!r}")
+        _objects.setdefault(self.location, {}).update(dict.fromkeys(self.objects))
 
     @property
     def client(self) -> Client:
         """The client of this process. At ``"local:DIR"`` and ``"memory"``, the first use also starts a peer."""
         with (state := self._state()).lock:
+            self._check_objects(state)
             if state.client is None:
                 if self.location == "env":
                     state.client = Client.from_env()
@@ -104,24 +116,46 @@ class Connection:
             state.client = state.peer = None
 
     def _state(self) -> _State:
-        key = os.getpid(), self
+        key = os.getpid(), self.location
         return _states.get(key) or _states.setdefault(key, _State())
+
+    def _check_objects(self, state: _State) -> None:
+        if state.peer is not None and (missing := [each for each in self.objects if each not in state.objects]):
+            raise ConfigurationError(
+                f"the peer at {self.location!r} was started without {', '.join(missing)}; create the rate limit "
+                "storage from cache.connection.location, so that the cache is configured first"
+            )
 
     def _peer(self) -> Peer:
         with (state := self._state()).lock:
+            self._check_objects(state)
             if state.peer is None:
-                objects: list[Replicated] = [KeyValue(), *(pkgutil.resolve_name(path)() for path in self.objects)]
+                paths = tuple(_objects.get(self.location, ()))
+                objects: list[Replicated] = [KeyValue(), *(pkgutil.resolve_name(path)() for path in paths)]
                 if self.location == "env":
                     # gunicorn would kill a worker that waits for the other hosts.
                     peer = Peer.from_env(objects, wait=False)
-                    peer.on("failure", lambda _: os.kill(os.getpid(), signal.SIGTERM))
+                    peer.on("failure", _shut_down)
                 elif self.location == "memory":
                     peer = MemoryPeer(objects)
                 else:
                     peer = Peer.local(objects, self.location.removeprefix("local:"))
                 peer.start()
-                state.peer = peer
+                state.peer, state.objects = peer, paths
             return state.peer
+
+
+def _shut_down(error: Exception) -> None:
+    logger.critical("shutting down the server, because %s", error)
+    LOG_QUEUE.flush()
+    os.kill(os.getpid(), signal.SIGTERM)
+
+
+def stored_key(namespace: str, key: str, *, is_secret: bool = False) -> str:
+    """Return the key in the `KeyValue`, which has a bounded length."""
+    if len(data := key.encode(errors="surrogatepass")) > _KEY_SIZE_MAX or is_secret or key.startswith("#"):
+        key = f"#{hashlib.sha256(data).hexdigest()}"
+    return namespace + key
 
 
 def delete_all(client: Client, prefix: str) -> int:

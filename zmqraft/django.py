@@ -14,7 +14,7 @@ from django.contrib.sessions.backends import cache as cache_sessions
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.utils.crypto import salted_hmac
 
-from zmqraft.connection import BATCH_COUNT, Connection, delete_all
+from zmqraft.connection import BATCH_COUNT, Connection, delete_all, stored_key
 from zmqraft.errors import ConfigurationError, ZmqRaftError
 from zmqraft.replicated.client import Client
 from zmqraft.replicated.recipes.key_value import KeyValue
@@ -79,7 +79,9 @@ class RaftCache(BaseCache):
         return self.connection.client.options(timeout=self._call_timeout)
 
     def _key(self, key: object, version: int | None) -> str:
-        return f"{self._namespace}{self.make_and_validate_key(key, version)}"
+        # The key of a session contains its cookie, with which any reader of the cluster or a backup could log in.
+        is_session = str(key).startswith("django.contrib.sessions.")
+        return stored_key(self._namespace, self.make_and_validate_key(key, version), is_secret=is_session)
 
     def get_backend_timeout(self, timeout: float | None = DEFAULT_TIMEOUT) -> float | None:
         """Return the lifetime of an entry in seconds: 0 if it expires at once, or None if it never does."""

@@ -10,7 +10,7 @@ from typing import Final
 
 from limits.storage import Storage
 
-from zmqraft.connection import Connection, delete_all
+from zmqraft.connection import Connection, delete_all, stored_key
 from zmqraft.errors import ZmqRaftError
 from zmqraft.replicated.client import Client
 from zmqraft.replicated.recipes.key_value import KeyValue
@@ -51,13 +51,13 @@ class RaftStorage(Storage):
         return self.connection.client.options(timeout=self._call_timeout)
 
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
-        return self._client.apply(KeyValue.incr, _NAMESPACE + key, amount, ttl=expiry)
+        return self._client.apply(KeyValue.incr, stored_key(_NAMESPACE, key), amount, ttl=expiry)
 
     def get(self, key: str) -> int:
-        return int(self._client.query(KeyValue.get, _NAMESPACE + key, 0))
+        return int(self._client.query(KeyValue.get, stored_key(_NAMESPACE, key), 0))
 
     def get_expiry(self, key: str) -> float:
-        return (self._client.query(KeyValue.ttl, _NAMESPACE + key) or 0) + time.time()
+        return (self._client.query(KeyValue.ttl, stored_key(_NAMESPACE, key)) or 0) + time.time()
 
     def check(self) -> bool:
         try:
@@ -70,4 +70,4 @@ class RaftStorage(Storage):
         return delete_all(self._client, _NAMESPACE)
 
     def clear(self, key: str) -> None:
-        self._client.apply(KeyValue.delete, _NAMESPACE + key)
+        self._client.apply(KeyValue.delete, stored_key(_NAMESPACE, key))

@@ -24,6 +24,11 @@ from zmqraft.limits import RaftStorage
 configure_django()
 
 
+@pytest.fixture(autouse=True)
+def _forget_objects(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zmqraft.connection._objects", {})
+
+
 @pytest.fixture
 def cache() -> Iterator[RaftCache]:
     yield (cache := RaftCache("memory", {}))
@@ -181,3 +186,29 @@ def test_fork(tmp_path: Path) -> None:
     """
     result = run_python(code, tmp_path)
     assert result.stdout.splitlines() == ["1 1", "1 2", "2 3"], result.stderr
+
+
+def test_readers_of_the_cluster_see_no_session_cookie(cache: RaftCache) -> None:
+    session = SessionStore()
+    session._cache = cache
+    session.create()
+    assert session.exists(session.session_key)
+    assert session.session_key not in repr(cache.connection.client.query(KeyValue.items))
+
+
+@pytest.mark.filterwarnings("ignore:Cache key will cause errors")
+def test_keys_of_any_length(cache: RaftCache) -> None:
+    """After an error, Flask-Limiter would fall back to empty counters."""
+    storage, key = RaftStorage("zmqraft://memory"), "x" * 70_000
+    assert [storage.incr(key + user, 60) for user in "aab"] == [1, 2, 1]
+    cache.set(key, 5)
+    assert (cache.get(key), cache.get(key + "y"), storage.reset()) == (5, None, 2)
+
+
+def test_location_has_one_peer(cache: RaftCache) -> None:
+    cache.set("key", 1)
+    with_jobs = Connection("memory", ("zmqraft.JobQueue",))
+    with pytest.raises(ConfigurationError, match=r"without zmqraft\.JobQueue"):
+        _ = with_jobs.client
+    with_jobs.close()
+    assert cache.connection.client is with_jobs.client
