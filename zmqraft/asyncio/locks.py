@@ -83,7 +83,7 @@ class Lock(LockBase, Lease):
 
     async def release(self) -> None:
         """Release the lock after `acquire`. The errors are those of `zmqraft.Lock.release`."""
-        await self._exit(None)
+        await self._release()
 
 
 class Locking(LockingBase):

@@ -96,13 +96,15 @@ class LeaseBase:
             raise RuntimeError(f"this {type(self).__name__} is not acquired; use it in a `with` or `async with` block")
         return self._keeper
 
-    async def _enter(self, timeout: float | None = None) -> None:
+    async def _enter(self, timeout: float | None = None, *, is_manual: bool = False) -> None:
         request, self._request = self._request, None
         if request is None:
             name = type(self).__name__
             raise RuntimeError(f"a {name} can only be used once; call {name.lower()}() again for each use")
         # Without a `with` statement, as in an ExitStack, whoever refers to this object is the holder.
-        holder = weakref.ref(self) if self._exit_method() is None else self._exit_method
+        holder: Callable[[], object] = weakref.ref(self) if self._exit_method() is None else self._exit_method
+        if is_manual:
+            holder = object  # `if peer.lock(name).acquire():` keeps no reference, but relies on the lock.
         try:
             terms = request.terms if timeout is None else request.terms._replace(timeout=_wait_seconds(timeout))
             self._keeper = await acquire(request.caller._channel, request.caller._new_signal, terms, holder)
@@ -133,10 +135,15 @@ class LockBase(LeaseBase):
 
     async def _acquire(self, timeout: float | None) -> bool:
         try:
-            await self._enter(timeout)
+            await self._enter(timeout, is_manual=True)
         except LockTimeoutError:
             return False
         return True
+
+    async def _release(self) -> None:
+        if self._exit_method() is not None:
+            raise RuntimeError("release() belongs to acquire(); to release this lock, leave the block")
+        await self._exit(None)
 
 
 def _wait_seconds(timeout: object) -> float:
@@ -183,7 +190,7 @@ class Lock(LockBase, Lease):
     """
 
     def acquire(self, *, timeout: float | None = None) -> bool:
-        """Wait for the lock, where a ``with`` block does not fit. Keep this object, or the lock is released.
+        """Wait for the lock, where a ``with`` block does not fit. It is renewed until `release`.
 
         This can also raise the errors of ``apply``. After a failed attempt, it can be called again.
 
@@ -204,9 +211,9 @@ class Lock(LockBase, Lease):
 
         Raises:
             LeaseLostError: The lock was already lost or released.
-            RuntimeError: It has not been acquired.
+            RuntimeError: It has not been acquired, or belongs to a ``with`` block.
         """
-        run(self._exit(None))
+        run(self._release())
 
 
 class LockingBase(CallerBase):

@@ -147,6 +147,19 @@ def test_acquire_and_release(peers: Peers, peer: Peer, name: str) -> None:
     asyncio.run(main())
 
 
+def test_acquired_lock_needs_no_reference(peer: Peer, name: str) -> None:
+    (lock := peer.lock(name, ttl=TTL)).acquire()
+    keeper = lock._acquired()
+    del lock
+    assert not keeper.is_abandoned
+    keeper.stop()
+
+
+def test_release_is_refused_in_a_block(peer: Peer, name: str) -> None:
+    with peer.lock(name, ttl=TTL) as lock, pytest.raises(RuntimeError, match="leave the block"):
+        lock.release()
+
+
 def test_lease_end_runs_bound_command(member: tuple[Peers, Peer, Registry]) -> None:
     _, peer, registry = member
     with peer.lease(ttl=TTL) as lease:
