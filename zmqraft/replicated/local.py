@@ -31,13 +31,14 @@ def local_config(data_dir: str | Path, *, create: bool) -> Path:
     Raises:
         ConfigurationError: The directory is unusable, or it or the environment belongs to a real cluster.
     """
-    directory = Path(data_dir).resolve()
+    directory = Path(data_dir).expanduser().resolve()
     path = directory / _FILE_NAME
     for name in _CLUSTER_VARIABLES:
         # ZMQRAFT_CONFIG may name this very file, for the `zmqraft` command.
         if (value := os.environ.get(name)) and os.path.realpath(value) != str(path):
             raise ConfigurationError(
-                f"local() is for development, but {name} configures a real cluster; use from_env(), or unset it"
+                f"local() is for development, but {name} configures a real cluster; use from_env(), or for Django "
+                "and rate limits, the location 'env'"
             )
     try:
         _check_directory(path)

@@ -282,7 +282,8 @@ class PeerBase(CallerBase):
                 print(change.key, "is free" if change.is_deleted else change.value)
 
         Args:
-            table: A table of one of this peer's objects. The peer need not have started yet.
+            table: A table of one of this peer's objects. The peer need not have started yet. While it is starting,
+                reading the attribute waits like any other read.
             prefix: Watch only the keys with this prefix, as in `Table.prefix`.
             start: Instead, watch only the keys from this one on, as in `Table.range`.
             stop: Watch only the keys before this one.

@@ -115,6 +115,8 @@ class _MemoryPeerBase(PeerBase):
         if not 0 <= seconds < math.inf:
             raise ValueError(f"seconds must be finite and not negative, not {seconds!r}")
         platform, executor = self._platform, await self._settle()
+        if executor.skip_idle_time is not bool:
+            raise RuntimeError("another pass_time() is running; wait for it first")
         end_us = platform.wall_us + round(seconds * 1e6)
 
         def advance() -> bool:

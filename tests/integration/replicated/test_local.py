@@ -6,6 +6,7 @@ import asyncio
 import shutil
 import socket
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from support.process import run_process
 from zmqraft import Client, KeyValue, Observer, Peer
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol.url import host_and_port
+from zmqraft.replicated.hosting import RealPlatform
 from zmqraft.server.config.loading import load_settings
 
 
@@ -88,3 +90,11 @@ def test_misuse_creates_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     with pytest.raises(ConfigurationError, match="ZMQRAFT_PEERS configures a real cluster"):
         Peer.local(KeyValue(), tmp_path / "data")
     assert not [*tmp_path.iterdir()]
+
+
+def test_keys_have_expired_after_a_long_pause(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with Peer.local(kv := KeyValue(), tmp_path) as peer:
+        peer.apply(kv.put, "count", 5, ttl=600)
+    monkeypatch.setattr(RealPlatform, "wall_seconds", staticmethod(lambda: time.time() + 31 * 86400))
+    with Peer.local(kv := KeyValue(), tmp_path) as peer:
+        assert peer.apply(kv.incr, "count") == 1

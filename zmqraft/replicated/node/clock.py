@@ -10,6 +10,7 @@ real time, so a lease that expires by it lasts at least as long as its holder as
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection
 from typing import Final
 
@@ -49,10 +50,12 @@ class LeaderClock:
     """The clocks of one term. Times are in seconds, and ``now`` is monotonic.
 
     One thread may call `read` and `set_back`, and another one the other methods. If ``is_frozen``, the cluster time
-    follows the wall clock exactly, because a test controls that.
+    follows the wall clock exactly, because a test controls that. If ``is_local``, it follows a leap at once, because a
+    developer's data often rests for months.
     """
 
-    def __init__(self, store: Store, now: float, *, is_frozen: bool = False) -> None:
+    def __init__(self, store: Store, now: float, *, is_frozen: bool = False, is_local: bool = False) -> None:
+        self._leap_min = math.inf if is_local else _LEAP_MIN
         self._is_frozen = is_frozen
         #: The uptime of the last committed entry. The owner must keep it current.
         self.committed_uptime_us = store.uptime_us
@@ -135,7 +138,7 @@ class LeaderClock:
         seen_us, self._leap_seen_us = self._leap_seen_us, 0
         if self._is_frozen:
             time_us = wall_us
-        elif majority == 1 and self._time_us and wall_us - time_us > _LEAP_MIN * 1e6:
+        elif majority == 1 and self._time_us and wall_us - time_us > self._leap_min * 1e6:
             if not previous_leap_us:
                 self._leap_at = now + LEAP_DELAY - (max(wall_us - seen_us, 0) / 1e6 if seen_us else 0)
             if now < self._leap_at:

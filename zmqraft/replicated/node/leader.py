@@ -143,7 +143,9 @@ class Leader:
         self._engine = peer.engine
         self._start_worker = start_worker
         self._state = state
-        self._clock = LeaderClock(state.store, services.now(), is_frozen=services.is_time_frozen)
+        self._clock = LeaderClock(
+            state.store, services.now(), is_frozen=services.is_time_frozen, is_local=peer.settings.local
+        )
         self._members = tuple(peer.engine.raft.configuration.urls)
         self._writes, self._reads, self._waits = _Pending(), _Pending(), _Pending()
         self._waiters = Waiters(
