@@ -11,3 +11,14 @@ def test_only_problem_keeps_its_kind() -> None:
     search = LeaderSearch([(None, url := "tcp://127.0.0.1:8047")])
     search.on_failure(url, problem := Problem("no response"), is_timeout=True)
     assert search.explain() is problem
+
+
+def test_outdated_seed_does_not_hide_the_leader() -> None:
+    """Both seeds were removed from the cluster, and only the first one knows that."""
+    first, second, leader = ((name, f"tcp://10.0.0.{name}:8047") for name in "123")
+    search, hint = LeaderSearch([first, second]), None
+    for (_, url), members, leader_id in ((first, [leader], "3"), (second, [first, second], None)):
+        assert search.next(hint) == url
+        search.learn(members)
+        search.on_response(url, hint := leader_id, is_prompt=True)
+    assert [search.next(), search.next()] == [leader[1], None]

@@ -50,6 +50,8 @@ class LeaderSearch:
         self.is_indirect = False
         #: The leader according to the last response in this search.
         self._leader_id: str | None = None
+        #: The reported leader that waits until the seeds have been probed.
+        self._deferred_url: str | None = None
         self.learn(())
 
     @property
@@ -96,7 +98,7 @@ class LeaderSearch:
         The first two passes probe it only if another peer still reports it as the leader.
         """
         self._probed = set()
-        self._leader_id = None
+        self._leader_id = self._deferred_url = None
         self._responded = {}
         self._problems = {}
         self._unresponsive = set() if suspect is None else {suspect}
@@ -106,6 +108,7 @@ class LeaderSearch:
         """Return the URL to probe next, or None at the end of the pass. ``leader_id`` is the last peer's hint."""
         hinted_url = self._url_by_id.get(leader_id) if leader_id is not None else None
         if self.is_indirect and not self.is_seed(hinted_url):
+            self._deferred_url = hinted_url or self._deferred_url
             named = [url for seed_id, url in self._seeds if leader_id is not None and seed_id == leader_id]
             for url in [*named, *(url for _, url in self._seeds if url not in self._skipped)]:
                 if url not in self._probed:
@@ -115,6 +118,11 @@ class LeaderSearch:
         for url in self._order:
             if url not in self._probed and url not in self._skipped:
                 return self._take(url)
+        # A seed with an outdated configuration may have replaced the members since.
+        deferred, self._deferred_url = self._deferred_url, None
+        if deferred is not None and deferred not in self._probed and deferred not in self._order:
+            self._probed.add(deferred)
+            return deferred
         # If every peer times out, the link may just be slow. If one responds, the rest are probably down.
         if self._has_timed_out and not self._has_responses:
             self.backoff = min(2 * self.backoff, _BACKOFF_MAX)
