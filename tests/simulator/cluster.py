@@ -258,7 +258,11 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
 
     def before_crash(self, peer: SimulatedPeer) -> None:
         self.invariants.before_crash(peer)
-        if peer.running.raft.is_leader:
+        self._report_commits(peer)
+
+    def _report_commits(self, peer: SimulatedPeer) -> None:
+        # A leader can commit, reply and step down in one iteration.
+        if peer.running.raft.is_leader or peer.running.raft.leader_id is None:
             self.commit_handler(peer)
 
     def on_crash(self, peer: SimulatedPeer, failure: BaseException) -> None:
@@ -282,8 +286,7 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         if peer.engine is not None:
             self.invariants.check(peer)
             self.responses.after_iteration(peer)
-            if peer.engine.raft.is_leader:
-                self.commit_handler(peer)
+            self._report_commits(peer)
 
     def on_role_change(self, peer: SimulatedPeer) -> None:
         self.trace.note(self.now, f"{peer.id} is {peer.role} in term {peer.running.raft.current_term}")
