@@ -90,8 +90,9 @@ def test_evicts_stalled_clients_at_total_limit(tmp_path: Path, monkeypatch: pyte
         RawClient(peer.url) as reader,
     ):
         request = b"\1\1\1" + b"\1\x08whatever" + bytes([0, len(SECRET)]) + SECRET
-        stalled.socket.sendall(request * 20)
-        wait_for(lambda: peer.engine.unread._sent_size >= TOTAL_SIZE_MAX, "too many replies")
+        # The kernel may buffer the first replies, and the backlog may be gone before this thread could see it.
+        with pytest.raises(ConnectionError):
+            wait_for(lambda: stalled.socket.sendall(request), "the eviction")
         wait_for(lambda: peer.engine.unread._sent_size < TOTAL_SIZE_MAX, "the end of the connection")
         send_requests(reader, range(1))
         assert len(reader.receive()[1]) == RESPONSE_SIZE
