@@ -26,6 +26,8 @@ def test_examples_pass_strict_mypy(tmp_path: Path) -> None:
     shown = {*re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)} - {*files.values()}
     # A block without an import is a fragment, whose names are undefined.
     shown = {source for source in shown if re.search(r"^(from \S+ )?import ", source, re.MULTILINE)}
+    # Django has no types, and `main` is another block of its page. The tests in tests/docs run these examples.
+    shown = {source for source in shown if not re.search(r"^(from django\b|import main$)", source, re.MULTILINE)}
     assert shown
     # PySyncObj does not support type checkers.
     paths = [path for path, source in files.items() if "from pysyncobj" not in source]
