@@ -5,11 +5,12 @@ import os
 from flask import Flask, request
 from flask_limiter import Limiter
 
-import zmqraft.limits  # noqa: F401 (registers zmqraft://)
+import zmqraft.limits  # registers zmqraft://
 
 app = Flask(__name__)
 uri = os.environ.get("LIMITS_URI", "zmqraft://local:data")
-limiter = Limiter(lambda: request.view_args["user"], app=app, storage_uri=uri)
+limiter = Limiter(lambda: request.path, app=app, storage_uri=uri)
+assert isinstance(limiter.storage, zmqraft.limits.RaftStorage)
 limiter.storage.connection.start_peer()
 
 
