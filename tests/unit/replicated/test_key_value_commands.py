@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pydoc
 from collections.abc import Iterator
 from dataclasses import make_dataclass
 from random import Random
@@ -137,3 +138,8 @@ def test_undecodable_value_can_be_replaced_deleted_and_expired() -> None:
     leader.pass_time(10)
     assert kv.items() == {"put": 1, "update": 2}
     assert (len(kv._expiry), leader.store.space(timers.TIMERS).length) == (0, 0)
+
+
+@pytest.mark.parametrize("subject", [KeyValue, KeyValue.put, KeyValue().put])
+def test_help_shows_docstring_of_command(subject: object) -> None:
+    assert "Set the value of a key." in pydoc.render_doc(subject)

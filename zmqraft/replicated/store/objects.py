@@ -425,6 +425,15 @@ class Method:
         return name
 
 
+class _MethodDoc(str):
+    """The docstring of a class whose instances show that of their ``method`` instead, as in ``help(kv.put)``."""
+
+    __slots__ = ()
+
+    def __get__(self, instance: Any, owner: type | None = None) -> str | None:
+        return str(self) if instance is None else instance.method.__doc__
+
+
 class BoundCommand(Generic[_P, _R]):
     """A command of one object, such as ``counter.add``. Pass it to `Peer.apply`, or call it in a test."""
 
@@ -485,6 +494,10 @@ class ClassQuery(_ClassMethod[_P, _R]):
     """A query of a class, such as ``Counter.top``, for `Client.query`."""
 
     __slots__ = ()
+
+
+for _cls in (BoundCommand, ClassCommand, ClassQuery):
+    _cls.__doc__ = _MethodDoc(_cls.__doc__)
 
 
 class Command(Method, Generic[_S, _P, _R]):
