@@ -790,6 +790,47 @@ def test_refuses_key_member_that_became_an_alias_or_flag(base: Any, members: dic
         compatibility.check(catalog, stored(old, jobs=Table({old.A: 1})), expects_all_objects=True).verify()
 
 
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda self, member: self.jobs.get((member, 1)),
+        lambda self, member: self.jobs.update({(member, 1): 5}),
+        lambda self, member: [*self.jobs.prefix((member,))],
+        lambda self, member: [*self.jobs.range(None, (member,))],
+        lambda self, member: setattr(self, "jobs", Table({(member, 1): 5})),
+        lambda self, member: setattr(self, "jobs", {(member, 1): 5}),
+    ],
+)
+def test_renumbered_member_is_a_key_only_after_upgrade(use: Callable[[Any, Any], object]) -> None:
+    """No key exists yet, so both versions of the code pass the startup check."""
+
+    def deploy(version: int, member: enum.Enum, store: Store) -> Store:
+        def run(self: Any, should_use: int) -> object:
+            return use(self, member) if should_use else self.jobs.clear()
+
+        leader = Leader(code := app(version, run, run, jobs=Table()), store, types=[type(member)])
+        leader.apply(code.run, should_use=True)
+        leader.apply(code.run, should_use=False)
+        return leader.store
+
+    base: Any = enum.IntEnum
+    first, second = base("State", "A B C"), base("State", "B A C")
+    store = stored(first, jobs=Table())
+    for version, (old, new) in enumerate([(first, second), (second, first)], 1):
+        store = deploy(version, new.C, store)
+        with pytest.raises(SchemaError, match=f"State.A={old.A:d} has become State.A={new.A:d}"):
+            deploy(version, new.A, store)
+        store = deploy(version + 1, new.A, deploy(version, old.A, store))
+
+
+def test_renumbered_member_does_not_find_the_item_of_another() -> None:
+    base: Any = enum.IntEnum
+    old, new = base("State", "A B"), base("State", "B A")
+    view_of(view := app(jobs=Table()), stored(old, jobs=Table({old.A: "a"})), [new])
+    with pytest.raises(SchemaError, match=r"State\.B=2 has become State\.B=1"):
+        view.jobs.get(new.B)
+
+
 def test_code_without_enum_finds_its_keys_by_value() -> None:
     state: Any = enum.StrEnum("state", "UNHEARD")
     store = stored(state, jobs=Table({state.UNHEARD: 1}))

@@ -137,7 +137,7 @@ def _upgraded(definition: Definition, spaces: Mapping[str, Space], migrated: Col
         {name: names for name, names in schema.filled_fields.items() if name in fields},
         schema.retired_fields
         | {name: sorted(retired[name].union(schema.retired_fields.get(name, ()))) for name in retired},
-        key_members=schema.key_members,
+        key_members=dict.fromkeys(definition.codec.key_members) | schema.key_members,
     )
 
 

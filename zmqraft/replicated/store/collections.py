@@ -24,6 +24,7 @@ from enum import Enum
 from itertools import repeat
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, TypeVar, overload
 
+from zmqraft.errors import SchemaError
 from zmqraft.replicated.store import tree
 from zmqraft.replicated.store.codec.discovery import key_labels
 from zmqraft.replicated.store.kernel import Items, simple_key
@@ -65,6 +66,7 @@ def checked_range(items: Items, keys: KeyRange) -> KeyRange:
     """Return a range, or raise TypeError if Python could not compare one of its bounds with all keys."""
     space = items.space
     for each in keys.incomparable:
+        check_numbering(items.owner, each.bound)
         for key, _ in tree.items(space.records, each.start, each.stop):
             raise each.error(items.path, key)
     return keys
@@ -78,6 +80,19 @@ def check_member(member: Enum, members: Mapping[str, Enum]) -> None:
             f"the enum {cls.__qualname__} in a table key is unknown, or shares its name with another class; name it in "
             f"an annotation of a command, or pass it as in Peer(..., types=[{cls.__qualname__}])"
         )
+
+
+def check_numbering(owner: object, key: object) -> None:
+    """Raise SchemaError if other running code may store this key differently. ``owner`` is that of its `Items`."""
+    versioning = getattr(owner, "versioning", None)
+    if versioning is None or not versioning.renumbered or versioning.is_upgrade:
+        return
+    for member in members_in(key):
+        if (label := key_labels(type(member)).get(member._name_)) in versioning.renumbered:
+            raise SchemaError(
+                f"{versioning.renumbered[label]} has become {label}, so it cannot be in a table key until the data is "
+                "upgraded; restore its value, raise `version`, or use its .value as the key"
+            )
 
 
 def members_of(table: Table[Any, Any]) -> Mapping[str, Enum]:
@@ -186,7 +201,8 @@ class Table(_Serializable, MutableMapping[_K, _V]):
 
     def _find(self, key: object, plain: bytes | None) -> bytes | None:
         """Return the stored key with enum members that equals a key, or else ``plain``, its `lookup_key`."""
-        if plain is not None and enum_values and has_enum_value(key):
+        if plain is not None and (ENUM_TAG in plain or (enum_values and has_enum_value(key))):
+            check_numbering(self._items.owner, key)
             for stored, _ in tree.items(self._items.space.records, plain + ENUM_MARK, plain + b"\x01"):
                 return stored
         return plain

@@ -168,7 +168,7 @@ def lookup_key(key: object) -> bytes | None:
 
 def members_in(key: object) -> list[Enum]:
     """Return the enum members in a valid key."""
-    if type(key) is tuple:
+    if isinstance(key, tuple):
         return [member for element in key for member in members_in(element)]
     return [key] if isinstance(key, Enum) else []
 

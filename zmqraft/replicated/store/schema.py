@@ -98,11 +98,16 @@ class Definition:
                 schema.retired_fields,
                 schema.fields,
                 fields,
+                self._renumbered(schema),
                 is_mixed=is_behind or is_ahead,
                 is_caller_newer=any(each > schema.versions.get(path, each) for path, each in versions.items()),
                 is_query=is_query,
             )
         return versioning
+
+    def _renumbered(self, schema: Schema) -> dict[str, str]:
+        first = {label.partition("=")[0]: label for label in reversed(schema.key_members)}
+        return {new: old for new in self.codec.key_members if (old := first.get(new.partition("=")[0], new)) != new}
 
 
 class Schema(NamedTuple):
@@ -123,6 +128,7 @@ class Schema(NamedTuple):
     #: The revision of the last upgrade, or 0.
     upgraded_at: int = 0
     #: The `Codec.key_members` that any code has had, by label, each with the encoded str or int that it equals, if any.
+    #: Of several labels for one member, keys may only use the first. An upgrade moves those of its code to the front.
     key_members: dict[str, bytes | None] = {}  # noqa: RUF012
 
 

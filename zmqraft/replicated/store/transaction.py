@@ -23,6 +23,7 @@ from zmqraft.replicated.store.collections import (
     as_result,
     attach,
     check_member,
+    check_numbering,
     items_of,
     keys_of,
     members_of,
@@ -128,6 +129,11 @@ class Transaction(TransactionBase, WriteSet):
     # --- for drafts and collections -----------------------------------------------------------------------------------
 
     @property
+    def versioning(self) -> Versioning:
+        """How the running code relates to the stored data."""
+        return self.context.versioning
+
+    @property
     def time_us(self) -> int:
         return self.context.time_us
 
@@ -223,7 +229,7 @@ class Transaction(TransactionBase, WriteSet):
                 f"{full_path} is also a class attribute, which would hide the stored value; remove it from the class, "
                 "and assign it in __init__"
             )
-        is_changing_kind = self.context.versioning.is_upgrade and self.definition.initial_record(path, key) != old
+        is_changing_kind = self.versioning.is_upgrade and self.definition.initial_record(path, key) != old
         if old in COLLECTIONS and is_convertible(value, old) and not is_changing_kind:
             # Code from before the conversion still assigns plain containers.
             if not self.scope.claim(value):
@@ -235,7 +241,7 @@ class Transaction(TransactionBase, WriteSet):
                 raise TypeError(f"{full_path} is a nested object, which cannot be replaced; call its commands instead")
             marker = NESTED
         if marker != old and old in MARKERS:
-            if not self.context.versioning.is_upgrade:
+            if not self.versioning.is_upgrade:
                 raise TypeError(
                     f"{full_path} is stored as a {old[1:].decode()}, so it cannot become a {type(value).__name__}; "
                     "raise the version, and change it in upgrade()"
@@ -263,6 +269,7 @@ class Transaction(TransactionBase, WriteSet):
         else:
             for member in members_of(value).values() if marker == TABLE else ():
                 check_member(member, self.definition.codec.key_members)
+                check_numbering(self, member)
             loaded = self._loaded.get((path, name))
             read = items_of(loaded[2]).touched if loaded is not None and loaded[1] in COLLECTIONS else {}
             self.scope.unread.extend(data for key, data in self.space(full_path).items() if key not in read)

@@ -70,6 +70,8 @@ class Versioning:
     stored: Fields = field(default_factory=dict)
     #: The fields that the caller has, for its classes that cannot carry other ones.
     caller_fields: Fields = field(default_factory=dict)
+    #: The `key_labels` of the enum members whose values this code has changed without an upgrade, and their old ones.
+    renumbered: Mapping[str, str] = field(default_factory=dict)
     #: Whether the schema has a field that this code lacks, or this code has one that is not in ``caller_fields``.
     is_mixed: bool = False
     is_caller_newer: bool = False
