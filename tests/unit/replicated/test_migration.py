@@ -823,12 +823,24 @@ def test_renumbered_member_is_a_key_only_after_upgrade(use: Callable[[Any, Any],
         store = deploy(version + 1, new.A, deploy(version, old.A, store))
 
 
-def test_renumbered_member_does_not_find_the_item_of_another() -> None:
+@pytest.mark.parametrize("names", ["B A", "X A B"])
+def test_renumbered_member_does_not_find_the_item_of_another(names: str) -> None:
+    base: Any = enum.IntEnum
+    old, new = base("State", "A B"), base("State", names)
+    view_of(view := app(jobs=Table()), stored(old, jobs=Table({old.A: "a"})), [new])
+    with pytest.raises(SchemaError, match=f"has become State.{names[0]}=1"):
+        view.jobs.get(new(1))
+
+
+def test_migration_stores_no_renumbered_key() -> None:
     base: Any = enum.IntEnum
     old, new = base("State", "A B"), base("State", "B A")
-    view_of(view := app(jobs=Table()), stored(old, jobs=Table({old.A: "a"})), [new])
-    with pytest.raises(SchemaError, match=r"State\.B=2 has become State\.B=1"):
-        view.jobs.get(new.B)
+    store = stored(old, jobs={old.A: "a", old.B: "b"})
+    with pytest.raises(SchemaError, match="has become"):
+        report(app(limits=Table({new.A: 1})), store, new).verify()
+    assert "has become" in report(app(jobs=Table()), store, new).warnings[0]
+    view_of(view := app(jobs={}), Leader(app(jobs=Table()), store, types=[new]).store, [old])
+    assert view.jobs[old.A] == "a"
 
 
 def test_code_without_enum_finds_its_keys_by_value() -> None:

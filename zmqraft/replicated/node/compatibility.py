@@ -76,6 +76,7 @@ def check(catalog: Catalog, store: Store, *, expects_all_objects: bool) -> Repor
         report.warnings.extend(_unfilled(definition, schema, store.spaces))
         if age_of(definition.versions, schema) is Age.SAME:
             report.errors.extend(problems)
+            _check_renumbered(definition, store.spaces, report)
             report.orphans.extend(_orphans(definition, schema, store.spaces))
         else:
             report.errors.extend(_unraised_versions(definition, schema))
@@ -134,6 +135,18 @@ def _unreadable_keys(definition: Definition, schema: Schema, spaces: Mapping[str
                     decode_key(key, members)
             except DecodeError as error:
                 yield Problem(f"cannot read {name}: {error}", has_new_member or label.partition("=")[0] in names)
+
+
+def _check_renumbered(definition: Definition, spaces: Mapping[str, Space], report: Report) -> None:
+    """Only the initial items of a table prove that the code uses an enum in keys."""
+    tables = [space for name, space in definition.initial.items() if record_of(definition.initial, name) == TABLE]
+    for new, old in definition.versioning(spaces).renumbered.items() if tables else ():
+        text = f"{old} has become {new}, so it cannot be in a table key of {definition.name} until an upgrade"
+        label = new.encode("utf-8", "surrogatepass") + b"\0"
+        if any(label in key for table in tables for key, _ in table.items()):
+            report.errors.append(Problem(text, True))
+        else:
+            report.warnings.append(text)
 
 
 def undecodable(definition: Definition, spaces: Mapping[str, Space]) -> Iterator[str]:

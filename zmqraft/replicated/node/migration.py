@@ -17,6 +17,7 @@ import msgpack
 from zmqraft.errors import DecodeError, SchemaError
 from zmqraft.replicated.node import compatibility, manifests
 from zmqraft.replicated.store.codec import Census
+from zmqraft.replicated.store.collections import check_numbering
 from zmqraft.replicated.store.keys import encode_key, lookup_key
 from zmqraft.replicated.store.records import EMPTY, MARKERS, NESTED, TABLE, Space, within
 from zmqraft.replicated.store.schema import (
@@ -207,6 +208,7 @@ def _convert(definition: Definition, path: str, key: bytes, marker: bytes) -> Mi
     def copy(transaction: Transaction) -> None:
         for _ in range(min(len(pending), _CHUNK)):
             item_key, value = pending.popleft()
+            check_numbering(transaction, item_key)
             transaction.put(name, encode_key(item_key), scope.encode(value))
 
     is_ok = yield Step(f"convert {name}", begin)

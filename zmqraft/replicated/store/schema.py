@@ -14,7 +14,7 @@ from zmqraft._msgpack import unpack_untrusted
 from zmqraft.errors import SchemaError
 from zmqraft.replicated.store import tree
 from zmqraft.replicated.store.codec import Census, Codec, Versioning
-from zmqraft.replicated.store.keys import decode_key, enum_values
+from zmqraft.replicated.store.keys import decode_key, enum_values, lookup_key
 from zmqraft.replicated.store.objects import Replicated
 from zmqraft.replicated.store.records import EMPTY, MARKERS, Space, within
 
@@ -107,7 +107,12 @@ class Definition:
 
     def _renumbered(self, schema: Schema) -> dict[str, str]:
         first = {label.partition("=")[0]: label for label in reversed(schema.key_members)}
-        return {new: old for new in self.codec.key_members if (old := first.get(new.partition("=")[0], new)) != new}
+        own = self.codec.key_members
+        moved = {new: old for new in own if (old := first.get(new.partition("=")[0], new)) != new}
+        # A new member that takes over one of their old values would find their items.
+        freed = {(type(own[new]), schema.key_members[old]): old for new, old in moved.items()}
+        slots = {new: (type(member), lookup_key(member)) for new, member in own.items()} if moved else {}
+        return {new: freed[slot] for new, slot in slots.items() if slot in freed} | moved
 
 
 class Schema(NamedTuple):
