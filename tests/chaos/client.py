@@ -1,6 +1,6 @@
 """Run several clients in one process until SIGTERM, and record each operation in a history.
 
-    python -m chaos.client KIND --name NAME --url URL... --secret SECRET --history FILE --seed N
+    python -m chaos.client KIND --name NAME --url URL... --secret SECRET --history FILE --throttle FILE --seed N
 
 KIND selects the log or the key-value store, and the blocking or the asyncio client. Each operation gets exactly one
 line in the history. If it times out, the client either retries it with the same request id or idempotency key, or
@@ -36,6 +36,9 @@ _CLIENTS = 3
 #: The mean pause between two operations, for log clients and for store clients.
 _LOG_PAUSE_S = 0.008
 _STORE_PAUSE_S = 0.015
+#: The mean pause, and the range of updates per stream, while the throttle file exists.
+_THROTTLED_PAUSE_S = 0.2
+_THROTTLED_STREAM = (1, 5)
 #: The maximum number of attempts per operation.
 _ATTEMPTS_MAX = 5
 #: The range of operations per connection.
@@ -113,10 +116,11 @@ class Client:
 class Clients:
     """Several clients as asyncio tasks. Those of the blocking kinds make their calls in threads."""
 
-    def __init__(self, kind: str, urls: list[str], secret: str, clients: list[Client]) -> None:
+    def __init__(self, kind: str, urls: list[str], secret: str, clients: list[Client], throttle: Path) -> None:
         self._is_async = kind.startswith("asyncio")
         self._is_store = kind.endswith("store")
         self._pause_s = _STORE_PAUSE_S if self._is_store else _LOG_PAUSE_S
+        self._is_throttled = throttle.exists
         self._urls = urls
         self._secret = secret
         self._clients = clients
@@ -141,7 +145,8 @@ class Clients:
             connection = classes[self._is_async](self._urls, secret=self._secret, timeout=timeout, **settings)
             async with connection if self._is_async else Proxy(connection) as connection:
                 for _ in range(client.random.randint(*_OPERATIONS)):
-                    await asyncio.sleep(client.random.expovariate(1 / self._pause_s))
+                    pause_s = _THROTTLED_PAUSE_S if self._is_throttled() else self._pause_s
+                    await asyncio.sleep(client.random.expovariate(1 / pause_s))
                     if self._stopping.is_set():
                         return
                     await run(client, connection)
@@ -169,7 +174,7 @@ class Clients:
         started: list[Operation] = []
 
         def updates() -> Iterator[tuple[bytes, bytes]]:
-            for _ in range(client.random.randint(*_STREAM)):
+            for _ in range(client.random.randint(*(_THROTTLED_STREAM if self._is_throttled() else _STREAM))):
                 operation = client.update()
                 started.append(operation)
                 yield operation.request_id, client.data(operation)
@@ -204,6 +209,7 @@ def main() -> None:
     parser.add_argument("--url", nargs="+", required=True)
     parser.add_argument("--secret", required=True)
     parser.add_argument("--history", type=Path, required=True)
+    parser.add_argument("--throttle", type=Path, required=True, help="send less while this file exists")
     parser.add_argument("--seed", required=True)
     arguments = parser.parse_args()
     recorder = Recorder(arguments.history)
@@ -211,7 +217,7 @@ def main() -> None:
     for number in range(_CLIENTS):
         name = f"{arguments.name} {number}"
         clients.append(Client(name, Random(f"{arguments.seed} {name}"), recorder, only_reads=number == 0))
-    asyncio.run(Clients(arguments.kind, arguments.url, arguments.secret, clients).run())
+    asyncio.run(Clients(arguments.kind, arguments.url, arguments.secret, clients, arguments.throttle).run())
     recorder.close()
 
 

@@ -279,12 +279,20 @@ class Clients:
         kinds = (cluster.workload, f"asyncio {cluster.workload}")
         names = {f"{kind} {letter}": kind for kind in kinds for letter in "AB"}
         self._histories = [cluster.directory / f"history-{name.replace(' ', '-')}" for name in names]
+        self._throttle = cluster.directory / "throttle"
         self.processes: dict[str, Process] = {}
         for node, (name, kind), history in zip(itertools.cycle(CLIENTS), names.items(), self._histories, strict=False):
             urls = [network.url(peer_id, seen_from=node) for peer_id in cluster.ids]
             command = [*network.prefix(node), *PYTHON, "-m", "chaos.client", kind, "--name", name, "--url", *urls]
             options = ["--secret", SECRET, "--history", str(history), "--seed", str(seed)]
-            self.processes[name] = cluster.enter_context(Process(*command, *options))
+            self.processes[name] = cluster.enter_context(Process(*command, *options, "--throttle", self._throttle))
+
+    def throttle(self, is_on: bool) -> None:
+        """Reduce the load to a few operations per second and client, or restore it."""
+        if is_on:
+            self._throttle.touch()
+        else:
+            self._throttle.unlink(missing_ok=True)
 
     def check(self) -> None:
         """Raise ChaosError if a client has exited."""

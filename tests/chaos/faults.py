@@ -32,8 +32,6 @@ from zmqraft.client import ZmqRaftClient
 from zmqraft.errors import ConfigUpdateInProgressError, ConfigUpdateRefusedError
 from zmqraft.protocol import new_request_id
 
-#: The size of the disks that fill up.
-DISK_MIB = 64
 #: How long after its scheduled end a fault may take to have an effect. Later faults are delayed.
 _EFFECT_TIMEOUT_S = 60.0
 _POLL_S = 0.02

@@ -25,7 +25,7 @@ from pathlib import Path
 from random import Random
 
 from chaos.cluster import ChaosError, ChaosTimeoutError, Clients, Cluster, wait_until
-from chaos.faults import DISK_MIB, Clock, FaultInjector, clock_environment, missing_for
+from chaos.faults import Clock, FaultInjector, clock_environment, missing_for
 from chaos.history import check_store, check_updates, value_of
 from chaos.network import CLIENTS, Network, ProxyNetwork
 from chaos.schedule import KINDS, Fault, draw_faults, draw_size, draw_workload
@@ -46,6 +46,9 @@ _START_S = 60.0
 _HEAL_S = 60.0
 #: How long the load continues without faults at the end.
 _TAIL_S = 1.0
+#: The size of a disk that fills up, per second of the run. It must hold the whole log, which is never compacted.
+_DISK_MIB_PER_S = 2
+_DISK_MIB_MIN = 64
 
 
 @dataclass
@@ -114,6 +117,8 @@ class Run:
         self._failed = threading.Event()
         self._errors: list[BaseException] = []
         self._report_lock = threading.Lock()
+        #: When the scheduled durations of all faults so far are over.
+        self._faults_end = 0.0
         self._own_operations: list[Operation] = []
 
         members = [str(number) for number in range(1, self.report.size + 1)]
@@ -150,7 +155,8 @@ class Run:
     def _mount(self, victim: str) -> Path:
         """Mount a disk as the data directory of a peer. Keep a copy of its content if the run fails."""
         path = self._directory / "data" / victim
-        disk = self._stack.enter_context(mounted(path, size_mib=DISK_MIB))
+        size_mib = max(_DISK_MIB_MIN, int(_DISK_MIB_PER_S * self.report.seconds))
+        disk = self._stack.enter_context(mounted(path, size_mib=size_mib))
 
         def keep() -> None:
             if self.report.outcome != OK:
@@ -187,6 +193,8 @@ class Run:
         began = time.monotonic()
         for _, storm in itertools.groupby(self._faults, lambda fault: fault.storm):
             faults = list(storm)
+            removed = {*self._cluster.alive()} - {*self._cluster.members} - self._victims("clock step")
+            self._faults_end = began + faults[0].at + faults[0].duration
             lanes = {fault.lane: [other for other in faults if other.lane == fault.lane] for fault in faults}
             threads = [
                 threading.Thread(target=self._run_lane, args=(lane, began), name=f"lane {number}", daemon=True)
@@ -197,9 +205,15 @@ class Run:
             while not self._failed.is_set() and any(thread.is_alive() for thread in threads):
                 self._cluster.alive()
                 self._clients.check()
+                # At full load, each wait for a recovery would grow the log, and so make the next one longer.
+                self._clients.throttle(time.monotonic() > self._faults_end)
                 time.sleep(0.05)
             if self._errors:
                 raise self._errors[0]
+            self._clients.throttle(False)
+            # They have had a whole storm to disrupt the cluster. Over a long run, they would starve the members.
+            for peer_id in removed:
+                self._cluster.kill(peer_id)
             # If this storm took longer than planned, delay the next ones, to preserve the quiet period.
             planned = began + max(fault.at + fault.duration for fault in faults)
             began += max(0.0, time.monotonic() - planned)
@@ -208,6 +222,8 @@ class Run:
         for fault in faults:
             if self._failed.wait(max(0.0, began + fault.at - time.monotonic())):
                 return
+            with self._report_lock:
+                self._faults_end = max(self._faults_end, time.monotonic() + fault.duration)
             try:
                 self._injector.inject(fault)
             except BaseException as error:
