@@ -12,6 +12,7 @@ import argparse
 import contextlib
 import itertools
 import json
+import math
 import os
 import shutil
 import signal
@@ -117,8 +118,8 @@ class Run:
         self._failed = threading.Event()
         self._errors: list[BaseException] = []
         self._report_lock = threading.Lock()
-        #: When the scheduled durations of all faults so far are over.
-        self._faults_end = 0.0
+        #: The active faults, and until when each needs the full load.
+        self._active: dict[Fault, float] = {}
         self._own_operations: list[Operation] = []
 
         members = [str(number) for number in range(1, self.report.size + 1)]
@@ -194,7 +195,6 @@ class Run:
         for _, storm in itertools.groupby(self._faults, lambda fault: fault.storm):
             faults = list(storm)
             removed = {*self._cluster.alive()} - {*self._cluster.members} - self._victims("clock step")
-            self._faults_end = began + faults[0].at + faults[0].duration
             lanes = {fault.lane: [other for other in faults if other.lane == fault.lane] for fault in faults}
             threads = [
                 threading.Thread(target=self._run_lane, args=(lane, began), name=f"lane {number}", daemon=True)
@@ -206,7 +206,7 @@ class Run:
                 self._cluster.alive()
                 self._clients.check()
                 # At full load, each wait for a recovery would grow the log, and so make the next one longer.
-                self._clients.throttle(time.monotonic() > self._faults_end)
+                self._clients.throttle(time.monotonic() > max(self._active.copy().values(), default=math.inf))
                 time.sleep(0.05)
             if self._errors:
                 raise self._errors[0]
@@ -222,8 +222,8 @@ class Run:
         for fault in faults:
             if self._failed.wait(max(0.0, began + fault.at - time.monotonic())):
                 return
-            with self._report_lock:
-                self._faults_end = max(self._faults_end, time.monotonic() + fault.duration)
+            # A bandwidth limit has no effect on a light load.
+            self._active[fault] = math.inf if fault.kind == "limited bandwidth" else time.monotonic() + fault.duration
             try:
                 self._injector.inject(fault)
             except BaseException as error:
@@ -231,6 +231,7 @@ class Run:
                 self._errors.append(ChaosError(f"{fault}: {error}"))
                 self._failed.set()
                 return
+            del self._active[fault]
             with self._report_lock:
                 self.report.faults[fault.kind] = self.report.faults.get(fault.kind, 0) + 1
 
