@@ -843,6 +843,11 @@ def test_migration_stores_no_renumbered_key() -> None:
     assert view.jobs[old.A] == "a"
 
 
+def test_bytes_key_that_resembles_an_enum_key_is_distinct() -> None:
+    items = {b"\x0b\x00\xff": 1, b"\x0b": 2}
+    assert Table(items).copy() == items
+
+
 def test_code_without_enum_finds_its_keys_by_value() -> None:
     state: Any = enum.StrEnum("state", "UNHEARD")
     store = stored(state, jobs=Table({state.UNHEARD: 1}))

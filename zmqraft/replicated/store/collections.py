@@ -201,8 +201,10 @@ class Table(_Serializable, MutableMapping[_K, _V]):
 
     def _find(self, key: object, plain: bytes | None) -> bytes | None:
         """Return the stored key with enum members that equals a key, or else ``plain``, its `lookup_key`."""
-        if plain is not None and (ENUM_TAG in plain or (enum_values and has_enum_value(key))):
-            check_numbering(self._items.owner, key)
+        if plain is None:
+            return None
+        check_numbering(self._items.owner, key)
+        if enum_values and has_enum_value(key):
             for stored, _ in tree.items(self._items.space.records, plain + ENUM_MARK, plain + b"\x01"):
                 return stored
         return plain
