@@ -146,7 +146,7 @@ def _check_renumbered(definition: Definition, spaces: Mapping[str, Space], repor
         if any(label in key for table in tables for key, _ in table.items()):
             report.errors.append(Problem(text, True))
         else:
-            report.warnings.append(text)
+            report.warnings.append(f"{text}; if the code uses it in one, raise `version`")
 
 
 def undecodable(definition: Definition, spaces: Mapping[str, Space]) -> Iterator[str]:
