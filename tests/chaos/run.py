@@ -34,7 +34,7 @@ from simulator.histories import HistoryError, Operation
 from support.loop_file_system import mounted
 from support.namespaces import NamespaceNetwork
 from support.process_cluster import SECRET
-from zmqraft import Client, KeyValue
+from zmqraft import Client, DiskFullError, KeyValue
 from zmqraft.client import ZmqRaftClient
 from zmqraft.protocol import LogEntry, new_request_id
 
@@ -211,7 +211,7 @@ class Run:
             if self._errors:
                 raise self._errors[0]
             self._clients.throttle(False)
-            # They have had a whole storm to disrupt the cluster. Over a long run, they would starve the members.
+            # Removed peers get one whole storm to disrupt the cluster. If they piled up, the members would starve.
             for peer_id in removed:
                 self._cluster.kill(peer_id)
             # If this storm took longer than planned, delay the next ones, to preserve the quiet period.
@@ -240,7 +240,15 @@ class Run:
         began = time.monotonic()
         self._record("all faults are over")
         self._cluster.begin(*self._cluster.members)
-        index = self._write(began + _HEAL_S)
+        while True:
+            try:
+                index = self._write(began + _HEAL_S)
+                break
+            except DiskFullError:
+                # The leader may not have heard yet that a follower has free space again.
+                time.sleep(0.2)
+                if time.monotonic() > began + _HEAL_S:
+                    raise
         self._record(f"commit {index}")
         time.sleep(_TAIL_S)
         self._clients.stop()
