@@ -48,6 +48,8 @@ from zmqraft.replicated.store.records import SNAPSHOT_MAGIC, Store, apply_writes
 from zmqraft.replicated.store.schema import SCHEMAS
 from zmqraft.storage import lock_directory
 
+pytestmark = pytest.mark.slow
+
 
 def succeeds(*arguments: str | Path) -> bytes:
     result = run_command(*arguments)

@@ -17,6 +17,8 @@ from zmqraft.protocol.keys import read_authorized_keys
 from zmqraft.protocol.url import split_key
 from zmqraft.server.config.loading import load_settings
 
+pytestmark = pytest.mark.slow
+
 
 def mode(path: Path) -> int:
     return stat.S_IMODE(path.stat().st_mode)

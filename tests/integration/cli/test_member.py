@@ -18,6 +18,8 @@ from zmqraft.client import ZmqRaftPeerClient
 from zmqraft.protocol.schema import Protocols
 from zmqraft.utils import NO_RESPONSE
 
+pytestmark = pytest.mark.slow
+
 
 def member(peers: FakePeers, *arguments: str) -> subprocess.CompletedProcess[bytes]:
     """Run the command with the secret of the scripted peers."""
@@ -153,7 +155,6 @@ def test_detects_concurrent_change(small: FakePeers) -> None:
     assert small["1"].count(b"&") == 0
 
 
-@pytest.mark.slow
 def test_transfer(tmp_path: Path) -> None:
     """On a busy machine, a transfer may time out or an election may intervene, so each step is retried."""
     with running_cluster(tmp_path, 3) as peers:

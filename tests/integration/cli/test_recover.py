@@ -16,6 +16,8 @@ from zmqraft.server import build_peer
 from zmqraft.server.config.loading import load_settings
 from zmqraft.storage import FileLog, RaftPersistence
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def survivor(tmp_path: Path) -> Path:

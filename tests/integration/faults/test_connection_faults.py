@@ -32,7 +32,10 @@ from zmqraft.server.config.settings import BroadcastSettings, DataSettings, Peer
 from zmqraft.server.runtime.builder import build_peer
 from zmqraft.server.transport import binding
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs all of 127.0.0.0/8, and TCP_INFO")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(sys.platform != "linux", reason="needs all of 127.0.0.0/8, and TCP_INFO"),
+]
 
 LARGE = 2_000_000
 

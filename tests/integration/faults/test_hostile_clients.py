@@ -21,6 +21,8 @@ from zmqraft.client import ZmqRaftClient
 from zmqraft.protocol import Protocols
 from zmqraft.protocol.keys import Keys
 
+pytestmark = pytest.mark.slow
+
 DESCRIPTORS = 200
 #: Runs a command with a low limit of file descriptors.
 FEW_DESCRIPTORS = ("sh", "-c", f'ulimit -n {DESCRIPTORS} && exec "$@"', "sh")
@@ -94,7 +96,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster
         cluster.stop()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("flood", FLOODS)
 def test_flood_does_not_disrupt_cluster(cluster: ProcessCluster, flood: Callable[[str], Iterator[None]]) -> None:
     """Other clients are served, no peer needs much more memory, and the leader stays the same."""

@@ -18,6 +18,8 @@ from zmqraft.client import ZmqRaftClient
 from zmqraft.server import ZmqRaft, build_peer
 from zmqraft.server.config.loading import load_settings
 
+pytestmark = pytest.mark.slow
+
 SECRET = "the same"
 #: Long enough for a client to find a peer of the wrong cluster.
 WRONG_S = 1.5

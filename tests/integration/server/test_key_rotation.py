@@ -26,6 +26,8 @@ from zmqraft.server.config.settings import BroadcastSettings, PeerAddress, Setti
 from zmqraft.server.runtime.builder import build_peer
 from zmqraft.server.runtime.peer import ZmqRaft
 
+pytestmark = pytest.mark.slow
+
 
 class Cluster:
     """Running peers, by id."""

@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from support.command import WAIT_TIMEOUT_S
 from support.local_cluster import wait_for
 from support.logs import batch_of, make_entry
@@ -15,6 +17,8 @@ from support.process_cluster import SECRET, ProcessCluster
 from zmqraft.api import SnapshotContext
 from zmqraft.protocol import LogEntry
 from zmqraft.storage import FileLog, IndexFile, RaftPersistence
+
+pytestmark = pytest.mark.slow
 
 
 def corrupt(cluster: ProcessCluster, peer_id: str, *indexes: int) -> Path:
