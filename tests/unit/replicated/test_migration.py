@@ -843,6 +843,30 @@ def test_migration_stores_no_renumbered_key() -> None:
     assert view.jobs[old.A] == "a"
 
 
+def test_renumbering_does_not_affect_keys_of_other_enums() -> None:
+    def rotate(self: Any) -> None:
+        self.previous, self.jobs = self.jobs, Table()
+
+    base: Any = enum.IntEnum
+    old, new, other = base("State", "B A"), base("State", "A B"), base("JobState", "A")
+    store, attributes = stored(old), {"jobs": Table({other.A: new.A}), "previous": Table()}
+    report(app(**attributes), store, new, other).verify()
+    Leader(code := app(run=rotate, **attributes), store, types=[new, other]).apply(code.run)
+    assert code.previous[other.A] is new.A
+
+
+def test_upgrade_rebuilds_table_with_overlapping_enum() -> None:
+    """This is the recipe in docs/deploys.md."""
+
+    def upgrade(self: Any, _: int) -> None:
+        self.jobs = Table({new[key.name]: job for key, job in self.jobs.items()})
+
+    base: Any = enum.IntEnum
+    old, new = base("State", "A B"), base("NewState", "X A B")
+    Leader(code := app(2, upgrade, jobs=Table()), stored(old, jobs=Table({old.A: "a", old.B: "b"})), types=[old, new])
+    assert repr(code.jobs.copy()) == repr({new.A: "a", new.B: "b"})
+
+
 def test_bytes_key_that_resembles_an_enum_key_is_distinct() -> None:
     items = {b"\x0b\x00\xff": 1, b"\x0b": 2}
     assert Table(items).copy() == items

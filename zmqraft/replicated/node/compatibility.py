@@ -15,7 +15,7 @@ from zmqraft.replicated.store import tree
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.codec import Census
 from zmqraft.replicated.store.codec.layout import ENUM_PREFIX
-from zmqraft.replicated.store.keys import decode_key
+from zmqraft.replicated.store.keys import decode_key, encode_label
 from zmqraft.replicated.store.records import EMPTY, MARKERS, NESTED, QUEUE, TABLE, Space, Store
 from zmqraft.replicated.store.schema import (
     NO_SCHEMA,
@@ -127,7 +127,7 @@ def _unreadable_keys(definition: Definition, schema: Schema, spaces: Mapping[str
     names = {f"{cls.removeprefix(ENUM_PREFIX)}.{name}" for cls, each in enums.items() for name in each}
     has_new_member = not members.keys() <= schema.key_members.keys()
     for label in sorted(schema.key_members.keys() - members.keys()):
-        text = label.encode("utf-8", "surrogatepass") + b"\0"
+        text = encode_label(label)
         for name, space in _reachable(definition, schema, spaces).items():
             leaves = (leaf for leaf in tree.leaves(space.records) if text in leaf)
             try:
@@ -142,7 +142,7 @@ def _check_renumbered(definition: Definition, spaces: Mapping[str, Space], repor
     tables = [space for name, space in definition.initial.items() if record_of(definition.initial, name) == TABLE]
     for new, old in definition.versioning(spaces).renumbered.items() if tables else ():
         text = f"{old} has become {new}, so it cannot be in a table key of {definition.name} until an upgrade"
-        label = new.encode("utf-8", "surrogatepass") + b"\0"
+        label = encode_label(new)
         if any(label in key for table in tables for key, _ in table.items()):
             report.errors.append(Problem(text, True))
         else:

@@ -91,7 +91,7 @@ def check_numbering(owner: object, key: object) -> None:
         if (label := key_labels(type(member)).get(member._name_)) in versioning.renumbered:
             raise SchemaError(
                 f"{versioning.renumbered[label]} has become {label}, so it cannot be in a table key until the data is "
-                "upgraded; restore the values of the enum, or raise `version`"
+                "upgraded; raise `version`, unless you can restore the old value"
             )
 
 

@@ -166,6 +166,11 @@ def lookup_key(key: object) -> bytes | None:
         return None
 
 
+def encode_label(label: str) -> bytes:
+    """Return the bytes that stand for an enum member within an encoded key."""
+    return _ENUM + _encode(label, 0)[1:]
+
+
 def members_in(key: object) -> list[Enum]:
     """Return the enum members in a valid key."""
     if isinstance(key, tuple):
@@ -279,7 +284,7 @@ def _encode(key: Any, depth: int) -> bytes:
     if kind is timedelta:
         return _TIMEDELTA + _encode_int(key // _MICROSECOND)
     if isinstance(key, Enum) and (label := key_labels(type(key)).get(key._name_)) and kind[key._name_] is key:
-        return _ENUM + _encode(label, depth)[1:]
+        return encode_label(label)
     remedy = next(text for kinds, text in _REMEDIES if isinstance(key, kinds))
     raise TypeError(
         f"a table key cannot be or contain a value of type {kind.__name__}: {remedy}. "

@@ -267,7 +267,8 @@ class Transaction(TransactionBase, WriteSet):
         if marker == old and items.owner is self and items.path == full_path:
             self._write_changes(items)
         else:
-            for member in members_of(value).values() if marker == TABLE else ():
+            # This transaction's own tables have checked each key when it was assigned.
+            for member in members_of(value).values() if marker == TABLE and items.owner is not self else ():
                 check_member(member, self.definition.codec.key_members)
                 check_numbering(self, member)
             loaded = self._loaded.get((path, name))
