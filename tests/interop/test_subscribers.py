@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -44,8 +45,19 @@ def update(client: ZmqRaftClient, count: int, text: str) -> dict[bytes, int]:
 
 
 @pytest.mark.parametrize(("peers", "kind"), CROSSED)
-def test_exactly_once_across_leader_changes(tmp_path: Path, peers: str, kind: str) -> None:
-    with MixedCluster(tmp_path, 3 * peers) as cluster:
+def test_exactly_once_across_leader_changes(tmp_path_factory: pytest.TempPathFactory, peers: str, kind: str) -> None:
+    try:
+        follow_leader_changes(tmp_path_factory.mktemp("cluster"), peers, kind)
+    except AssertionError as error:
+        # libzmq aborts if a connection is removed within a multipart message (zeromq/libzmq#2163). That can hit
+        # zmq-raft's subscriber when the leader is killed. Any other failure counts, and so does a second abort.
+        if not re.search(r"subscriber\.js.*\n\s*Assertion failed: !_more \(src/fq\.cpp", str(error)):
+            raise
+        follow_leader_changes(tmp_path_factory.mktemp("cluster"), peers, kind)
+
+
+def follow_leader_changes(directory: Path, peers: str, kind: str) -> None:
+    with MixedCluster(directory, 3 * peers) as cluster:
         client = cluster.client()
         acknowledged = update(client, 300, "before subscribing")
         early = cluster.enter_context(subscriber_of(kind, cluster))
