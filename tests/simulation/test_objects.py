@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
+from collections import Counter
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 import pytest
@@ -11,6 +14,7 @@ import pytest
 from simulator.applications import Applications
 from simulator.callers import Application
 from simulator.cluster import SimulatedCluster
+from simulator.workers import Workers
 from zmqraft.errors import RequestTimeoutError
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated.node.messages import (
@@ -109,6 +113,36 @@ def test_repair_continues_with_local_log_when_leader_is_gone() -> None:
     member.resume_from(copy)
     scenario.cluster.run(0.01)
     assert member.replica.state == expected != copy
+
+
+def test_leadership_reaches_the_only_healthy_replica() -> None:
+    """Seed 4140006958: two members with failed replicas passed leadership back and forth."""
+    scenario = Scenario("client")
+    cluster, scenario.applications.counts["corrupted replicas"] = scenario.cluster, 2
+    healthy, *failed = cluster.alive
+    cluster.kill(healthy.id)
+    for peer in failed:
+        peer.call_soon(partial(peer.machine.replica.fail, "corrupted"))
+    cluster.run(3.0)
+    healthy.disk.sync_s = 0.02  # so that it is never the first to be ready for a transfer
+    scenario.applications.start_peer(healthy.id)
+    cluster.run_until(lambda: not any(peer.machine.has_failed for peer in failed), 10.0)
+
+
+def test_worker_with_stalled_replica_gives_up_its_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Seed 4140001087: a removed member never saw the job that it had taken, but kept renewing its lease."""
+    scenario = Scenario("observer")
+    cluster, workers = scenario.cluster, Workers(scenario.history, Counter())
+    workers.start_worker(scenario.app)
+    cluster.run(0.5)
+    position = scenario.app.node.replica.state.position
+    monkeypatch.setattr(scenario.app.caller._channel.session, "applied", lambda: position)
+    other = scenario.applications.start_remote("client", scenario.leader)
+    other.spawn(workers.put)
+    cluster.run_until(lambda: scenario.history.view.instance("JobQueue").counts()["running"], 5.0)
+    workers.start_worker(other)
+    with contextlib.closing(scenario.applications):
+        cluster.run_until(workers.is_drained, 10.0)
 
 
 def test_leader_bounds_its_backlog_and_still_admits_small_requests() -> None:

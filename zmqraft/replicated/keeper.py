@@ -107,6 +107,8 @@ class LeaseKeeper:
         self.terms = terms
         #: What the cluster has last reported about the request for the lock.
         self.request: LockRequest | None = None
+        #: Set this while the cluster may assign work to the lease that its holder has not received yet.
+        self.awaits_work = False
         self._session, self._driver = channel.session, channel.driver
         self._process_id = os.getpid()
         self._new_signal = new_signal
@@ -249,8 +251,10 @@ class LeaseKeeper:
         codec, deadline = locks_codec(), self._driver.now() + timeout
         data = codec.encode({"lease": self.id, **arguments})
         call = Call(Kind.COMMAND, f"{LOCKS}.{method}", data, None, deadline)
-        # Local reads must include the handoff. After that, a lagging replica must not make the renewals late.
-        call.awaits_replica = method != "renew" or not (self.request is None or self.request.is_held)
+        # A lock or a job only arrives once local reads include it, so a waiter with a stalled replica must let its
+        # lease expire. After that, a lagging replica must not make the renewals late.
+        is_waiting = self.awaits_work or not (self.request is None or self.request.is_held)
+        call.awaits_replica = method != "renew" or is_waiting
         return decode_result(codec, (yield call))
 
     def _open(self) -> Routine[None]:

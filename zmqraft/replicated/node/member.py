@@ -126,6 +126,8 @@ class Member(HostedMachine):
         self._held: deque[tuple[float, Request, Status]] = deque()
         self._held_size = 0
         self._transfer_at = -math.inf
+        # The attempts to transfer leadership since the replica was last repaired.
+        self._transfer_count = 0
         self._logged_split: str | None = None
 
     @property
@@ -165,6 +167,7 @@ class Member(HostedMachine):
     def resume_from(self, state: State) -> None:
         """Repair the replica with a copy of the leader's state. Thread-safe."""
         self.replica.replace(state, force=False)
+        self._transfer_count = 0
         self._peer.call_soon(self._apply_missed)
 
     def _apply_missed(self) -> None:
@@ -420,8 +423,11 @@ class Member(HostedMachine):
             deadline = self._leader.tick(now)
         elif engine.raft.is_leader and self.replica.failure is not None and now >= self._transfer_at:
             self._transfer_at = now + _TRANSFER_INTERVAL
-            if len(engine.raft.configuration.peers) > 1:
-                engine.transfer.begin(None, now, f"the replica of {self._id} has failed", force=False)
+            if others := [peer_id for peer_id, _ in engine.raft.configuration.peers if peer_id != self._id]:
+                # The default target may have failed too, and hand leadership back. Then try each member in turn.
+                target = others[(self._transfer_count - 1) % len(others)] if self._transfer_count else None
+                self._transfer_count += 1
+                engine.transfer.begin(target, now, f"the replica of {self._id} has failed", force=False)
         for worker in self._workers:
             if (check_at := worker.check(now)) is None:
                 self._workers = [each for each in self._workers if each is not worker]

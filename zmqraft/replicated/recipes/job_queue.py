@@ -357,6 +357,7 @@ class Consumer(Generic[_T]):
                 try:
                     if not lease.is_held:
                         await (lease := LeaseBase(self._acquire))._enter()
+                    lease._acquired().awaits_work = True
                     if (job := await self._take(lease.id, min(max(deadline - self._now(), 0), _TAKE_INTERVAL))) is None:
                         continue
                 except IndexError as error:
@@ -369,6 +370,7 @@ class Consumer(Generic[_T]):
                 except _OUTAGES as error:
                     await self._back_off(error, deadline)
                 else:
+                    lease._acquired().awaits_work = False
                     delivery = Delivery(self, lease, job)
                     try:
                         yield delivery
