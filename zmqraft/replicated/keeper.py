@@ -29,7 +29,7 @@ from zmqraft.errors import (
 )
 from zmqraft.replicated.calls import Channel
 from zmqraft.replicated.node.call_queue import Call, Kind
-from zmqraft.replicated.node.messages import WATCH_WAIT, Watch, decode_result
+from zmqraft.replicated.node.messages import WATCH_WAIT, Position, Watch, decode_result
 from zmqraft.replicated.node.requests import Routine, Task
 from zmqraft.replicated.store.catalog import codec_for
 from zmqraft.replicated.store.codec import Codec
@@ -46,6 +46,8 @@ _GIVE_UP_AT: Final = 0.8
 #: The maximum seconds between the renewals of a lock, because they also report a break. A watch for each holder would
 #: use up the pending reads of its key.
 _LOCK_RENEWAL_INTERVAL_MAX: Final = 2.5
+#: A replica has stalled if it does not advance during this many successful renewals, which take one ttl.
+_STALLED_RENEWALS: Final = round(1 / _RENEW_AT)
 #: Seconds before a failed request is retried.
 _RETRY_DELAY: Final = 0.05
 #: Seconds between looks at the clock while waiting for a loss. Timers do not count the time of a suspend.
@@ -107,7 +109,8 @@ class LeaseKeeper:
         self.terms = terms
         #: What the cluster has last reported about the request for the lock.
         self.request: LockRequest | None = None
-        #: Set this while the cluster may assign work to the lease that its holder has not received yet.
+        #: Set this while the cluster may assign work to the lease. That only arrives once local reads include it, so
+        #: the lease is released if the local replica stalls meanwhile.
         self.awaits_work = False
         self._session, self._driver = channel.session, channel.driver
         self._process_id = os.getpid()
@@ -251,10 +254,8 @@ class LeaseKeeper:
         codec, deadline = locks_codec(), self._driver.now() + timeout
         data = codec.encode({"lease": self.id, **arguments})
         call = Call(Kind.COMMAND, f"{LOCKS}.{method}", data, None, deadline)
-        # A lock or a job only arrives once local reads include it, so a waiter with a stalled replica must let its
-        # lease expire. After that, a lagging replica must not make the renewals late.
-        is_waiting = self.awaits_work or not (self.request is None or self.request.is_held)
-        call.awaits_replica = method != "renew" or is_waiting
+        # Local reads must include the handoff. After that, a lagging replica must not make the renewals late.
+        call.awaits_replica = method != "renew" or not (self.request is None or self.request.is_held)
         return decode_result(codec, (yield call))
 
     def _open(self) -> Routine[None]:
@@ -310,6 +311,8 @@ class LeaseKeeper:
     def _renew(self) -> Routine[None]:
         driver, ttl = self._driver, self.terms.ttl
         interval = min(_RENEW_AT * ttl, math.inf if self.terms.name is None else _LOCK_RENEWAL_INTERVAL_MAX)
+        position: Position | None = None
+        stalled_count = 0
         while True:
             yield driver.now() + max(self.expires_in - (ttl - interval), 0)
             if self.is_abandoned and not self._is_stopped:
@@ -329,6 +332,13 @@ class LeaseKeeper:
             except ZmqRaftError as error:
                 self._last_failure = error
                 yield driver.now() + _RETRY_DELAY
+                continue
+            if self.awaits_work and self._session.applied is not None:
+                previous, position = position, self._session.applied()
+                stalled_count = stalled_count + 1 if position == previous else 0
+                if stalled_count == _STALLED_RENEWALS:
+                    logger.warning("releasing %s: the local replica has not advanced for %g s", self._subject, ttl)
+                    self.stop()
 
     def _await_turn(self) -> Routine[None]:
         """Watch the request. Renewals report it too, so this only has to be fast, and can leave errors to them."""

@@ -358,7 +358,8 @@ class Consumer(Generic[_T]):
                     if not lease.is_held:
                         await (lease := LeaseBase(self._acquire))._enter()
                     lease._acquired().awaits_work = True
-                    if (job := await self._take(lease.id, min(max(deadline - self._now(), 0), _TAKE_INTERVAL))) is None:
+                    job = await self._take(lease.id, min(max(deadline - self._now(), 0), _TAKE_INTERVAL))
+                    if job is None or not lease.is_held:
                         continue
                 except IndexError as error:
                     if not awaited_queues(error):
