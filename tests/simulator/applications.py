@@ -438,21 +438,24 @@ class Applications:
             raise Violation("replica", f"the replica of {peer.id} has failed: {replica.failure}")
 
     def _watch_handovers(self, app: Application) -> None:
-        """Check that leadership does not bounce between code versions."""
-        transfer = app.process.host.running.transfer
-        begin = transfer.begin
+        """Check that leadership does not bounce between code versions.
 
-        def on_begin(target: str | None, now: float, reason: str, **options: Any) -> Any:
-            if target is not None and reason.startswith("the code of"):
+        A transfer counts once its notice is sent. An attempt whose target never catches up leaves the leader in place.
+        """
+        transfer = app.process.host.running.transfer
+        announce = transfer._announce
+
+        def on_announce(actions: Any, peer_ids: Any, target: str, reason: str) -> None:
+            if reason.startswith("the code of"):
                 self.counts["handovers"] += 1
                 if self._handovers[-1:] != [code := self._members[target].code]:
                     self._handovers.append(code)
                 # The first two may rest on a manifest that is being replaced.
                 if len(self._handovers) > 2:
                     raise Violation("handover", f"leadership bounces between the code versions {self._handovers}")
-            return begin(target, now, reason, **options)
+            announce(actions, peer_ids, target, reason)
 
-        transfer.begin = on_begin  # type: ignore[method-assign, assignment]
+        transfer._announce = on_announce  # type: ignore[method-assign, assignment]
 
     # --- the end of the run -------------------------------------------------------------------------------------------
 
