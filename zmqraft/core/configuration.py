@@ -18,14 +18,25 @@ PeerList = tuple[tuple[str, str], ...]
 PeersValue: TypeAlias = "Sequence[tuple[str, str]] | dict[str, Any]"
 
 
+def check_name(value: object) -> str:
+    """Return an id or URL, or raise ValueError if a state file could not hold it.
+
+    Messages and files share this check, so that a peer never accepts what it cannot store. In a file, a null character
+    marks a torn record.
+    """
+    if not isinstance(value, str) or not value or "\0" in value:
+        raise ValueError(f"{shown(value)} is not a valid peer id or URL")
+    return value
+
+
 def _check_peers(value: object) -> PeerList:
     if not isinstance(value, (list, tuple)):
         raise ValueError(f"peers must be a list of [id, url], not {shown(value)}")
     peers: list[tuple[str, str]] = []
     for pair in value:
-        if not (isinstance(pair, (list, tuple)) and len(pair) == 2 and all(isinstance(s, str) and s for s in pair)):
+        if not (isinstance(pair, (list, tuple)) and len(pair) == 2):
             raise ValueError(f"a peer must be a pair of strings [id, url], not {shown(pair)}")
-        peers.append((pair[0], pair[1]))
+        peers.append((check_name(pair[0]), check_name(pair[1])))
     if not peers:
         raise ValueError("a cluster needs at least one peer")
     for position, field in enumerate(("id", "url")):

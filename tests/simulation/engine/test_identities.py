@@ -6,9 +6,9 @@ import logging
 
 import pytest
 
-from support.virtual_cluster import SECRET, VirtualCluster, append, settled, started
+from support.virtual_cluster import SECRET, Follower, VirtualCluster, append, settled, started
 from zmqraft.constants import CAPABILITIES, PING
-from zmqraft.protocol import Protocols
+from zmqraft.protocol import EntryType, LogEntry, Protocols, encode_json
 from zmqraft.server.engine.peers.identities import routing_id
 
 
@@ -128,3 +128,21 @@ def test_leader_ignores_pings_from_former_member() -> None:
     cluster.request("1", b"\7", ping, routing_id(bytes(8), "1", ""))
     cluster.run(0.1)
     assert b"\7" not in cluster.client_replies
+
+
+@pytest.mark.parametrize("candidate_id", ["", "a\0"])
+def test_drops_vote_request_with_invalid_id(candidate_id: str) -> None:
+    """A zmqraft peer may campaign before the voter knows of its membership, and the voter must store its id."""
+    follower, identity = Follower(1), routing_id(bytes(8), "1", "")
+    follower.send(Protocols.REQUEST_VOTE.encode_request(b"?", SECRET, candidate_id, 1, 9, 1), 1, identity)
+    assert (follower.peer.persistence.voted_for, follower.peer.running.dropped.total()) == (None, 1)
+    follower.send(Protocols.REQUEST_VOTE.encode_request(b"?", SECRET, "new", 1, 9, 1), 2, identity)
+    assert follower.peer.persistence.voted_for == "new"
+
+
+@pytest.mark.parametrize("peer", [("a\0", "tcp://127.0.0.1:9"), ("a", "tcp://127.0.0.1:9\0")])
+def test_drops_configuration_that_cannot_be_stored(peer: tuple[str, str]) -> None:
+    follower = Follower(1)
+    entry = LogEntry(2, 1, EntryType.CONFIG, bytes(12), encode_json([peer]))
+    assert follower.send(append(1, 1, 1, 2, entry.to_bytes())) is None
+    assert (follower.peer.log.last_index, follower.peer.running.dropped.total()) == (1, 1)

@@ -212,6 +212,8 @@ def test_batched_updates_keep_indexes_across_change() -> None:
         ([["1", "tcp://127.0.0.1:8000"], ["1", "tcp://127.0.0.1:9"]], ("AssertionError", "peer id must be unique")),
         ([["1", "tcp://127.0.0.1:8000"], ["9", "tcp://127.0.0.1:8000"]], ("AssertionError", "peer url must be unique")),
         ([["1", "tcp://127.0.0.1:8000"], ["", "tcp://127.0.0.1:9"]], ("AssertionError", "peer id must be")),
+        ([["a\0", "tcp://127.0.0.1:9"]], ("AssertionError", "'a\\x00' is not a valid")),
+        ([["9", "tcp://[::1%\0]:9"]], ("AssertionError", "'tcp://[::1%\\x00]:9' is not a valid")),
         ([["1", "tcp://127.0.0.1:9"]], ("AssertionError", "new peers must be consistent with current configuration")),
         ([["9", "tcp://127.0.0.1:8000"]], ("AssertionError", "new peers must be consistent")),
         ([["1", "nonsense"]], ("AssertionError", "peer url")),

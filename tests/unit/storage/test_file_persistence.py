@@ -178,7 +178,7 @@ def test_rejects_invalid_values(tmp_path: Path) -> None:
         with pytest.raises(ValueError, match="is not"):
             state.update_vote(term, voted_for)  # type: ignore[arg-type]
     for peers in (None, "x", [("1",)], [("1", 2)], {"old": []}, [["", "tcp://a:1"]]):
-        with pytest.raises(ValueError, match="is not"):
+        with pytest.raises(ValueError, match=r"is not|must"):
             state.update_peers(peers, None, None)  # type: ignore[arg-type]
     assert values(state) == (0, None, None, None, None)
     state.close()
@@ -294,9 +294,9 @@ def test_ignores_trailing_zeros(zeros: int) -> None:
         (msgpack.packb({"currentTerm": None}), "currentTerm: None is not an integer"),
         (msgpack.packb({"currentTerm": True}), "currentTerm: True is not an integer"),
         (msgpack.packb({"currentTerm": 4}), "currentTerm decreases from 5 to 4"),
-        (msgpack.packb({"votedFor": 1}), "votedFor: 1 is not an id"),
-        (msgpack.packb({"peers": [["1"]]}), "peers: ['1'] is not a peer"),
-        (msgpack.packb({"peers": None}), "peers: None is not a list"),
+        (msgpack.packb({"votedFor": 1}), "votedFor: 1 is not a valid peer id"),
+        (msgpack.packb({"peers": [["1"]]}), "peers: a peer must be a pair"),
+        (msgpack.packb({"peers": None}), "peers: peers must be a list"),
         (msgpack.packb({"peersUpdateRequest": "x"}), "peersUpdateRequest: not a request id"),
     ],
 )

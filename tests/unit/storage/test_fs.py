@@ -49,7 +49,7 @@ def test_only_file_system_module_does_io() -> None:
             if (path.name, names) == ("_request_index.py", ["time"]):
                 continue  # only the default of its parameter ``clock``
             for name in names:
-                inward = name.split(".")[:2] in (
+                inward = name == "zmqraft.core.configuration" or name.split(".")[:2] in (
                     ["zmqraft", part]
                     for part in ("errors", "constants", "_logging", "_accel", "_speedups", "api", "protocol", "storage")
                 )

@@ -171,6 +171,12 @@ def test_context_round_trip(context: SnapshotContext) -> None:
     assert parse_context(b"NEWS\3\0\0\0abc\0" + encode_context(context)) == context
 
 
+def test_context_must_have_a_usable_configuration() -> None:
+    data = encode_context(SnapshotContext([("one", "tcp://a:1"), ("two", "tcp://a:2")]))
+    with pytest.raises(RemoteProtocolError, match="duplicate peer id"):
+        parse_context(data.replace(b"two", b"one"))
+
+
 def test_malformed_context() -> None:
     """A truncated or changed context is either another valid context or a RemoteProtocolError."""
     data = encode_context(CONTEXT)

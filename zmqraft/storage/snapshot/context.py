@@ -22,11 +22,11 @@ from typing import Final
 
 from zmqraft.api.snapshot import SnapshotBase, SnapshotContext
 from zmqraft.constants import INTEGER_MAX
+from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.errors import RESYNC_REMEDY, CorruptionError, RemoteProtocolError, shown
 from zmqraft.protocol import decode_json, encode_json
 from zmqraft.storage.fs.token_file import Segment, corruption_error, encode_segment
 from zmqraft.storage.request_index import RequestIndex
-from zmqraft.storage.state.raft_persistence import check_peers
 
 _CONF: Final = b"CONF"
 _REQS: Final = b"REQS"
@@ -49,7 +49,7 @@ def validate_incoming(current: SnapshotBase, index: int, term: int, size: int, c
     if not 0 <= size <= INTEGER_MAX:
         raise ValueError(f"the snapshot size must be 0 to {INTEGER_MAX}, not {size}")
     if context.peers is not None:
-        check_peers(context.peers)
+        ClusterConfiguration.from_value(context.peers)
     if not 0 <= context.peers_index <= index:
         raise ValueError(
             f"a snapshot up to entry {index} cannot contain the configuration of entry {context.peers_index}"
@@ -63,7 +63,7 @@ def encode_context(context: SnapshotContext) -> bytes:
     """Encode a context as concatenated segments."""
     parts = []
     if context.peers is not None:
-        peers = check_peers(context.peers)
+        peers = ClusterConfiguration.from_value(context.peers).to_value()
         value = {"index": context.peers_index, "peers": peers, "ours": context.is_zmqraft}
         parts.append(encode_segment(_CONF, encode_json(value)))
     if context.request_ids or context.requests_expired_until:
@@ -97,7 +97,8 @@ def decode_context(path: str, segments: Mapping[bytes, Segment], read: Callable[
             value = decode_json(read(segment.length, segment.offset))
             if not isinstance(value, dict) or not isinstance(value.get("index"), int) or value["index"] < 0:
                 raise ValueError(f"not a configuration with its index: {shown(value)}")
-            peers, peers_index, is_zmqraft = check_peers(value.get("peers")), value["index"], value.get("ours") is True
+            peers = ClusterConfiguration.from_value(value.get("peers")).to_value()
+            peers_index, is_zmqraft = value["index"], value.get("ours") is True
         except (ValueError, RemoteProtocolError) as error:
             raise corruption_error(
                 path, f"bad configuration at offset {segment.offset}: {error}", segment.offset

@@ -13,6 +13,7 @@ from pathlib import PurePath
 from typing import Final, cast
 
 from zmqraft.api.persistence import PeersValue, PersistenceBase
+from zmqraft.core.configuration import ClusterConfiguration, check_name
 from zmqraft.errors import CorruptionError
 from zmqraft.protocol.request_id import request_id_from_text, request_id_to_base64
 from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM, FileSystem
@@ -34,31 +35,9 @@ def cluster_hash(secret: bytes) -> str:
     return hashlib.sha256(secret).hexdigest()[:16]
 
 
-def _text(value: object) -> str:
-    # A zero byte can only come from a torn record.
-    if not isinstance(value, str) or not value or "\0" in value:
-        raise ValueError(f"{value!r} is not an id or url")
-    return value
-
-
-def _peer_list(value: object) -> list[tuple[str, str]]:
-    if not isinstance(value, list | tuple):
-        raise ValueError(f"{value!r} is not a list of peers")
-    peers: list[tuple[str, str]] = []
-    for peer in value:
-        if not isinstance(peer, list | tuple) or len(peer) != 2:
-            raise ValueError(f"{peer!r} is not a peer, [id, url]")
-        peers.append((_text(peer[0]), _text(peer[1])))
-    return peers
-
-
-def check_peers(value: object) -> PeersValue:
-    """Return a configuration in canonical form, or raise ValueError if it is invalid."""
-    if isinstance(value, Mapping):
-        if set(value) != {"old", "new"}:
-            raise ValueError(f"{value!r} is not a configuration, {{old, new}}")
-        return {"old": _peer_list(value["old"]), "new": _peer_list(value["new"])}
-    return _peer_list(value)
+def _peers(value: object) -> PeersValue:
+    # Unlike a configuration, the file format allows an empty list.
+    return [] if value in ([], ()) else ClusterConfiguration.from_value(value).to_value()
 
 
 def _request_id(value: object) -> bytes:
@@ -69,12 +48,12 @@ def _request_id(value: object) -> bytes:
 
 _RAFT_FIELDS: Final[Mapping[str, Field]] = {
     "currentTerm": Field(0, decode_integer, encode_integer, monotonic=True),
-    "votedFor": Field(None, _text, _text, nullable=True),
-    "peers": Field(None, check_peers, check_peers),
+    "votedFor": Field(None, check_name, check_name, nullable=True),
+    "peers": Field(None, _peers, _peers),
     "peersUpdateRequest": Field(None, _request_id, request_id_to_base64, nullable=True),
     "peersIndex": Field(None, decode_integer, encode_integer, nullable=True),
-    "clusterId": Field(None, _text, _text),
-    "admission": Field(None, _text, _text),
+    "clusterId": Field(None, check_name, check_name),
+    "admission": Field(None, check_name, check_name),
 }
 
 _STATE_FIELDS: Final[Mapping[str, Field]] = {"lastApplied": Field(0, decode_integer, encode_integer)}
@@ -165,7 +144,7 @@ class RaftPersistence(FilePersistence, PersistenceBase):
         self.store({"currentTerm": current_term, "votedFor": voted_for})
 
     def update_peers(self, peers: PeersValue, request_id: bytes | None, index: int | None) -> None:
-        self.store({"peers": check_peers(peers), "peersUpdateRequest": request_id, "peersIndex": index})
+        self.store({"peers": _peers(peers), "peersUpdateRequest": request_id, "peersIndex": index})
 
     def update_cluster_id(self, cluster_id: str) -> None:
         self.store({"clusterId": cluster_id})

@@ -78,7 +78,10 @@ def build_joint_config(current: ClusterConfiguration, value: object) -> ClusterC
         raise ChangeRejectedError("Error", "only one member can change its key at a time")
     if urls == dict(peers):
         raise ChangeRejectedError("Error", "no change in cluster membership")
-    return current.joint_with(tuple(peers))
+    try:
+        return current.joint_with(tuple(peers))
+    except ValueError as error:
+        raise ChangeRejectedError("AssertionError", str(error)) from None
 
 
 def _has_keys(peers: Iterable[tuple[str, str]]) -> bool:

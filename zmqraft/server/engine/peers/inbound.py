@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 
 from zmqraft import constants
 from zmqraft.api import SnapshotBase
-from zmqraft.core.configuration import ClusterConfiguration
+from zmqraft.core.configuration import ClusterConfiguration, check_name
 from zmqraft.core.messages import AppendEntries, CommitNotice, RequestVote, SnapshotReply
 from zmqraft.core.raft import Raft
 from zmqraft.errors import RemoteProtocolError
@@ -282,6 +282,10 @@ class InboundRpcs:
         """
         if peer_id == self._raft.id or not (peer_id in self._raft.configuration or is_peer_connection(identity)):
             raise RemoteProtocolError(f"the sender {peer_id[:100]!r} is not a member")
+        try:
+            check_name(peer_id)
+        except ValueError as error:
+            raise RemoteProtocolError(f"the sender {error}") from None
 
     def _check_leader(self, identity: bytes, peer_id: str, term: int, now: float) -> None:
         self._check_sender(identity, peer_id)
