@@ -14,7 +14,7 @@ import pytest
 from simulator.applications import Applications
 from simulator.callers import Application
 from simulator.cluster import SimulatedCluster
-from simulator.workers import Workers
+from simulator.workers import Workers, queue_of
 from zmqraft.errors import RequestTimeoutError
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated.node.messages import (
@@ -143,6 +143,27 @@ def test_worker_with_stalled_replica_gives_up_its_job(monkeypatch: pytest.Monkey
     workers.start_worker(other)
     with contextlib.closing(scenario.applications):
         cluster.run_until(workers.is_drained, 10.0)
+
+
+def test_worker_keeps_its_job_if_the_replica_stalls_after_delivery(monkeypatch: pytest.MonkeyPatch) -> None:
+    scenario = Scenario("observer")
+    cluster, app, attempts = scenario.cluster, scenario.app, []
+
+    async def work() -> None:
+        caller, queue = queue_of(app)
+        await caller._apply(queue.put, (1,), {"backoff": 0})
+        async for job in queue.consume(caller, ttl=1.0):
+            async with job:
+                attempts.append(job.attempts)
+                with monkeypatch.context() as patch:
+                    patch.setattr(app.caller._channel.session, "applied", lambda at=app.node.replica.state.position: at)
+                    await app.process.sleep(3.0)
+
+    with contextlib.closing(scenario.applications):
+        app.process.spawn(work())
+        cluster.run(5.0)
+        assert attempts == [1]
+        assert not any(scenario.history.view.instance("JobQueue").counts().values())
 
 
 def test_leader_bounds_its_backlog_and_still_admits_small_requests() -> None:

@@ -45,7 +45,7 @@ class Workers:
 
     async def put(self, app: Application) -> None:
         """Try to add a job."""
-        (caller, queue), number = _queue_of(app), next(self._numbers)
+        (caller, queue), number = queue_of(app), next(self._numbers)
         options = {"delay": app.process.random.choice((0, 0, 0.2)), "attempts": 1000, "backoff": 0}
         with contextlib.suppress(*REFUSALS):
             await caller._apply(queue.put, (number,), options)
@@ -60,7 +60,7 @@ class Workers:
         return True
 
     async def _work(self, app: Application) -> None:
-        caller, queue = _queue_of(app)
+        caller, queue = queue_of(app)
         consumer = queue.consume(caller, stop=self.stop, ttl=app.process.random.choice((1.0, 4.0)))
         while not self.stop.is_set():
             with contextlib.suppress(*REFUSALS):
@@ -83,7 +83,7 @@ class Workers:
             self._counts["jobs"] += 1
 
 
-def _queue_of(app: Application) -> tuple[Any, Any]:
+def queue_of(app: Application) -> tuple[Any, Any]:
     if app.node is None:
         return app.caller.options(timeout=0.5, object="JobQueue"), JobQueue
     return app.caller.options(timeout=0.5), app.node.catalog.instances["JobQueue"]

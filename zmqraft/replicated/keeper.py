@@ -337,7 +337,12 @@ class LeaseKeeper:
                 previous, position = position, self._session.applied()
                 stalled_count = stalled_count + 1 if position == previous else 0
                 if stalled_count == _STALLED_RENEWALS:
-                    logger.warning("releasing %s: the local replica has not advanced for %g s", self._subject, ttl)
+                    logger.warning(
+                        "releasing %s: the local replica has not advanced for %g s. If this member was removed, stop "
+                        "it. Otherwise, run `zmqraft doctor`, or raise the ttl",
+                        self._subject,
+                        ttl,
+                    )
                     self.stop()
 
     def _await_turn(self) -> Routine[None]:
