@@ -249,7 +249,7 @@ def test_rejects_malformed_data(data: bytes) -> None:
 @pytest.mark.parametrize(
     "pool",
     [
-        [Color.RED, *StrEnum("Word", {"A": "red", "B": "", "C": "re"}), "red", "", "reds"],
+        [Color.RED, *StrEnum("Word", {"A": "reds", "B": "", "C": "re"}), "red", "", "reds"],
         [Level.HIGH, *IntEnum("Number", {"A": 255, "B": 0, "C": -1}), 2, 0, 11, 255],
     ],
 )

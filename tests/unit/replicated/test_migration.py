@@ -867,6 +867,21 @@ def test_upgrade_rebuilds_table_with_overlapping_enum() -> None:
     assert repr(code.jobs.copy()) == repr({new.A: "a", new.B: "b"})
 
 
+@pytest.mark.parametrize("wrap", [lambda key: key, lambda key: (1, (key,))])
+def test_member_does_not_overwrite_the_item_of_another_enum(wrap: Any) -> None:
+    def move(self: Any) -> None:
+        for member in old:
+            self.jobs[wrap(new[member.name])] = self.jobs.pop(wrap(member))
+
+    base: Any = enum.IntEnum
+    old, new = base("State", "A B"), base("NewState", "X A B")
+    items = {wrap(old.A): "a", wrap(old.B): "b"}
+    leader = Leader(code := app(run=move, jobs=Table()), stored(old, jobs=Table(items)), types=[old, new])
+    with pytest.raises(TypeError, match=r"NewState\.A.* would overwrite .*<State\.B"):
+        leader.apply(code.run)
+    assert code.jobs.copy() == items
+
+
 def test_bytes_key_that_resembles_an_enum_key_is_distinct() -> None:
     items = {b"\x0b\x00\xff": 1, b"\x0b": 2}
     assert Table(items).copy() == items

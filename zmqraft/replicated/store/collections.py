@@ -20,11 +20,12 @@ from collections.abc import (
     MutableSequence,
     ValuesView,
 )
+from contextlib import suppress
 from enum import Enum
 from itertools import repeat
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, TypeVar, overload
 
-from zmqraft.errors import SchemaError
+from zmqraft.errors import DecodeError, SchemaError
 from zmqraft.replicated.store import tree
 from zmqraft.replicated.store.codec.discovery import key_labels
 from zmqraft.replicated.store.kernel import Items, simple_key
@@ -80,6 +81,13 @@ def check_member(member: Enum, members: Mapping[str, Enum]) -> None:
             f"the enum {cls.__qualname__} in a table key is unknown, or shares its name with another class; name it in "
             f"an annotation of a command, or pass it as in Peer(..., types=[{cls.__qualname__}])"
         )
+
+
+def _mixes_enums(key: object, other: object) -> bool:
+    """Return whether two equal keys have members of different enums at the same position."""
+    if isinstance(key, tuple) and isinstance(other, tuple):
+        return any(map(_mixes_enums, key, other))
+    return isinstance(key, Enum) and isinstance(other, Enum) and key is not other
 
 
 def check_numbering(owner: object, key: object) -> None:
@@ -219,7 +227,16 @@ class Table(_Serializable, MutableMapping[_K, _V]):
                 self._members.setdefault(key_labels(type(member))[member._name_], member)
             check_member(member, members_of(self))
         existing = self._find(key, lookup_key(key))
-        return existing if existing is not None and existing in self._items else encoded
+        if existing is None or existing == encoded or existing not in self._items:
+            return encoded
+        # During a deploy, the stored key may have a member that only the other code knows.
+        with suppress(DecodeError):
+            if _mixes_enums(key, stored := decode_key(existing, members_of(self))):
+                raise TypeError(
+                    f"the key {key!r} would overwrite the item of {stored!r}, an equal key with another enum; delete "
+                    "that item first, or build a new table"
+                )
+        return existing
 
     def __contains__(self, key: object) -> bool:
         if (encoded := simple_key(key)) is None or key in enum_values:
