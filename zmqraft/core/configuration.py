@@ -16,6 +16,8 @@ from zmqraft.errors import shown
 PeerList = tuple[tuple[str, str], ...]
 #: A serialized configuration: ``[(id, url), ...]``, or ``{"old": [...], "new": [...]}`` during a membership change.
 PeersValue: TypeAlias = "Sequence[tuple[str, str]] | dict[str, Any]"
+#: The size in bytes of the longest string in a state file.
+NAME_SIZE_MAX = 1 << 20
 
 
 def check_name(value: object) -> str:
@@ -24,7 +26,7 @@ def check_name(value: object) -> str:
     Messages and files share this check, so that a peer never accepts what it cannot store. In a file, a null character
     marks a torn record.
     """
-    if not isinstance(value, str) or not value or "\0" in value:
+    if not isinstance(value, str) or not 0 < len(value.encode()) <= NAME_SIZE_MAX or "\0" in value:
         raise ValueError(f"{shown(value)} is not a valid peer id or URL")
     return value
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import threading
 import time
 from collections.abc import Sequence
@@ -10,10 +11,12 @@ from pathlib import Path
 import pytest
 
 from support.command import WAIT_TIMEOUT_S
-from support.local_cluster import wait_for
+from support.local_cluster import admitted, cluster_settings, wait_for
 from support.process_cluster import SECRET, ProcessCluster, check_entries
 from zmqraft.client import ZmqRaftClient
 from zmqraft.protocol import new_request_id
+from zmqraft.server.builder import build_peer
+from zmqraft.storage.state.raft_persistence import RaftPersistence
 
 #: Updates per second.
 RATE = 100
@@ -173,3 +176,18 @@ def test_removed_peer_restarts_after_full_replacement(tmp_path: Path) -> None:
         cluster.stop("2")
         cluster.start("2")
         client.request_update(None, b"after")
+
+
+def test_member_with_invalid_url_is_unreachable(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """A follower must store any configuration that its leader sends, and may lead with it later."""
+    with contextlib.ExitStack() as stack:
+        peers = []
+        for settings in map(admitted, cluster_settings(tmp_path, 2)):
+            state = RaftPersistence.open(settings.data.raft_path, peer_id=settings.id, cluster=settings.secret)
+            with contextlib.closing(state):
+                state.update_peers([*settings.peer_urls, ("3", "ipc://three")], None, 0)
+            peers.append(stack.enter_context(build_peer(settings)))
+        for peer in peers * 10:
+            peer.update(b"update").result(30)
+        assert [peer.error for peer in peers] == [None, None]
+    assert "cannot connect to peer '3'" in caplog.text

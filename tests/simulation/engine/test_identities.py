@@ -130,7 +130,7 @@ def test_leader_ignores_pings_from_former_member() -> None:
     assert b"\7" not in cluster.client_replies
 
 
-@pytest.mark.parametrize("candidate_id", ["", "a\0"])
+@pytest.mark.parametrize("candidate_id", ["", "a\0", "é" * (2**19 + 1)], ids=["empty", "null", "long"])
 def test_drops_vote_request_with_invalid_id(candidate_id: str) -> None:
     """A zmqraft peer may campaign before the voter knows of its membership, and the voter must store its id."""
     follower, identity = Follower(1), routing_id(bytes(8), "1", "")

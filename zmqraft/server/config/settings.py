@@ -7,6 +7,7 @@ files, as in zmq-raft. Sizes are in bytes. Every class validates its values on c
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -580,7 +581,13 @@ class Settings(Section):
 
     def link_urls(self, members: Mapping[str, str]) -> dict[str, str]:
         """Translate ``members``, the URLs by id in the cluster configuration, to the URLs to connect to."""
-        return {peer_id: self._link_url(peer_id, url) for peer_id, url in members.items()}
+        # Members with invalid URLs are omitted. A follower could not refuse them without halting replication.
+        urls = {}
+        for peer_id, url in members.items():
+            with contextlib.suppress(ConfigurationError):
+                parse_url(url)
+                urls[peer_id] = self._link_url(peer_id, url)
+        return urls
 
     def _link_url(self, peer_id: str, url: str) -> str:
         if self.keys is None or split_key(url)[1]:

@@ -17,6 +17,7 @@ import zmq
 from zmqraft._logging import get_logger
 from zmqraft.constants import OBJECT_QUERY
 from zmqraft.core.raft import Role
+from zmqraft.errors import shown
 from zmqraft.protocol.connections import source_of
 from zmqraft.protocol.keys import ANONYMOUS, Caller, KeyRole
 from zmqraft.protocol.outgoing import DEAD_CONNECTION_TIMEOUTS, set_options
@@ -332,6 +333,13 @@ class PeerSockets:
         """Open and close links, so that there is one for each of `Engine.link_urls`."""
         engine = self._engine
         urls, is_learner = self._settings.link_urls(engine.link_urls), engine.raft.role is Role.LEARNER
+        for peer_id in engine.link_urls.keys() - urls.keys():
+            logger.warning(
+                "%s: cannot connect to peer %s, because its URL %s is invalid; remove it from the cluster",
+                self._settings.id,
+                shown(peer_id),
+                shown(engine.link_urls[peer_id]),
+            )
         for peer_id, link in list(self.links.items()):
             if (urls.get(peer_id), is_learner) != (link.url, link.is_learner):
                 link.close()

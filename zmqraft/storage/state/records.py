@@ -24,6 +24,7 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
+from zmqraft.core.configuration import NAME_SIZE_MAX
 from zmqraft.errors import CorruptionError
 from zmqraft.storage.checksums import crc32c
 from zmqraft.storage.fs.failure import has_lost_sector
@@ -38,7 +39,7 @@ _CHECKSUM_KEY: Final = "crc32c"
 _TRAILER: Final = msgpack.packb(_CHECKSUM_KEY) + b"\xce"
 _CRC_SIZE: Final = 4
 #: Per-record limits, so that a corrupt length cannot exhaust memory.
-_LIMITS: Final = {"max_array_len": 65536, "max_map_len": 1024, "max_str_len": 1 << 20, "max_bin_len": 1 << 20}
+_LIMITS: Final = {"max_array_len": 65536, "max_map_len": 1024, "max_str_len": NAME_SIZE_MAX, "max_bin_len": 1 << 20}
 
 
 class Field(NamedTuple):
