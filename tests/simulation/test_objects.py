@@ -11,18 +11,20 @@ from typing import Any
 
 import pytest
 
-from simulator.applications import Applications
+from simulator.applications import Applications, _Call
 from simulator.callers import Application
 from simulator.cluster import SimulatedCluster
 from simulator.workers import Workers, queue_of
 from zmqraft.errors import RequestTimeoutError
 from zmqraft.protocol.keys import Caller, KeyRole
+from zmqraft.replicated.locks import LockBase
 from zmqraft.replicated.node.messages import (
     CALLS_MAX,
     SKIPPED,
     Commands,
     OpenSession,
     Operation,
+    Position,
     Queries,
     decode_response,
     encode_request,
@@ -129,41 +131,100 @@ def test_leadership_reaches_the_only_healthy_replica() -> None:
     cluster.run_until(lambda: not any(peer.machine.has_failed for peer in failed), 10.0)
 
 
-def test_worker_with_stalled_replica_gives_up_its_job(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Seed 4140001087: a removed member never saw the job that it had taken, but kept renewing its lease."""
-    scenario = Scenario("observer")
-    cluster, workers = scenario.cluster, Workers(scenario.history, Counter())
-    workers.start_worker(scenario.app)
-    cluster.run(0.5)
-    position = scenario.app.node.replica.state.position
-    monkeypatch.setattr(scenario.app.caller._channel.session, "applied", lambda: position)
-    other = scenario.applications.start_remote("client", scenario.leader)
-    other.spawn(workers.put)
-    cluster.run_until(lambda: scenario.history.view.instance("JobQueue").counts()["running"], 5.0)
-    workers.start_worker(other)
-    with contextlib.closing(scenario.applications):
-        cluster.run_until(workers.is_drained, 10.0)
+class ReplicaLag:
+    """Makes the calls of an application see its replica ``seconds`` late."""
+
+    def __init__(self, app: Application) -> None:
+        self.seconds = 0.0
+        self._app, self._position = app, app.node.replica.state.position
+        self._session = app.caller._channel.session
+        self._session.applied = lambda: self._position
+        self._sample()
+
+    def _sample(self) -> None:
+        self._app.process.call_later(self.seconds, partial(self._show, self._app.node.replica.state.position))
+        self._app.process.call_later(0.01, self._sample)
+
+    def _show(self, position: Position) -> None:
+        self._position = position
+        self._session.post(lambda _: self._session.on_applied())
 
 
-def test_worker_keeps_its_job_if_the_replica_stalls_after_delivery(monkeypatch: pytest.MonkeyPatch) -> None:
-    scenario = Scenario("observer")
-    cluster, app, attempts = scenario.cluster, scenario.app, []
+def start_worker(app: Application, job_seconds: float = 0.0) -> list[int]:
+    """Run jobs in the background. Return the list to which the attempt number of each one is added."""
+    (caller, queue), attempts = queue_of(app), []
 
     async def work() -> None:
-        caller, queue = queue_of(app)
-        await caller._apply(queue.put, (1,), {"backoff": 0})
-        async for job in queue.consume(caller, ttl=1.0):
-            async with job:
-                attempts.append(job.attempts)
-                with monkeypatch.context() as patch:
-                    patch.setattr(app.caller._channel.session, "applied", lambda at=app.node.replica.state.position: at)
-                    await app.process.sleep(3.0)
+        async with contextlib.aclosing(aiter(queue.consume(caller.options(timeout=2.0), ttl=2.0))) as jobs:
+            async for job in jobs:
+                async with job:
+                    attempts.append(job.attempts)
+                    await app.process.sleep(job_seconds)
 
+    app.process.spawn(work())
+    return attempts
+
+
+@pytest.mark.parametrize("lag_step", [0.1, 100.0], ids=["slow", "frozen"])
+def test_worker_with_stalled_replica_gives_up_its_job(lag_step: float) -> None:
+    """Seed 4140001087: a removed member never saw the job that it had taken, but kept renewing its lease."""
+    scenario = Scenario("observer")
+    cluster, lag = scenario.cluster, ReplicaLag(scenario.app)
+    other = scenario.applications.start_remote("client", scenario.leader)
     with contextlib.closing(scenario.applications):
-        app.process.spawn(work())
+        stalled = start_worker(scenario.app)
+        for _ in range(30):
+            cluster.run(0.2)
+            lag.seconds += lag_step
+        other.spawn(Workers(scenario.history, Counter()).put)
+        cluster.run_until(lambda: scenario.history.view.instance("JobQueue").counts()["running"], 5.0)
+        healthy = start_worker(other)
         cluster.run(5.0)
-        assert attempts == [1]
+        assert (stalled, healthy) == ([], [2])
+
+
+def test_worker_keeps_its_job_if_the_replica_stalls_after_delivery() -> None:
+    scenario = Scenario("observer")
+    cluster, lag = scenario.cluster, ReplicaLag(scenario.app)
+    with contextlib.closing(scenario.applications):
+        attempts = start_worker(scenario.app, job_seconds=5.0)
+        scenario.app.spawn(Workers(scenario.history, Counter()).put)
+        cluster.run_until(lambda: attempts)
+        lag.seconds = 100.0
+        cluster.run(6.0)
         assert not any(scenario.history.view.instance("JobQueue").counts().values())
+
+
+def test_holder_keeps_its_lock_if_the_replica_stalls_after_the_handoff() -> None:
+    scenario = Scenario("observer")
+    cluster, lag = scenario.cluster, ReplicaLag(scenario.app)
+    other = scenario.applications.start_remote("client", scenario.leader)
+    first, second = (LockBase(app.caller._lock("job", 2.0, None, "label")) for app in (other, scenario.app))
+    with contextlib.closing(scenario.applications):
+        other.spawn(lambda _: first._enter())
+        cluster.run(0.2)
+        lag.seconds = 0.2
+        scenario.app.spawn(lambda _: second._enter())
+        # The waiter renews every 0.5 s. Its second renewal follows the handoff, which its replica does not show yet.
+        cluster.run(0.85)
+        other.spawn(lambda _: first._exit(None))
+        cluster.run(0.12)
+        lag.seconds = 100.0
+        cluster.run_until(lambda: second.is_held, 1.0)
+        cluster.run(4.0)
+        assert second.is_held
+
+
+def test_leadership_settles_although_each_version_has_a_command_of_its_own() -> None:
+    cluster = SimulatedCluster(3)
+    with contextlib.closing(Applications(cluster, [])) as applications:
+        for peer_id, code in zip(cluster.ids, (1, 2, 2), strict=True):
+            applications.set_code(peer_id, code)
+        cluster.start()
+        cluster.run(3.0)
+        for number, (peer_id, name) in enumerate([("2", "remark"), ("1", "note")] * 3, 1):
+            applications._members[peer_id].spawn(partial(applications._call, call=_Call(number, name)))
+            cluster.run(2.0)
 
 
 def test_leader_bounds_its_backlog_and_still_admits_small_requests() -> None:

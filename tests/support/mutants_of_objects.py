@@ -204,6 +204,7 @@ OBJECTS = (
         "",
         changed(manifests, "successor", "leader_id not in best or since[member_id] > since[leader_id]", "True"),
         "unit/replicated/test_migration.py::test_renamed_command_moves_leadership_only_to_reachable_newer_code",
+        "simulation/test_objects.py::test_leadership_settles_although_each_version_has_a_command_of_its_own",
     ),
     Mutant(
         "objects: new code runs on the data before its upgrade",

@@ -29,7 +29,7 @@ from zmqraft.errors import (
 )
 from zmqraft.replicated.calls import Channel
 from zmqraft.replicated.node.call_queue import Call, Kind
-from zmqraft.replicated.node.messages import WATCH_WAIT, Position, Watch, decode_result
+from zmqraft.replicated.node.messages import WATCH_WAIT, Watch, decode_result
 from zmqraft.replicated.node.requests import Routine, Task
 from zmqraft.replicated.store.catalog import codec_for
 from zmqraft.replicated.store.codec import Codec
@@ -46,8 +46,6 @@ _GIVE_UP_AT: Final = 0.8
 #: The maximum seconds between the renewals of a lock, because they also report a break. A watch for each holder would
 #: use up the pending reads of its key.
 _LOCK_RENEWAL_INTERVAL_MAX: Final = 2.5
-#: A replica has stalled if it does not advance during this many successful renewals, which take one ttl.
-_STALLED_RENEWALS: Final = round(1 / _RENEW_AT)
 #: Seconds before a failed request is retried.
 _RETRY_DELAY: Final = 0.05
 #: Seconds between looks at the clock while waiting for a loss. Timers do not count the time of a suspend.
@@ -109,9 +107,6 @@ class LeaseKeeper:
         self.terms = terms
         #: What the cluster has last reported about the request for the lock.
         self.request: LockRequest | None = None
-        #: Set this while the cluster may assign work to the lease. That only arrives once local reads include it, so
-        #: the lease is released if the local replica stalls meanwhile.
-        self.awaits_work = False
         self._session, self._driver = channel.session, channel.driver
         self._process_id = os.getpid()
         self._new_signal = new_signal
@@ -311,8 +306,6 @@ class LeaseKeeper:
     def _renew(self) -> Routine[None]:
         driver, ttl = self._driver, self.terms.ttl
         interval = min(_RENEW_AT * ttl, math.inf if self.terms.name is None else _LOCK_RENEWAL_INTERVAL_MAX)
-        position: Position | None = None
-        stalled_count = 0
         while True:
             yield driver.now() + max(self.expires_in - (ttl - interval), 0)
             if self.is_abandoned and not self._is_stopped:
@@ -332,18 +325,6 @@ class LeaseKeeper:
             except ZmqRaftError as error:
                 self._last_failure = error
                 yield driver.now() + _RETRY_DELAY
-                continue
-            if self.awaits_work and self._session.applied is not None:
-                previous, position = position, self._session.applied()
-                stalled_count = stalled_count + 1 if position == previous else 0
-                if stalled_count == _STALLED_RENEWALS:
-                    logger.warning(
-                        "releasing %s: the local replica has not advanced for %g s. If this member was removed, stop "
-                        "it. Otherwise, run `zmqraft doctor`, or raise the ttl",
-                        self._subject,
-                        ttl,
-                    )
-                    self.stop()
 
     def _await_turn(self) -> Routine[None]:
         """Watch the request. Renewals report it too, so this only has to be fast, and can leave errors to them."""
@@ -364,6 +345,10 @@ class LeaseKeeper:
                 self._on_request(codec.decode(record))
             if changes and not self._is_acquired:
                 renewer.wake()
+        if self._error is None:
+            # A renewal from before the handoff may still be waiting for the replica.
+            renewer.cancel()
+            self._tasks.append(self._session.spawn(self._renew(), is_urgent=True))
 
     def _release(self) -> Routine[None]:
         if self._may_exist:

@@ -6,10 +6,13 @@ import enum
 import math
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from zmqraft.errors import OutcomeUnknownError, RequestTimeoutError
 from zmqraft.replicated.node.messages import BATCH_SIZE, CALLS_MAX, Operation
+
+#: The `RequestTimeoutError.problem` of a call that the leader has completed.
+REPLICA_LAG: Final = "the local replica did not catch up in time"
 
 
 class Sink(Protocol):
@@ -100,7 +103,7 @@ class Call:
             error = RequestTimeoutError(f"{self.name} timed out before it was run, so nothing was changed{detail}")
         else:
             error = self.outcome_unknown(waiting + detail)
-        error.problem = problem
+        error.problem = waiting if waiting == REPLICA_LAG else problem
         self.fail(error)
 
 

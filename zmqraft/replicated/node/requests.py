@@ -18,7 +18,7 @@ from zmqraft._logging import get_logger
 from zmqraft.client.session.requests import ClusterInfo, Liveness, Request, RequestContext
 from zmqraft.client.session.session import ClientSession
 from zmqraft.errors import ClosedError, LeaseLostError, RemoteProtocolError
-from zmqraft.replicated.node.call_queue import COMMAND, QUERY, Call, CallQueue, Kind
+from zmqraft.replicated.node.call_queue import COMMAND, QUERY, REPLICA_LAG, Call, CallQueue, Kind
 from zmqraft.replicated.node.member import Route
 from zmqraft.replicated.node.messages import (
     POSTPONED,
@@ -618,8 +618,7 @@ class CallSession(ClientSession):
                 self.cancel(rpc)
                 self._retire(rpc)
                 self._requeue(rpc, calls)
-        lagging = "the local replica did not catch up in time"
-        self._unapplied = deque(each for each in self._unapplied if live(each[1], lagging))
+        self._unapplied = deque(each for each in self._unapplied if live(each[1], REPLICA_LAG))
         interval = max(_SWEEP_INTERVAL, len(deadlines) * _SWEEP_INTERVAL_PER_CALL)
         self._sweep_at = max(min(deadlines, default=math.inf), now + interval)
         self._sweep_count = max(2 * len(deadlines), _SWEEP_COUNT_MIN)

@@ -19,6 +19,7 @@ from zmqraft.errors import CommandError, DiskFullError, LeaseLostError, RequestT
 from zmqraft.replicated.calls import BlockingCaller, check_wait
 from zmqraft.replicated.client import ClientBase
 from zmqraft.replicated.locks import TTL, LeaseBase
+from zmqraft.replicated.node.call_queue import REPLICA_LAG
 from zmqraft.replicated.peer import PeerBase
 from zmqraft.replicated.store.collections import Queue, Table, awaited_queues
 from zmqraft.replicated.store.objects import Replicated, Timer, command, query
@@ -321,7 +322,7 @@ class Consumer(Generic[_T]):
     ) -> None:
         self._queue, self._wait, self._acquire = queue, wait, caller._lease(ttl)
         self._is_stopped: Callable[[], bool] = bool if stop is None else stop.is_set
-        self._caller = caller.options(wait=0)
+        self._caller = caller.options(wait=0, timeout=min(caller._timeout, _TAKE_INTERVAL))
         self._caller._key, self._caller._stops_waiting = None, self._is_stopped
 
     def __iter__(self) -> Iterator[Delivery[_T]]:
@@ -357,7 +358,6 @@ class Consumer(Generic[_T]):
                 try:
                     if not lease.is_held:
                         await (lease := LeaseBase(self._acquire))._enter()
-                    lease._acquired().awaits_work = True
                     job = await self._take(lease.id, min(max(deadline - self._now(), 0), _TAKE_INTERVAL))
                     if job is None or not lease.is_held:
                         continue
@@ -369,9 +369,11 @@ class Consumer(Generic[_T]):
                 except LeaseLostError:
                     lease._acquired().stop()
                 except _OUTAGES as error:
+                    if lease.is_held and getattr(error, "problem", None) == REPLICA_LAG:
+                        # The lease may hold a job that cannot start here, and its renewals would still succeed.
+                        lease._acquired().stop()
                     await self._back_off(error, deadline)
                 else:
-                    lease._acquired().awaits_work = False
                     delivery = Delivery(self, lease, job)
                     try:
                         yield delivery
