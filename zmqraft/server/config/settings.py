@@ -585,8 +585,8 @@ class Settings(Section):
         urls = {}
         for peer_id, url in members.items():
             with contextlib.suppress(ConfigurationError):
-                parse_url(url)
-                urls[peer_id] = self._link_url(peer_id, url)
+                parse_url(link_url := self._link_url(peer_id, url))
+                urls[peer_id] = link_url
         return urls
 
     def _link_url(self, peer_id: str, url: str) -> str:
