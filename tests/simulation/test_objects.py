@@ -155,7 +155,7 @@ def start_worker(app: Application, job_seconds: float = 0.0) -> list[int]:
     (caller, queue), attempts = queue_of(app), []
 
     async def work() -> None:
-        async with contextlib.aclosing(aiter(queue.consume(caller.options(timeout=2.0), ttl=2.0))) as jobs:
+        async with contextlib.aclosing(aiter(queue.consume(caller.options(timeout=1.0), ttl=2.0))) as jobs:
             async for job in jobs:
                 async with job:
                     attempts.append(job.attempts)
@@ -165,22 +165,37 @@ def start_worker(app: Application, job_seconds: float = 0.0) -> list[int]:
     return attempts
 
 
-@pytest.mark.parametrize("lag_step", [0.1, 100.0], ids=["slow", "frozen"])
-def test_worker_with_stalled_replica_gives_up_its_job(lag_step: float) -> None:
+@pytest.mark.parametrize(
+    ("seconds", "expected"), [(1.5, ([1], [])), (3.0, ([], [2])), (100.0, ([], [2]))], ids=["brief", "slow", "frozen"]
+)
+def test_worker_with_stalled_replica_gives_up_its_job(seconds: float, expected: object) -> None:
     """Seed 4140001087: a removed member never saw the job that it had taken, but kept renewing its lease."""
+    scenario = Scenario("observer")
+    cluster, lag, queue = scenario.cluster, ReplicaLag(scenario.app), scenario.history.view.instance("JobQueue")
+    other = scenario.applications.start_remote("client", scenario.leader)
+    with contextlib.closing(scenario.applications):
+        stalled = start_worker(scenario.app)
+        other.spawn(Workers(scenario.history, Counter()).put)
+        cluster.run_until(lambda: queue.counts()["running"], 5.0)
+        lag.seconds = seconds
+        healthy = start_worker(other)
+        cluster.run(5.0)
+        assert (stalled, healthy) == expected
+
+
+def test_idle_worker_with_stalled_replica_uses_no_attempt() -> None:
     scenario = Scenario("observer")
     cluster, lag = scenario.cluster, ReplicaLag(scenario.app)
     other = scenario.applications.start_remote("client", scenario.leader)
     with contextlib.closing(scenario.applications):
         stalled = start_worker(scenario.app)
-        for _ in range(30):
-            cluster.run(0.2)
-            lag.seconds += lag_step
-        other.spawn(Workers(scenario.history, Counter()).put)
-        cluster.run_until(lambda: scenario.history.view.instance("JobQueue").counts()["running"], 5.0)
+        cluster.run(0.5)
+        lag.seconds = 100.0
         healthy = start_worker(other)
+        cluster.run(0.5)
+        other.spawn(Workers(scenario.history, Counter()).put)
         cluster.run(5.0)
-        assert (stalled, healthy) == ([], [2])
+        assert (stalled, healthy) == ([], [1])
 
 
 def test_worker_keeps_its_job_if_the_replica_stalls_after_delivery() -> None:

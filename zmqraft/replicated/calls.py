@@ -156,6 +156,8 @@ class CallerBase(ABC):
         self._wait_seconds = 0.0
         # Ends a wait between two polls.
         self._stops_waiting: Callable[[], bool] = bool
+        # Whether a wakeup only counts once the local replica shows the item. Otherwise, it passes to the next caller.
+        self._wakeup_awaits_replica = False
 
     def options(
         self, *, timeout: float | None = None, idempotency_key: str | None = None, wait: float | None = None
@@ -221,7 +223,7 @@ class CallerBase(ABC):
 
         def poll(queues: tuple[str, ...], until: float) -> Call:
             call = Call.of(partial(Wait, queues, waiter_id, ticket), until)
-            call.awaits_replica = False
+            call.awaits_replica = self._wakeup_awaits_replica and bool(queues)
             return call
 
         try:

@@ -121,6 +121,7 @@ class LeaseKeeper:
         # Whether a request for the lease is in flight, and whether the cluster may have granted it.
         self._is_opening = self._may_exist = False
         self._is_acquired = self._is_stopped = self._is_released = False
+        self._latest_call: Call | None = None
         self._tasks: list[Task] = []
 
     @property
@@ -248,7 +249,7 @@ class LeaseKeeper:
     def _call(self, method: str, timeout: float, **arguments: Any) -> Routine[Any]:
         codec, deadline = locks_codec(), self._driver.now() + timeout
         data = codec.encode({"lease": self.id, **arguments})
-        call = Call(Kind.COMMAND, f"{LOCKS}.{method}", data, None, deadline)
+        self._latest_call = call = Call(Kind.COMMAND, f"{LOCKS}.{method}", data, None, deadline)
         # Local reads must include the handoff. After that, a lagging replica must not make the renewals late.
         call.awaits_replica = method != "renew" or not (self.request is None or self.request.is_held)
         return decode_result(codec, (yield call))
@@ -345,10 +346,9 @@ class LeaseKeeper:
                 self._on_request(codec.decode(record))
             if changes and not self._is_acquired:
                 renewer.wake()
-        if self._error is None:
-            # A renewal from before the handoff may still be waiting for the replica.
-            renewer.cancel()
-            self._tasks.append(self._session.spawn(self._renew(), is_urgent=True))
+        if self._error is None and self._latest_call is not None:
+            # Local reads include the handoff, so a renewal in flight need not wait for the replica any longer.
+            self._session.skip_replica(self._latest_call)
 
     def _release(self) -> Routine[None]:
         if self._may_exist:

@@ -322,8 +322,11 @@ class Consumer(Generic[_T]):
     ) -> None:
         self._queue, self._wait, self._acquire = queue, wait, caller._lease(ttl)
         self._is_stopped: Callable[[], bool] = bool if stop is None else stop.is_set
-        self._caller = caller.options(wait=0, timeout=min(caller._timeout, _TAKE_INTERVAL))
+        self._caller = caller.options(wait=0)
         self._caller._key, self._caller._stops_waiting = None, self._is_stopped
+        # A job only starts once local reads include it. This limits how long a stalled replica can hold one up.
+        self._taker = self._caller.options(timeout=min(max(caller._timeout, ttl), _TAKE_INTERVAL))
+        self._taker._wakeup_awaits_replica = True
 
     def __iter__(self) -> Iterator[Delivery[_T]]:
         self._check_statement("for", is_blocking=True)
@@ -392,11 +395,11 @@ class Consumer(Generic[_T]):
     async def _take(self, lease: int, wait: float) -> Any:
         """Return the next job, or None if its attempt has failed because its payload cannot be delivered."""
         with contextlib.suppress(CommandError):
-            return await self._caller.options(wait=wait)._apply(self._queue.take, (lease,), {})
+            return await self._taker.options(wait=wait)._apply(self._queue.take, (lease,), {})
         # Such a job would block the queue. Another one may be first by now, so claim it before blaming it.
-        job_id = await self._caller._apply(self._queue._claim, (lease,), {})
+        job_id = await self._taker._apply(self._queue._claim, (lease,), {})
         try:
-            return await self._caller._apply(self._queue.take, (lease,), {})
+            return await self._taker._apply(self._queue.take, (lease,), {})
         except CommandError as error:
             await self._report(lease, job_id, error)
             return None
