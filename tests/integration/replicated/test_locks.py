@@ -29,6 +29,7 @@ from zmqraft import (
     LeaseLostError,
     LockTimeoutError,
     Observer,
+    OutcomeUnknownError,
     Peer,
     Replicated,
     command,
@@ -300,7 +301,9 @@ def test_admin_frees_lock_of_revoked_key(tmp_path: Path) -> None:
 
         def is_denied() -> bool:
             with contextlib.suppress(AccessDeniedError):
-                locks.apply(Locks.renew, 1)
+                # The revocation can fall between a slow attempt and its retry. Then only the next call is denied.
+                with contextlib.suppress(OutcomeUnknownError):
+                    locks.apply(Locks.renew, 1)
                 return False
             return True
 
