@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import re
 import sys
+import time
 import types
 from dataclasses import make_dataclass
 from functools import partial
@@ -22,6 +23,7 @@ from zmqraft import (
     ConfigurationError,
     HistoryLostError,
     KeyValue,
+    Peer,
     Replicated,
     RequestTimeoutError,
     SchemaError,
@@ -85,6 +87,22 @@ def _await_reports(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def deploy(cluster: Cluster, cls: type[Replicated], ids: str = "") -> None:
     cluster.start(lambda: {"Counter": cls()}, ids)
+
+
+def test_start_waits_for_the_fix_of_a_failed_upgrade(tmp_path: Path) -> None:
+    """The fix has the same versions and methods, so its manifest is already stored."""
+
+    class Broken(Upgraded):
+        def upgrade(self, old_version: int) -> None:
+            raise ValueError
+
+    class Fixed(Upgraded):
+        def upgrade(self, old_version: int) -> None:
+            time.sleep(0.3)
+
+    for counter, version in ((Old(), 1), (Broken(), 1), (Fixed(), 2)):
+        with Peer.local({"Counter": counter}, tmp_path):
+            assert counter.version == version
 
 
 def test_leader_without_method_hands_over(cluster: Cluster) -> None:

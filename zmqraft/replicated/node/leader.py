@@ -52,6 +52,7 @@ from zmqraft.replicated.node.waiters import Waiters
 from zmqraft.replicated.node.watches import Watches, read_table
 from zmqraft.replicated.node.worker import Steps, Worker
 from zmqraft.replicated.store.records import Store
+from zmqraft.replicated.store.schema import Age, age_of, read_schema
 from zmqraft.replicated.store.view import QueryView
 from zmqraft.server.engine.clients.read_budget import ReadBudget, transfer_seconds
 from zmqraft.server.engine.queues import CommandQueue
@@ -481,7 +482,14 @@ class Leader:
         """Record a member's clock, and respond if its code is already stored."""
         if announce.member_id != self._services.peer_id and announce.member_id in self._members:
             self._clock.report(announce.member_id, announce.wall_us, self._services.now())
-        if manifests.stored(self._state.store.spaces, announce.member_id) != announce.manifest:
+        store = self._state.store
+        if manifests.stored(store.spaces, announce.member_id) != announce.manifest:
+            return False
+        # The fix for a failed upgrade has the same manifest. The member must not report ready before that has run.
+        if store.term != self.term and any(
+            age_of(definition.versions, read_schema(store.spaces, name)) is Age.NEWER
+            for name, definition in self._services.catalog.definitions.items()
+        ):
             return False
         request.reply(Response(Status.OK, None, self._state.position).encode())
         if self._executor is not None:
