@@ -233,8 +233,8 @@ class Table(_Serializable, MutableMapping[_K, _V]):
         with suppress(DecodeError):
             if _mixes_enums(key, stored := decode_key(existing, members_of(self))):
                 raise TypeError(
-                    f"the key {key!r} would overwrite the item of {stored!r}, an equal key with another enum; delete "
-                    "that item first, or build a new table"
+                    f"the key {key!r} would overwrite the item of {stored!r}, an equal key with another enum; to "
+                    "change the enum of the keys, build a new table"
                 )
         return existing
 
