@@ -98,7 +98,7 @@ cdef class ScopeBase:
             self._raise_decode_error(error)
 
     def decode_arguments(self, data):
-        """Decode the arguments of a call. Raises `DecodeError` or `SchemaError`."""
+        """Decode the arguments of a call. Raises `DecodeError`."""
         self._is_argument = True
         try:
             return read_value(as_bytes(data), self.plans, self._registry, None, self, False, None)
@@ -110,7 +110,7 @@ cdef class ScopeBase:
     def encode(self, value, old=None):
         """Return the record for a value, which is ``old`` itself if the value is unchanged.
 
-        The default of a new field is a change only if it is volatile, or in an upgrade.
+        The default of a new field is a change only in an upgrade.
 
         Raises:
             TypeError: As for `Codec.encode`.

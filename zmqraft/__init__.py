@@ -60,6 +60,7 @@ if TYPE_CHECKING:
         Watch,
         command,
         query,
+        timer_arguments,
         unknown_fields,
     )
 
@@ -104,6 +105,7 @@ __all__ = [
     "ZmqRaftError",
     "command",
     "query",
+    "timer_arguments",
     "unknown_fields",
 ]
 

@@ -226,8 +226,10 @@ class DecodeError(CommandError):
 class SchemaError(CommandError):
     """This version of the code does not fit the stored data, so it would misread or lose some of it.
 
-    A peer raises this at startup if its code needs a migration. A call or read raises it if its code is older than the
-    data, if it would drop a field that it does not know, or if the code of the leader lacks the method.
+    A peer raises this at startup if its code is incompatible with the deployed code, and has the same ``version``. A
+    call or watch raises it if its code is older than the data or incompatible, if the upgrade to its version has
+    failed, if it would drop a field that it does not know, or if the code of the leader lacks the method. A local read
+    also raises it while the upgrade to its version is pending.
     """
 
 

@@ -58,12 +58,6 @@ def test_web_application(tmp_path: Path) -> None:
     check(*WEB_TESTS, tmp_path, 0)
 
 
-def test_successive_versions_share_their_data(tmp_path: Path) -> None:
-    (port,) = free_ports(1)
-    for source, output in blocks("deploys"):
-        check(source, output, tmp_path, port)
-
-
 def test_limits_table_is_complete() -> None:
     rows = re.findall(r"^\| `(\w+)` \| ([\d,.]+)( s| MiB|) \|", read("objects"), re.MULTILINE)
     table = {name: float(value.replace(",", "")) * (2**20 if unit == " MiB" else 1) for name, value, unit in rows}

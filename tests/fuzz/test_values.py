@@ -248,13 +248,11 @@ def test_long_loop_returns_to_interpreter(codec: Codec, value: Any) -> None:
 
 
 def test_decoded_flags_do_not_accumulate() -> None:
-    class Wide(IntFlag):
-        ONE = 1
-
-    codec = Codec([], [Wide])
-    header = next(iter(codec.fields))
-    assert all(codec.decode(instance(header, bits)) == bits for bits in range(2, 6000, 2))
-    assert len(Wide._value2member_map_) < 1100
+    wide: Any = IntFlag("Wide", [f"BIT{number}" for number in range(12)])  # type: ignore[misc]
+    codec = Codec([], [wide])
+    for bits in range(4096):
+        assert codec.decode(instance("=Wide", *[each.name for each in wide if each.value & bits])) == bits
+    assert len(wide._value2member_map_) < 1100
 
 
 @each_codec

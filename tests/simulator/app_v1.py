@@ -25,7 +25,7 @@ class Event(NamedTuple):
     #: The number of the call. A timer has that of the call that set it.
     call: int
     details: tuple[Any, ...]
-    #: The versions of the code and of the data.
+    #: The number of the code, and its `version`.
     code: int
     version: int
     revision: int

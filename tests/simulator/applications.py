@@ -27,7 +27,6 @@ from simulator.callers import (
     SimulatedObjectPeer,
     StepwiseObjectPeer,
     new_catalog,
-    shared_catalog,
 )
 from simulator.cluster import SECRET, SimulatedCluster
 from simulator.coordination import Coordination
@@ -53,6 +52,7 @@ from zmqraft.replicated.node.member import Member
 from zmqraft.replicated.node.node import Node, NodeConfig
 from zmqraft.replicated.node.replica import Replica
 from zmqraft.replicated.store.records import EMPTY, Store
+from zmqraft.replicated.store.schema import UpgradePendingError
 from zmqraft.server.config.settings import ObjectLimits
 from zmqraft.server.runtime import offline
 
@@ -103,7 +103,7 @@ class Applications:
     def __init__(self, cluster: SimulatedCluster, faults: list[Fault]) -> None:
         self._cluster = cluster
         self._random = random = Random(f"{cluster.seed} applications")
-        self.history = ObjectHistory(shared_catalog(LATEST))
+        self.history = ObjectHistory()
         #: Starts a stopped peer.
         self.start_peer: Callable[[str], None] = cluster.start
         #: If not 0, the run ends with a recovery that loses at least this many entries.
@@ -357,6 +357,8 @@ class Applications:
             self.counts["unknown outcomes"] += 1
             return False
         except (*REFUSALS, LeaseLostError, ValueError) as error:
+            if "the call has succeeded" in str(error) and call.has_key and self._upgraded_at:
+                return False  # The result is of another version.
             app.note(f"call {call.number} fails with {type(error).__name__}")
             history.on_failure(call.number, error)
             if isinstance(error, ValueError) and call.name != "alias" and was_recovered == history.is_recovered:
@@ -364,8 +366,8 @@ class Applications:
             return False
         app.note(f"call {call.number} returns revision {event.revision}")
         self.counts["successful calls"] += 1
-        if event.code == LATEST != app.code and not call.has_key:
-            raise Violation("upgrade", f"a caller with old code writes after the upgrade: {event}")
+        if event.version != CODE[app.code].version:
+            raise Violation("upgrade", f"a caller with code {app.code} gets a result of another version: {event}")
         if was_recovered == history.is_recovered:
             history.on_result(call.number, before, event)
             if app.node is not None:
@@ -385,6 +387,7 @@ class Applications:
         if was_recovered == history.is_recovered:
             if app.node is None:
                 self.history.check_read(f"a query of {app.process.name}", audit, length)
+                self.history.check_version(app.process.name, audit.length, CODE[app.code].version)
             else:
                 self._read_locally(app, length)
         return True
@@ -392,11 +395,12 @@ class Applications:
     def _read_locally(self, app: Application, length_min: int) -> None:
         try:
             audit = app.bank.audit()
-        except SchemaError:
-            if app.code == LATEST or app.bank.version == 1:
+        except SchemaError as error:
+            if not isinstance(error, UpgradePendingError) and (app.code == LATEST or not self._upgraded_at):
                 raise
             return
         self.history.check_read(app.process.name, audit, max(length_min, app.seen or 0))
+        self.history.check_version(app.process.name, audit.length, CODE[app.code].version)
         app.seen = audit.length
 
     # --- checks -------------------------------------------------------------------------------------------------------
@@ -507,7 +511,9 @@ class Applications:
 
         async def retry(app: Application) -> None:
             self._restart_unfit_members(voters)
-            if app.process.incarnation is None and app.code != LATEST and self.history.version > 1:
+            # Other processes get the version that the members have settled on.
+            has_latest = self.history.version > 1 or any(self._members[peer.id].code == LATEST for peer in voters)
+            if app.process.incarnation is None and (app.code == LATEST) != has_latest:
                 app.process.has_exited = True
             await app.process.sleep(0.1)
 

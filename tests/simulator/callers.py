@@ -27,6 +27,8 @@ from zmqraft.replicated.node.call_queue import Call
 from zmqraft.replicated.node.node import Node
 from zmqraft.replicated.peer import PeerBase
 from zmqraft.replicated.store.catalog import Catalog
+from zmqraft.replicated.store.codec import Codec
+from zmqraft.replicated.store.schema import encode_code
 
 #: The application's classes, by code version.
 CODE: Final[dict[int, type[app_v1.Bank]]] = {cls.CODE: cls for cls in (app_v1.Bank, app_v2.Bank, app_v2.UpgradedBank)}
@@ -90,8 +92,9 @@ class SimulatedObjectClient(ClientBase, _Caller):
         super().__init__(peers, secret=SECRET)
         self._object, self._channel.random = "Bank", process.random
 
-    def _codec_of(self, owner: type[Any]) -> Any:
-        return shared_catalog(getattr(owner, "CODE", LATEST)).definitions[self._object].codec
+    def _locate(self, owner: type[Any]) -> tuple[str, Codec, bytes]:
+        definition = shared_catalog(getattr(owner, "CODE", LATEST)).definitions[self._object]
+        return definition.name, definition.codec, encode_code(owner.version, definition.codec)
 
 
 @dataclass(eq=False)

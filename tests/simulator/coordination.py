@@ -8,13 +8,14 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from simulator.app_v1 import Event
-from simulator.callers import LATEST, REFUSALS, Application
+from simulator.callers import CODE, LATEST, REFUSALS, Application
 from simulator.cluster import SimulatedCluster
 from simulator.environment import Violation
 from simulator.object_history import ObjectHistory
 from zmqraft.errors import CommandError, HistoryLostError, LeaseLostError, LockTimeoutError, SchemaError
 from zmqraft.replicated.locks import LeaseBase, LockBase
 from zmqraft.replicated.store.locks import LOCKS
+from zmqraft.replicated.store.schema import UpgradePendingError
 
 _LOCK: Final = "lock"
 _LEASES_MAX: Final = 4
@@ -123,6 +124,8 @@ class Coordination:
                 self._counts["lost watches"] += 1
                 if not self._may_lose_history():
                     raise Violation("watch", f"{app.process.name} loses its watch without a compaction") from error
+            except UpgradePendingError:
+                await app.process.sleep(0.1)  # Naming a table is a local read.
             except SchemaError:
                 if app.code == LATEST:
                     raise
@@ -168,6 +171,8 @@ class Coordination:
                 raise Violation("watch", f"{name} sees event {length} after {previous or length_min}")
             if app.node is not None and is_current and len(app.bank.journal) < length:
                 raise Violation("watch", f"{name} sees event {length} before its objects do")
+            if is_current:
+                history.check_version(name, length, CODE[app.code].version)
             self._watched[app] = length
             if random.random() < 0.15:
                 await app.process.sleep(random.choice((0.0, 0.4)))

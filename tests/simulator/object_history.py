@@ -12,14 +12,15 @@ from uuid import UUID
 
 from simulator.app_v1 import ACCOUNTS, OPENING_BALANCE, RECENT_COUNT, Audit, Event
 from simulator.app_v2 import BONUS, UpgradedBank
+from simulator.callers import shared_catalog
 from simulator.environment import Violation
 from zmqraft.constants import RECOVERY_TERM_MARGIN
 from zmqraft.errors import ReplicaFailedError
 from zmqraft.protocol import EntryBatch, EntryType
 from zmqraft.replicated.node.replica import State
 from zmqraft.replicated.store import entries
-from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import Store
+from zmqraft.replicated.store.schema import NO_SCHEMA, read_schema
 from zmqraft.replicated.store.view import View
 
 
@@ -41,7 +42,8 @@ class _Model:
             raise Violation("order", f"{event} follows {self.event}")
         if event.kind == "forbidden":
             raise Violation("atomicity", f"{event.details[0]} is committed: {event}")
-        is_upgraded = self.is_upgraded or (self.event is None and event.version == UpgradedBank.version)
+        is_first = self.event is None and event.kind != "upgrade"
+        is_upgraded = self.is_upgraded or (is_first and event.version == UpgradedBank.version)
         if event.kind == "upgrade":
             if is_upgraded:
                 raise Violation("upgrade", f"the upgrade commits twice: {event}")
@@ -72,9 +74,9 @@ class _Model:
 
 
 class ObjectHistory:
-    """The committed history. ``catalog`` must describe the latest code version."""
+    """The committed history. It reads the data with the latest code that has its version."""
 
-    def __init__(self, catalog: Catalog) -> None:
+    def __init__(self) -> None:
         #: The store after each log index.
         self.stores = [Store({})]
         #: Whether a recovery has discarded committed entries.
@@ -87,9 +89,16 @@ class ObjectHistory:
         self._positions: dict[int, int] = {}
         # By call: the number of attempts that have not definitely failed.
         self._attempts: dict[int, int] = {}
-        #: The latest committed state.
-        self.view = View(catalog, lambda: self.stores[-1], lambda: 0.0)
-        self._bank: Any = self.view.instance("Bank")
+        self._views = [View(shared_catalog(code), lambda: self.stores[-1], lambda: 0.0) for code in (2, 3)]
+
+    @property
+    def view(self) -> View:
+        """The latest committed state."""
+        return self._views[self.version - 1]
+
+    @property
+    def _bank(self) -> Any:
+        return self.view.instance("Bank")
 
     @property
     def length(self) -> int:
@@ -104,7 +113,7 @@ class ObjectHistory:
     @property
     def version(self) -> int:
         """The version of the committed data."""
-        return int(self._bank.version)
+        return (read_schema(self.stores[-1].spaces, "Bank") or NO_SCHEMA).version
 
     def recent_at(self, revision: int) -> dict[int, UUID]:
         """Return the contents of ``Bank.recent`` at a revision."""
@@ -178,6 +187,12 @@ class ObjectHistory:
         if position is None or self._models[position + 1].event != event:
             raise Violation("outcome", f"call {call} returns {event}, which is not committed")
         self.check_read(f"call {call}", before, position)
+
+    def check_version(self, reader: str, length: int, version: int) -> None:
+        """Check that code with a version may see the state after ``length`` events."""
+        # A cluster that starts at the latest version has no event that tells so.
+        if 0 < length <= self.length and self._models[length].is_upgraded != (version > 1):
+            raise Violation("upgrade", f"{reader} has version {version}, and sees event {length} of the other one")
 
     def check_read(self, reader: str, audit: Audit, length_min: int) -> None:
         """Check that a reader has seen whole, committed transactions, and at least ``length_min`` events."""

@@ -61,7 +61,7 @@ class Leader(InlineLeader):
         self, command: BoundCommand[..., Any], *args: Any, key: str | None = None, **kwargs: Any
     ) -> Invocation:
         definition = self.services.catalog.commands[command.name].definition
-        callee = Callee.of(command.name, command.method, definition.codec, definition.versions)
+        callee = Callee(command.name, command.method, definition.codec, definition.code)
         return callee.invocation(args, kwargs, None if key is None else hash_key(key), 2**30)
 
     def apply(self, command: BoundCommand[..., Any], *args: Any, key: str | None = None, **kwargs: Any) -> Any:

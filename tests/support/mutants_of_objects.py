@@ -16,7 +16,7 @@ from zmqraft.replicated.node.node import Node
 from zmqraft.replicated.node.requests import CallSession
 from zmqraft.replicated.node.waiters import Waiters
 from zmqraft.replicated.node.watches import Watches
-from zmqraft.replicated.store import entries
+from zmqraft.replicated.store import entries, schema
 from zmqraft.replicated.store.codec import Codec, Scope
 from zmqraft.replicated.store.locks import Locks
 from zmqraft.replicated.watch import _Cursor, _Request
@@ -209,7 +209,12 @@ OBJECTS = (
     Mutant(
         "objects: new code runs on the data before its upgrade",
         "",
-        changed(Executor, "_rejection", "self._ages[root] is Age.SAME", "True"),
+        changed(schema, "check_code", "if version > schema.version:", "if False:"),
+    ),
+    Mutant(
+        "objects: a command does not check the version of its caller",
+        "",
+        changed(Executor, "_admit", "code if target is None or target.is_gated else None", "None"),
     ),
     RareMutant(
         "objects: an upgrade does not wait for running members",
@@ -220,7 +225,7 @@ OBJECTS = (
     RareMutant(
         "objects: an upgrade does not wait for a majority",
         "",
-        changed(migration, "lagging_members", "2 * len({*alive} - lagging) > len(members)", "True"),
+        changed(migration, "lagging_members", "2 * len({*alive} - lagging) > len(schema.members)", "True"),
         "unit/replicated/test_migration.py::test_upgrade_waits_for_majority",
     ),
     RareMutant(

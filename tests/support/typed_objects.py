@@ -78,7 +78,7 @@ class Office(Replicated):
 def check_options(peer: Peer, observer: Observer, client: Client, office: Office) -> None:
     assert_type(peer.options(timeout=3).options(idempotency_key="order").apply(office.counters.add, "x"), int)
     assert_type(observer.options(timeout=3), Observer)
-    assert_type(client.options(object="Office.counters", idempotency_key="order").apply(Counters.add, "x"), int)
+    assert_type(client.nested(Office, "counters").options(idempotency_key="order").apply(Counters.add, "x"), int)
     peer.options(idempotency_key=5)  # type: ignore[arg-type]
     peer.options(object="Office")  # type: ignore[call-arg]
     ObjectLimits(command_timeout="5")  # type: ignore[arg-type]

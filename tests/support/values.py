@@ -140,7 +140,7 @@ def examples() -> list[Any]:
         *(datetime.max, datetime(2026, 1, 1, tzinfo=UTC), time(1, 2, 3, 4, fold=1), time(tzinfo=ZoneInfo("UTC"))),
         datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Paris")),
         datetime(1, 1, 1, tzinfo=timezone(timedelta(hours=5, microseconds=1), "odd")),
-        *(Color.RED, Level.LOW, Word.YES, Access(0), Access.EDIT, Access(5), Access(7), Bits(9), ~Bits.ONE),
+        *(Color.RED, Level.LOW, Word.YES, Access(0), Access.EDIT, Access(5), Access(7), Bits(0), Bits.ONE),
         *(Box(Box(1), ["a"]), Slotted([1]), Point(1, (2,)), Pair([1]), Crate({}, 2), {Label("a")}, Checked(2)),
         *(Model(), Model(content=[Box(1)], count=0), noted, FrozenModel(content=[1]), Numbers([1])),
         Page[Point](items=[Point(1)]),

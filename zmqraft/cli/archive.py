@@ -199,6 +199,10 @@ def replay(file: IO[bytes], name: str) -> Iterator[Step]:
     with _decoding(name):
         value = next(values, None)
         store = Store({})
+        if value is not None and (value if isinstance(value, bytes) else value[1]).startswith(entries.OBSOLETE_MAGICS):
+            raise click.ClickException(
+                f"{name} holds objects from an earlier build of zmqraft; read it with that build"
+            )
         if isinstance(value, bytes):
             loader.feed(value.removeprefix(SNAPSHOT_MAGIC))
             while isinstance(value := next(values, None), bytes):

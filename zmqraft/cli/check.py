@@ -23,7 +23,6 @@ from zmqraft.replicated.node import compatibility
 from zmqraft.replicated.node.inline import InlineLeader
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import Store
-from zmqraft.replicated.store.schema import Age, age_of, read_schema
 from zmqraft.replicated.store.timers import TIMERS, read_timer
 from zmqraft.server.runtime.offline import load_class
 
@@ -83,8 +82,9 @@ def check(
 
 def _findings(catalog: Catalog, store: Store, limits: ObjectLimits) -> tuple[list[str], list[str]]:
     report = compatibility.check(catalog, store, expects_all_objects=True)
-    if report.errors:
-        return [each.text for each in report.errors], report.warnings
+    steps = [each.version - each.data_version(store.spaces) for each in catalog.definitions.values()]
+    if report.errors or min(steps) < 0:
+        return report.errors or report.warnings, []
     leader, started_at = InlineLeader("check", catalog, limits, store, store.time_us), time.monotonic()
     # The findings repeat what the leader would log.
     logging.disable(logging.ERROR)
@@ -93,22 +93,17 @@ def _findings(catalog: Catalog, store: Store, limits: ObjectLimits) -> tuple[lis
     finally:
         logging.disable(logging.NOTSET)
     if failures := leader.executor.failures:
-        return [*failures.values()], report.warnings
-    is_upgraded = any(
-        age_of(each.versions, read_schema(store.spaces, name)) is Age.NEWER
-        for name, each in catalog.definitions.items()
-    )
-    if is_upgraded and (seconds := time.monotonic() - started_at) > limits.upgrade_timeout:
-        return [f"the upgrade took {seconds:.1f} s, but the limit is {limits.upgrade_timeout:g} s"], report.warnings
+        return [*failures.values()], []
+    if max(steps) > 0 and (seconds := time.monotonic() - started_at) > limits.upgrade_timeout:
+        return [f"the upgrade took {seconds:.1f} s, but the limit is {limits.upgrade_timeout:g} s"], []
     failing = (compatibility.undecodable(each, leader.store.spaces) for each in catalog.definitions.values())
     if errors := [*islice(chain.from_iterable(failing), _ERROR_COUNT_MAX)]:
-        return errors, report.warnings
+        return errors, []
     orphans = compatibility.check(catalog, leader.store, expects_all_objects=True).orphans
     keys = leader.store.space(TIMERS).keys()
     stuck = Counter(filter(None, (_timer_problem(catalog, leader.store, key) for key in keys)))
     return [], [
-        *report.warnings,
-        *(f"the code lacks the stored {orphan}; if it was renamed, move its data in upgrade()" for orphan in orphans),
+        *(f"the code lacks the stored {orphan}, whose data is kept" for orphan in orphans),
         *(f"{count:,} pending timer(s) would wait forever: {problem}" for problem, count in stuck.items()),
     ]
 

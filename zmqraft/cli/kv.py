@@ -15,6 +15,8 @@ from zmqraft.cli.output import Output, encode_data
 from zmqraft.cli.run import run_peer, www_option
 from zmqraft.errors import CommandError, OutcomeUnknownError, RequestTimeoutError, ZmqRaftError
 from zmqraft.replicated import Client, KeyValue
+from zmqraft.replicated.store.codec import Codec
+from zmqraft.replicated.store.schema import CLI_VERSION, encode_code
 from zmqraft.server.config.settings import Settings
 
 _STATUS_NO_MATCH = 1
@@ -174,11 +176,19 @@ def watch(cluster: ClusterAddress, prefix: str, count: int | None, as_json: bool
                 return
 
 
+class _CliClient(Client):
+    """Calls the store at any version, in case it is a subclass of `KeyValue` with one of its own."""
+
+    def _locate(self, owner: type[Any]) -> tuple[str, Codec, bytes]:
+        path, codec, _ = super()._locate(owner)
+        return path, codec, encode_code(CLI_VERSION, codec)
+
+
 @contextlib.contextmanager
 def _client(cluster: ClusterAddress, idempotency_key: str | None = None) -> Iterator[Client]:
     """Connect to the store, and translate its exceptions into command errors."""
     try:
-        with Client(cluster.urls, timeout=cluster.timeout, **cluster.credentials) as client:
+        with _CliClient(cluster.urls, timeout=cluster.timeout, **cluster.credentials) as client:
             yield client.options(idempotency_key=idempotency_key)
     except OutcomeUnknownError as error:
         advice = "retry it with the same" if idempotency_key is not None else "to make retries safe, pass"

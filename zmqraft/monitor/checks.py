@@ -147,6 +147,7 @@ def run_checks(cluster: Cluster) -> list[Finding]:
         _clocks,
         _log_size,
         _lag,
+        _undecodable_jobs,
         _orphans,
         _elections,
         _versions,
@@ -700,7 +701,7 @@ def _migrations(cluster: Cluster) -> Iterator[Finding]:
         yield Finding(
             "outdated code",
             tuple(ids),
-            f"The code on {names(ids)} is older than the data of {name}, so it cannot run its commands.",
+            f"The code on {names(ids)} is older than the data of {name}, so it cannot use that object.",
             f"An upgrade cannot be rolled back. Deploy the new code on {names(ids)}.",
         )
 
@@ -775,6 +776,17 @@ def _idempotency_quota(cluster: Cluster) -> Iterator[Finding]:
         )
 
 
+def _undecodable_jobs(cluster: Cluster) -> Iterator[Finding]:
+    for path, table in (cluster.leader_objects or {"tables": {}})["tables"].items():
+        if path.endswith("._undecodable") and table["items"]:
+            yield Finding(
+                "undecodable jobs",
+                (),
+                f"{path.rpartition('.')[0]} has set aside {table['items']:,} job(s) that a worker could not decode.",
+                "The log of that worker has the error. Deploy the classes of the payloads to all workers and members.",
+            )
+
+
 def _orphans(cluster: Cluster) -> Iterator[Finding]:
     # During a deploy, old code lacks what new code has added. So only data that every member lacks is orphaned.
     if cluster.objects and cluster.objects.keys() == cluster.members.keys():
@@ -783,7 +795,7 @@ def _orphans(cluster: Cluster) -> Iterator[Finding]:
                 "orphaned data",
                 (),
                 f"No member's code has the stored {orphan}. Its data is kept, but unused.",
-                "After a rollback, leave it for the newer code. If it was renamed, restore the name. "
+                "After a rollback, leave it for the newer code. "
                 + (
                     "To delete it permanently, take a backup, and call peer.drop(name)."
                     if orphan.startswith("object ")

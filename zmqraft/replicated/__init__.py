@@ -14,6 +14,7 @@ from zmqraft.replicated.recipes.key_value import KeyValue
 from zmqraft.replicated.store.collections import Queue, Table
 from zmqraft.replicated.store.locks import LockInfo, LockRequest
 from zmqraft.replicated.store.objects import Replicated, Timer, command, query
+from zmqraft.replicated.store.transaction import timer_arguments
 from zmqraft.replicated.store.view import unknown_fields
 from zmqraft.replicated.watch import Change, Watch
 from zmqraft.server.config.settings import ObjectLimits
@@ -39,5 +40,6 @@ __all__ = [
     "Watch",
     "command",
     "query",
+    "timer_arguments",
     "unknown_fields",
 ]

@@ -12,7 +12,7 @@ import hashlib
 import os
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import Future
 from functools import partial
 from pathlib import Path
@@ -40,7 +40,6 @@ from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.collections import awaited_queues
 from zmqraft.replicated.store.kernel import SIZE_MAX
 from zmqraft.replicated.store.objects import Method, running
-from zmqraft.replicated.store.schema import describe_caller
 from zmqraft.server.config.settings import PeerAddress
 from zmqraft.server.runtime.local_updates import PrivateContext
 
@@ -92,13 +91,8 @@ class Callee(NamedTuple):
     name: str
     method: Method
     codec: Codec
-    #: The result of `describe_caller`.
+    #: The caller's encoded `Code`.
     code: bytes
-
-    @classmethod
-    def of(cls, name: str, method: Method, codec: Codec, versions: Mapping[str, int]) -> Callee:
-        """Describe a method. ``versions`` are those of the caller's classes, by path."""
-        return cls(name, method, codec, describe_caller(versions, codec))
 
     def invocation(self, args: tuple[Any, ...], kwargs: dict[str, Any], key: bytes | None, size_max: int) -> Invocation:
         """Encode a call with the result of `hash_key`, if any. Raises TypeError or ValueError."""

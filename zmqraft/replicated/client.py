@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import inspect
 import os
 import threading
@@ -34,6 +35,7 @@ from zmqraft.replicated.node.requests import CallSession
 from zmqraft.replicated.store.catalog import codec_for
 from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.objects import ClassCommand, ClassQuery, Method, Replicated
+from zmqraft.replicated.store.schema import encode_code
 from zmqraft.replicated.watch import Selection, Watch, key_bounds, open_watch
 from zmqraft.server.config.loading import NAMESPACE_DEFAULT, env_for_clients, load_for_clients
 from zmqraft.server.runtime.local_updates import PrivateContext
@@ -103,9 +105,11 @@ class ClientBase(CallerBase):
         options = client_options(secret, keys)
         self._types = value_types(types)
         self._object: str | None = None
-        self._codecs: dict[type, Codec] = {}
-        # By the name of the object, its class, and the method.
-        self._methods: dict[tuple[str | None, type, Method], Callee] = {}
+        # The class of the top-level object and the path within it, if this handle calls a nested object.
+        self._nesting: tuple[type[Replicated], str] | None = None
+        self._codecs: dict[tuple[type, ...], Codec] = {}
+        # By `_object`, `_nesting`, the class of the method, and the method.
+        self._methods: dict[tuple[str | None, object, type, Method], Callee] = {}
         # The channel must not refer to the client, or only the cyclic garbage collector could free them.
         urls, driver_type = parse_urls(peers, options), self._driver_type
 
@@ -189,8 +193,7 @@ class ClientBase(CallerBase):
         Options accumulate: None keeps the current value.
 
         Args:
-            object: The name of the object to call, if that is not its class name. A nested object is named by its path,
-                such as ``App.flags``.
+            object: The name of the top-level object to call, if that is not its class name.
             timeout: The time limit of each call in seconds.
             idempotency_key: Any string that identifies a call; see `Peer.options`.
             wait: Seconds for which a command waits for an item of an empty `Queue`; see `Peer.options`.
@@ -198,9 +201,32 @@ class ClientBase(CallerBase):
         Raises:
             TypeError: The idempotency key is not a string.
             ConfigurationError: ``timeout`` is not positive, or ``wait`` is negative.
+            ValueError: ``object`` is a path; use `nested`.
         """
+        if object is not None and "." in object:
+            outer, _, path = object.partition(".")
+            raise ValueError(f"the path {object!r} has no version; use client.nested({outer}, {path!r})")
         other = super().options(timeout=timeout, idempotency_key=idempotency_key, wait=wait)
         other._object = object or self._object
+        return other
+
+    def nested(self, outer: type[Replicated], path: str) -> Self:
+        """Return a handle that calls a nested object: ``client.nested(Shop, "prices").apply(KeyValue.put, "tea", 3)``.
+
+        Args:
+            outer: The class of the top-level object. Its `~Replicated.version` is that of the calls.
+            path: The attribute that holds the nested object, or several with dots between them.
+
+        Raises:
+            TypeError: ``outer`` is not a subclass of `Replicated`, or ``path`` is not a string.
+            ValueError: This handle already calls a nested object.
+        """
+        if Replicated not in getattr(outer, "__mro__", ()) or type(path) is not str:
+            raise TypeError(f"nested() needs a class and an attribute, as in (Shop, 'prices'), not {(outer, path)!r}")
+        if self._nesting is not None:
+            raise ValueError(f"call nested() once, with the whole path: '{self._nesting[1]}.{path}'")
+        other = copy.copy(self)
+        other._nesting = outer, path
         return other
 
     def watch(
@@ -229,26 +255,27 @@ class ClientBase(CallerBase):
         """
         if not inspect.isclass(cast(object, target)):
             raise TypeError(f"a client watches a class, such as KeyValue, not an instance of {type(target).__name__}")
-        space, bounds = f"{self._object or target.__name__}.{attribute}", key_bounds(prefix, start, stop)
-        selection = Selection(space, self._codec_of(target), bounds, False, self._versions_of(target))
-        return open_watch(self, selection, revision, timeout)
+        path, codec, code = self._locate(target)
+        return open_watch(
+            self,
+            Selection(f"{path}.{attribute}", codec, key_bounds(prefix, start, stop), False, code),
+            revision,
+            timeout,
+        )
 
-    def _versions_of(self, owner: type[Any]) -> dict[str, int]:
-        # A recipe may stand for a subclass with a version of its own, as in `zmqraft kv`.
-        is_recipe = owner.__module__.startswith("zmqraft.replicated.")
-        return {} if is_recipe else {self._object or owner.__name__: owner.version}
-
-    def _codec_of(self, owner: type[Any]) -> Codec:
-        if owner not in self._codecs:
-            self._codecs[owner] = codec_for([owner], self._types)
-        return self._codecs[owner]
+    def _locate(self, owner: type[Any]) -> tuple[str, Codec, bytes]:
+        """Return the path of the object that a class stands for, its codec, and the encoded `Code` of this caller."""
+        root, path = self._nesting or (owner, "")
+        if (codec := self._codecs.get((root, owner))) is None:
+            codec = self._codecs[root, owner] = codec_for([root, owner], self._types)
+        return f"{self._object or root.__name__}{path and '.'}{path}", codec, encode_code(root.version, codec)
 
     def _invoke(
         self, kind: Kind, owner: type[Any], method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Coroutine[Any, Any, Any]:
-        if (callee := self._methods.get(key := (self._object, owner, method))) is None:
-            name = f"{self._object or owner.__name__}.{method.name_in(owner)}"
-            callee = self._methods[key] = Callee.of(name, method, self._codec_of(owner), self._versions_of(owner))
+        if (callee := self._methods.get(key := (self._object, self._nesting, owner, method))) is None:
+            path, codec, code = self._locate(owner)
+            callee = self._methods[key] = Callee(f"{path}.{method.name_in(owner)}", method, codec, code)
         return self._call(kind, callee, args, kwargs)
 
     def _apply(self, command: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, Any]:

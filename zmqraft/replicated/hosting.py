@@ -27,7 +27,7 @@ from zmqraft.replicated.node.member import Member
 from zmqraft.replicated.node.node import Node, NodeConfig, Phase, SessionDriver
 from zmqraft.replicated.node.requests import CallSession
 from zmqraft.replicated.node.worker import ThreadWorker
-from zmqraft.replicated.owner import Candidate
+from zmqraft.replicated.owner import Candidate, code_digest
 from zmqraft.replicated.store.catalog import Catalog, Objects, named
 from zmqraft.replicated.store.locks import LOCKS, Locks
 from zmqraft.server.config.settings import (
@@ -126,6 +126,8 @@ class NodeSource(Source):
             return "the replica has failed; see zmqraft doctor"
         if node.member is not None and node.member.restore_wait is not None:
             return "the restored cluster is waiting for a majority of its peers; see zmqraft doctor"
+        if failed := node.failed_upgrades:
+            return f"the upgrade of {', '.join(failed)} has failed; see zmqraft doctor"
         if raft is not None and (reason := self._catch_up_error(raft)) is not None:
             return reason
         if not node.is_ready:
@@ -137,7 +139,11 @@ def catalog_of(objects: Objects, types: Iterable[type] = ()) -> Catalog:
     """Describe the objects of an application, and the built-in one. Raises TypeError or ValueError."""
     if LOCKS in (by_name := named(objects)):
         raise ValueError(f"the name {LOCKS} is reserved for leases and locks; give the object another name")
-    return Catalog(by_name | {LOCKS: Locks()}, value_types(types))
+    catalog = Catalog(by_name | {LOCKS: Locks()}, value_types(types))
+    for name, definition in catalog.definitions.items():
+        if definition.version > 1:
+            definition.digest = f"{definition.version}:{code_digest(definition.classes[name])}"
+    return catalog
 
 
 def member_node(settings: Settings, catalog: Catalog, limits: ObjectLimits | None, *, serves_monitor: bool) -> Node:

@@ -36,7 +36,8 @@ from zmqraft.replicated.replica_channel import ReplicaChannel
 from zmqraft.replicated.store.catalog import Catalog, Objects
 from zmqraft.replicated.store.collections import Table, Unreadable, checked_range, items_of
 from zmqraft.replicated.store.objects import BoundCommand, Method, Replicated, path_of, source_of
-from zmqraft.replicated.store.schema import Definition
+from zmqraft.replicated.store.schema import UpgradePendingError
+from zmqraft.replicated.store.view import View
 from zmqraft.replicated.watch import Selection, Watch, key_bounds, open_watch
 from zmqraft.server.config.loading import (
     NAMESPACE_DEFAULT,
@@ -302,30 +303,27 @@ class PeerBase(CallerBase):
                 f"watch() needs a Table, such as office.seats, not {type(table).__name__}; to follow other attributes, "
                 "use changes()"
             )
-        if not self._channel.view.owns(table):
+        if (view := next((each for each in self._channel.views if each.owns(table)), None)) is None:
             raise TypeError("this Table was not read from one of the objects that were passed to this peer")
         items, keys = items_of(table), key_bounds(prefix, start, stop)
         if not isinstance(cast(object, items), Unreadable):
             checked_range(items, keys)
-        definition = self._node.catalog.definitions[items.path.partition(".")[0]]
-        selection = Selection(items.path, definition.codec, keys, True, definition.versions)
+        definition = view.definition(items.path)
+        selection = Selection(items.path, definition.codec, keys, True, definition.code)
         return open_watch(self, selection, revision, timeout)
 
-    def _path_of(self, target: object) -> str:
-        if not isinstance(target, Replicated) or source_of(target) is not self._channel.view:
+    def _view_of(self, target: object) -> View:
+        if not isinstance(target, Replicated) or (view := source_of(target)) not in self._channel.views:
             raise TypeError(f"this {type(target).__name__} is not one of the objects that were passed to this peer")
-        return path_of(target)
-
-    def _definition_of(self, target: Replicated) -> Definition:
-        return self._node.catalog.definitions[self._path_of(target).partition(".")[0]]
+        return view
 
     def _apply(self, command: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, Any]:
         if not isinstance(command, BoundCommand):
             raise TypeError(f"apply() needs a @command of an object, such as counter.add, not {command!r}")
         check_not_in_command()
         if (callee := self._commands.get(key := (id(command.target), command.method))) is None:
-            codec, versions = (definition := self._definition_of(command.target)).codec, definition.versions
-            callee = self._commands[key] = Callee.of(command.name, command.method, codec, versions)
+            definition = self._view_of(command.target).definition(path_of(command.target))
+            callee = self._commands[key] = Callee(command.name, command.method, definition.codec, definition.code)
         return self._call(COMMAND, callee, args, kwargs)
 
     async def _drop(self, name: str) -> None:
@@ -343,7 +341,8 @@ class Changes:
     """The iterator behind `Peer.changes`. Unlike a generator, it survives a timeout or a cancellation."""
 
     def __init__(self, peer: PeerBase, target: Replicated, timeout: float | None) -> None:
-        self._peer, self._path, self._timeout = peer, peer._path_of(target), deadline_after(timeout, 0.0)
+        self._peer, self._view, self._path = peer, peer._view_of(target), path_of(target)
+        self._timeout = deadline_after(timeout, 0.0)
         self._seen = -1
 
     def __aiter__(self) -> Self:
@@ -357,11 +356,19 @@ class Changes:
         try:
             while True:
                 channel.check()
-                if channel.has_caught_up and (revision := channel.view.current().changed_at(self._path)) != self._seen:
-                    self._seen = revision
-                    return revision
+                problem = ""
+                try:
+                    if channel.has_caught_up:
+                        self._view.definition(self._path).versioning((store := self._view.current()).spaces)
+                        if (revision := store.changed_at(self._path)) != self._seen:
+                            self._seen = revision
+                            return revision
+                except UpgradePendingError as error:
+                    problem = f" ({error})"
                 if channel.driver.now() >= deadline:
-                    raise RequestTimeoutError(f"no change of {self._path} has arrived within {self._timeout:g} s")
+                    raise RequestTimeoutError(
+                        f"no change of {self._path} has arrived within {self._timeout:g} s{problem}"
+                    )
                 await signal.wait(deadline)
         finally:
             del channel.watchers[signal.set]
@@ -473,7 +480,7 @@ class Peer(PeerBase, Locking):
 
         Call this where a ``with`` block does not fit, as in a Flask or Django application. The peer runs until `close`
         is called or the process exits. In processes that are forked after this call, calls and reads raise
-        `~zmqraft.errors.ClosedError`.
+        `~zmqraft.errors.ClosedError`. It does not wait for an upgrade that needs the new code on other members.
 
         Args:
             timeout: The longest wait for the cluster in seconds, or None for no limit. If it is given, this waits even
@@ -484,7 +491,7 @@ class Peer(PeerBase, Locking):
             ConfigurationError: An address or the data directory cannot be used, gevent or eventlet is active, or this
                 process already runs the peer with an earlier definition of a class.
             StorageError: The stored data cannot be used.
-            SchemaError: The code cannot read the stored data without a migration.
+            SchemaError: The code is incompatible with the deployed code, and has the same ``version``.
             ClosedError: The peer was already started or closed.
         """
         seconds = deadline_after(timeout, 0.0)
@@ -572,8 +579,9 @@ class Peer(PeerBase, Locking):
             timeout: The longest wait for each change in seconds, or None for no limit.
 
         Returns:
-            An iterator that yields the revision of the last write to the object, once the peer has caught up and then
-            after each change. It raises `~zmqraft.errors.ClosedError` when the peer closes, and
+            An iterator that yields the revision of the last write to the object, once the object can be read and then
+            after each change. So ``next(peer.changes(target))`` waits for a pending upgrade. It raises
+            `~zmqraft.errors.SchemaError` if a read would, `~zmqraft.errors.ClosedError` when the peer closes, and
             `~zmqraft.errors.RequestTimeoutError` after the timeout. After a timeout, it can be iterated further.
         """
         changes = Changes(self, target, timeout)

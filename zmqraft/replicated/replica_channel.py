@@ -54,6 +54,8 @@ class ReplicaChannel(Channel):
         self.session.applied = self.advance
         # Code that does not fit the data must not write.
         self.session.held_by = self._problem
+        #: `view`, and those of the objects that a test peer had before a deploy.
+        self.views: list[View] = []
         self.adopt_objects()
 
     def adopt_objects(self) -> None:
@@ -63,6 +65,7 @@ class ReplicaChannel(Channel):
         view.is_starting = not self._reader_id
         view.is_in_use = lambda: node.phase is _RUNNING and self.view is view
         view.adopt(node.catalog)
+        self.views.append(view)
 
     def open(self, driver: SessionDriver) -> None:
         """Begin to use a driver for the session. Call this between `Node.claim_start` and `Node.start`."""

@@ -24,7 +24,6 @@ from zmqraft.replicated.node.call_queue import Call
 from zmqraft.replicated.node.messages import WATCH_WAIT, Operation, Position, ReadTable, RecordChange, Response, Status
 from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.keys import KeyRange, decode_key, key_range, prefix_range
-from zmqraft.replicated.store.schema import check_versions
 from zmqraft.replicated.store.transaction import decode_at
 
 _K = TypeVar("_K")
@@ -72,8 +71,8 @@ class Selection(NamedTuple):
     keys: KeyRange
     #: Whether the table is known to exist in this code, so that a leader without it just has older code.
     is_declared: bool
-    #: The versions of the watcher's code, by path.
-    versions: Mapping[str, int] = {}
+    #: The watcher's encoded `Code`.
+    code: bytes = b""
 
 
 def key_bounds(prefix: Any, start: Any, stop: Any) -> KeyRange:
@@ -156,8 +155,6 @@ class _Cursor:
         # The next page of the contents, until the earlier pages have caught up with it.
         self._page: Response | None = None
         self._changes: deque[RecordChange] = deque()
-        # The revision, decoded key and record of the latest change that was delivered.
-        self._previous: tuple[int, Any, bytes | None] = (0, None, None)
         self._defaults: dict[str, Mapping[str, bytes]] = {}
         self._reply: _Reply | None = None
         self._response_count = 0
@@ -188,30 +185,25 @@ class _Cursor:
             if each.start <= key < each.stop:
                 raise each.error(space, key)
         # A change that cannot be decoded stays in place, because it must not be skipped.
-        item_key = decode_key(key, codec.key_members)
-        if record is None and self._previous[:2] == (mod_revision, item_key):
-            # The transaction has replaced an enum member with an equal key, so the item still exists.
-            _, item_key, record = self._previous
         decode = partial(codec.decode, defaults=self._defaults)
         value = None if record is None else decode_at(decode, record, space, key)
         self._changes.popleft()
-        self._previous = mod_revision, item_key, record
         if self._rest is None and not (self._changes and self._changes[0][0] == mod_revision):
             self.resume_revision = mod_revision
-        return Change(item_key, value, self.resume_revision, mod_revision, record is None)
+        return Change(decode_key(key), value, self.resume_revision, mod_revision, record is None)
 
     async def _fetch(self, deadline: float) -> None:
-        space, _, (start, stop, _), *_ = self._selection
+        space, _, (start, stop, _), _, code = self._selection
         if self._rest is None:
             is_stream = self._response_count >= _STREAM_AFTER
-            watch = messages.Watch(space, start, stop, self._revision, self._position, is_stream=is_stream)
+            watch = messages.Watch(space, start, stop, self._revision, self._position, is_stream=is_stream, code=code)
             _, (_, self._revision, changes, _), self._position = await self._send(watch, deadline)
             self._add_changes(changes)
             self._response_count += 1
         elif (page := self._page) is None:
             await self._fetch_page(self._rest, deadline)
         elif self._position not in (None, page.position):
-            watch = messages.Watch(space, start, self._rest, self._revision, self._position, wait=False)
+            watch = messages.Watch(space, start, self._rest, self._revision, self._position, wait=False, code=code)
             _, (_, self._revision, changes, _), position = await self._send(watch, deadline)
             # The later changes are fetched again, together with those of the page.
             self._add_changes(change for change in changes if change[0] <= page.value[0])
@@ -238,9 +230,9 @@ class _Cursor:
             self._omitted.discard(key)
 
     async def _fetch_page(self, start: bytes, deadline: float) -> None:
-        space, _, (first, stop, _), is_declared, _ = self._selection
+        space, _, (first, stop, _), is_declared, code = self._selection
         # A watch that resumes needs no contents, but must not wait forever for a table that does not exist.
-        page = await self._send(ReadTable(space, start, start if self._is_resuming else stop), deadline)
+        page = await self._send(ReadTable(space, start, start if self._is_resuming else stop, code), deadline)
         if page.value is None:
             if start != first:
                 raise HistoryLostError(f"cannot continue to watch {space}: the table was dropped")
@@ -265,15 +257,15 @@ class _Cursor:
             self._reply = reply.successor
             if isinstance(reply.outcome, Response):
                 if reply.outcome.value is not None:
-                    versions, defaults = reply.outcome.value[3]
-                    check_versions(self._selection.versions, versions, "this process")
-                    self._defaults |= defaults
+                    self._defaults |= reply.outcome.value[3]
                 return reply.outcome
             if not isinstance(reply.outcome, RequestTimeoutError):
                 raise reply.outcome
 
     def _timeout_error(self) -> RequestTimeoutError:
-        return RequestTimeoutError(f"no change of {self._selection.space} has arrived within {self._timeout:g} s")
+        reason = self.caller._channel.session.postponement
+        message = f"no change of {self._selection.space} has arrived within {self._timeout:g} s"
+        return RequestTimeoutError(message if reason is None else f"{message} ({reason})")
 
     def _start(self, operation: Operation) -> _Reply:
         channel = self.caller._channel
@@ -305,7 +297,7 @@ class Watch(Generic[_K, _V]):
     - `~zmqraft.errors.RequestTimeoutError`: No change has arrived within the timeout.
     - `~zmqraft.errors.HistoryLostError`: The watch cannot continue without skipping changes.
     - `~zmqraft.errors.CommandError`: The cluster has no such table, or a value cannot be decoded.
-    - `~zmqraft.errors.SchemaError`: The data was upgraded to a higher version than this code has.
+    - `~zmqraft.errors.SchemaError`: This code is older than the data or incompatible, or its upgrade has failed.
     - `TypeError`: A key has arrived that Python could not compare with the bounds.
     - `~zmqraft.errors.ClosedError`: The peer or client is closed.
     """

@@ -10,7 +10,7 @@ import time
 import warnings
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, TypeVar
 
 from zmqraft import asyncio as aio
 from zmqraft.client.arguments import ClientOptions
@@ -25,7 +25,7 @@ from zmqraft.replicated.node.executor import Executor
 from zmqraft.replicated.node.inline import InlineLeader
 from zmqraft.replicated.node.member import Member
 from zmqraft.replicated.node.node import Node, NodeConfig
-from zmqraft.replicated.peer import Peer, PeerBase
+from zmqraft.replicated.peer import Observer, Peer, PeerBase
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.catalog import Catalog, Objects, named
 from zmqraft.replicated.store.objects import path_of, source_of
@@ -33,6 +33,8 @@ from zmqraft.replicated.store.view import View
 from zmqraft.server.config.settings import DataSettings, ObjectLimits, PeerAddress, Settings
 from zmqraft.server.runtime.peer import Parts, ZmqRaft
 from zmqraft.storage.memory import MemoryLog, MemoryPersistence
+
+_O = TypeVar("_O", bound=PeerBase)
 
 _PEER_ID: Final = "test"
 #: Seconds for which the history is kept. Otherwise, `pass_time` could expire changes before a watch has read them.
@@ -87,15 +89,24 @@ class _MemoryPeerBase(PeerBase):
     def _from_settings(cls, *_: Any, **__: Any) -> NoReturn:
         raise TypeError(f"a test peer has no configuration or directory; create it with {cls.__name__}(objects)")
 
-    def _catalog_of(self, objects: Objects) -> Catalog:
+    def _catalog_of(self, objects: Objects, types: Iterable[type] | None = None) -> Catalog:
         for each in (by_name := named(objects)).values():
             if isinstance(view := source_of(each), View) and not view.is_in_use():
                 view.release(path_of(each))
-        return catalog_of(by_name, self._types)
+        return catalog_of(by_name, self._types if types is None else types)
 
-    def _client_arguments(self) -> dict[str, Any]:
+    def _client_arguments(self, types: Iterable[type] | None) -> dict[str, Any]:
         config, timeout = self._node.config, None if self._timeout == math.inf else self._timeout
-        return {"peers": config.peers, "secret": config.secret, "types": self._types, "timeout": timeout}
+        types = self._types if types is None else types
+        return {"peers": config.peers, "secret": config.secret, "types": types, "timeout": timeout}
+
+    def _new_observer(self, cls: type[_O], objects: Objects, types: Iterable[type] | None) -> _O:
+        config, observer = self._node.config, cls.__new__(cls)
+        node = Node(
+            NodeConfig("observer", config.peers, config.secret), self._catalog_of(objects, types), self._platform
+        )
+        observer._attach(node, True, self._timeout)
+        return observer
 
     async def _settle(self) -> Executor:
         """Wait until the executor has done everything that is due, and return it."""
@@ -147,15 +158,16 @@ class _MemoryPeerBase(PeerBase):
             first, *others = errors.values()
             raise CommandError(f"{first} (and {len(others)} more)" if others else first)
 
-    async def _deploy(self, objects: Objects, stacklevel: int) -> None:
+    async def _deploy(self, objects: Objects, types: Iterable[type] | None, stacklevel: int) -> None:
         previous = await self._settle()
-        node, catalog, store = self._node, self._catalog_of(objects), self._node.replica.state.store
+        classes = self._types if types is None else value_types(types)
+        node, catalog, store = self._node, self._catalog_of(objects, classes), self._node.replica.state.store
         # A trial on a copy, so that the old code and data remain if one of several migrations fails.
         compatibility.check(catalog, store, expects_all_objects=False).verify()
         (trial := InlineLeader(_PEER_ID, catalog, node.config.limits, store, self._platform.wall_us)).run()
         _check_migrations(trial.executor)
         assert node.member is not None
-        node.catalog = catalog
+        node.catalog, self._types = catalog, classes
         node.member.replace_code(catalog)
         self._channel.adopt_objects()
         self._commands.clear()
@@ -195,9 +207,25 @@ class MemoryPeer(_MemoryPeerBase, Peer):
         ValueError: An object belongs to a running peer, or its name is invalid.
     """
 
-    def client(self) -> Client:
-        """Return a new `~zmqraft.Client` of this peer. Use it as a context manager, or close it."""
-        return Client(**self._client_arguments())
+    def client(self, *, types: Iterable[type] | None = None) -> Client:
+        """Return a new `~zmqraft.Client` of this peer. Use it as a context manager, or close it.
+
+        Args:
+            types: Its value classes, if they differ from those of this peer.
+        """
+        return Client(**self._client_arguments(types))
+
+    def observer(self, objects: Objects, *, types: Iterable[type] | None = None) -> Observer:
+        """Return a new `~zmqraft.Observer` of this peer, such as a host that gets other code before the others.
+
+        Args:
+            objects: New instances, whose classes may be older or newer than those of this peer.
+            types: Its value classes, if they differ from those of this peer.
+
+        Returns:
+            An observer that has not been started. Use it as a context manager.
+        """
+        return self._new_observer(Observer, objects, types)
 
     def pass_time(self, seconds: float) -> None:
         """Advance `~zmqraft.Replicated.now`, and run each timer at its due time. Leases and locks remain held.
@@ -212,35 +240,44 @@ class MemoryPeer(_MemoryPeerBase, Peer):
         """
         run(self._pass_time(seconds))
 
-    def deploy(self, objects: Objects) -> None:
+    def deploy(self, objects: Objects, *, types: Iterable[type] | None = None) -> None:
         """Continue with other code and the same data, to test an upgrade or a rollback.
 
         This returns when all migrations have finished. Timers, leases, locks and clients continue. Objects are matched
         by name, so give a class with another name the old one: ``peer.deploy({"BoxOffice": NewOffice()})``. A
         `UserWarning` lists any stored objects, attributes, classes and fields that the new code lacks.
 
+        This is the moment at which the last member has the new code. Before it, `observer` and `client` can run the new
+        code early. After it, they and the previous objects still run the old code. Each gets the same results and
+        errors as in production.
+
         Args:
             objects: New instances, which replace all objects of this peer.
+            types: The value classes of the new code, if they differ from those so far.
 
         Raises:
             SchemaError: A peer would refuse to start with the new code.
             CommandError: `~zmqraft.Replicated.upgrade` or another migration has failed. They first run on a copy of the
                 data, and if they fail there, the peer keeps its old objects.
         """
-        run(self._deploy(objects, stacklevel=4))
+        run(self._deploy(objects, types, stacklevel=4))
 
 
 class AsyncMemoryPeer(_MemoryPeerBase, aio.Peer):
     """A real `zmqraft.asyncio.Peer` for tests, with the arguments of `MemoryPeer`. Use it with ``async with``."""
 
-    def client(self) -> aio.Client:
-        """Return a new `zmqraft.asyncio.Client` of this peer. Use it with ``async with``, or close it."""
-        return aio.Client(**self._client_arguments())
+    def client(self, *, types: Iterable[type] | None = None) -> aio.Client:
+        """Return a new `zmqraft.asyncio.Client`, like `MemoryPeer.client`. Use it with ``async with``, or close it."""
+        return aio.Client(**self._client_arguments(types))
+
+    def observer(self, objects: Objects, *, types: Iterable[type] | None = None) -> aio.Observer:
+        """Return a new `zmqraft.asyncio.Observer`, like `MemoryPeer.observer`. Use it with ``async with``."""
+        return self._new_observer(aio.Observer, objects, types)
 
     async def pass_time(self, seconds: float) -> None:
         """Advance the time, and run the timers. The argument and errors are those of `MemoryPeer.pass_time`."""
         await self._pass_time(seconds)
 
-    async def deploy(self, objects: Objects) -> None:
-        """Continue with other code and the same data. The argument and errors are those of `MemoryPeer.deploy`."""
-        await self._deploy(objects, stacklevel=3)
+    async def deploy(self, objects: Objects, *, types: Iterable[type] | None = None) -> None:
+        """Continue with other code and the same data. The arguments and errors are those of `MemoryPeer.deploy`."""
+        await self._deploy(objects, types, stacklevel=3)

@@ -56,15 +56,20 @@ def config(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
             REQUIRED,
             [],
             1,
-            "error: cannot read Office.seats['A1']: cannot decode a value: a stored Hold has no field email",
+            "error: the code of this process is incompatible with the deployed code of Office",
         ),
-        (REQUIRED + UPGRADE % "get", [], 0, "warning: until the upgrade has committed"),
+        (REQUIRED + UPGRADE % "get", [], 0, "ok: the code fits the data"),
         (REQUIRED + UPGRADE % "pop", [], 1, "error: Office.upgrade failed, and changed nothing: KeyError"),
-        (APP.replace("seats", "holds"), ["--strict"], 1, "warning: the code lacks the stored attribute Office.seats"),
+        (
+            APP.replace("self.seats", "seats"),
+            ["--strict"],
+            1,
+            "warning: the code lacks the stored attribute Office.seats",
+        ),
         (REQUIRED + UPGRADE % "get", ["--upgrade-timeout", "1e-9"], 1, "error: the upgrade took"),
         (APP.replace("frozen=True", "").replace("{Ban()}", "set()"), [], 1, "error: cannot read Office.banned"),
     ],
-    ids=["same", "required field", "upgrade", "failing upgrade", "renamed attribute", "slow upgrade", "unhashable"],
+    ids=["same", "required field", "upgrade", "failing upgrade", "removed attribute", "slow upgrade", "unhashable"],
 )
 def test_check(config: Path, tmp_path: Path, source: str, options: list[str], status: int, text: str) -> None:
     # The command runs in this process, so each version needs a module of its own.

@@ -15,7 +15,7 @@ import pytest
 
 from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_url, printed, run_command
 from support.local_cluster import wait_for
-from zmqraft import Client, CommandError, KeyValue, ObjectLimits, Peer, Replicated, command, query
+from zmqraft import Client, CommandError, JobQueue, KeyValue, ObjectLimits, Peer, Replicated, command, query
 from zmqraft.cli.options import ClusterAddress
 from zmqraft.monitor.checks import Finding, run_checks
 from zmqraft.monitor.probe import Cluster
@@ -69,9 +69,8 @@ class WithoutCommands(Replicated):
         self.users: list[str] = []
 
 
-class Renamed(Replicated):
-    def __init__(self) -> None:
-        self.people: list[str] = []
+class Emptied(Replicated):
+    """Has removed the attribute of `Office`."""
 
 
 class Upgraded(Office):
@@ -95,11 +94,12 @@ class Hosts(contextlib.ExitStack):
         self._directory = directory
         self._peers: dict[str, Peer] = {}
 
-    def deploy(self, peer_id: str, office: Replicated, name: str = "Office", **limits: Any) -> Peer:
+    def deploy(self, peer_id: str, office: Replicated | None, **limits: Any) -> Peer:
         if peer_id in self._peers:
             self._peers[peer_id].close()
         options: dict[str, Any] = {"data_dir": self._directory, "secret": "s", "limits": ObjectLimits(**limits)}
-        self._peers[peer_id] = Peer(peer_id, self.urls, {name: office}, wait=len(self.urls) == 1, **options)
+        objects = {} if office is None else {"Office": office}
+        self._peers[peer_id] = Peer(peer_id, self.urls, objects, wait=len(self.urls) == 1, **options)
         return self.enter_context(self._peers[peer_id])
 
     def probe(self) -> Cluster:
@@ -140,10 +140,11 @@ def test_deliberate_exceptions_are_normal(hosts: Hosts) -> None:
         with pytest.raises((TypeError, KeyError)):
             peer.apply(method, PRIVATE)
     assert findings(hosts.probe()) == []
-    peer = hosts.deploy("a", store := KeyValue(), "KeyValue")
+    hosts.deploy("a", None).drop("Office")
+    peer = hosts.deploy("a", store := KeyValue())
     with pytest.raises(TypeError):
         peer.apply(store.put, 1, 1)  # type: ignore[arg-type]
-    assert hosts.probe().objects["a"]["commands"]["KeyValue.put"]["bugs"] == 0
+    assert hosts.probe().objects["a"]["commands"]["Office.put"]["bugs"] == 0
 
 
 def test_bug_is_reported_for_ten_minutes(hosts: Hosts, caplog: pytest.LogCaptureFixture) -> None:
@@ -239,9 +240,22 @@ def test_failed_migration_and_rollback_after_upgrade(hosts: Hosts) -> None:
 
 def test_dropped_object_is_no_longer_orphaned(hosts: Hosts) -> None:
     hosts.deploy("a", Office())
-    peer = hosts.deploy("a", Office(), "Other")
+    peer = hosts.deploy("a", None)
     assert "object Office" in hosts.expect("orphaned data")[0].message
     peer.drop("Office")
+    hosts.expect()
+
+
+def test_undecodable_job(hosts: Hosts) -> None:
+    report = dataclasses.make_dataclass("Report", [])
+    peer = hosts.deploy("a", jobs := JobQueue[report]())  # type: ignore[valid-type]
+    peer.apply(jobs.put, report())
+    with Client(hosts.urls, secret="s", timeout=WAIT_TIMEOUT_S) as client:
+        assert not [*JobQueue.consume(client.options(object="Office"), wait=0)]
+    assert "Office has set aside 1 job(s)" in hosts.expect("undecodable jobs")[0].message
+    for job in jobs.consume(peer, wait=0):
+        with job:
+            pass
     hosts.expect()
 
 
@@ -258,10 +272,10 @@ def test_rolling_deploys(hosts: Hosts) -> None:
     deploy("abc", Office)
     deploy("ab", Upgraded)
     assert hosts.expect("waiting migration")[0].peers == ("c",)
-    deploy("ab", Renamed)
+    deploy("ab", Emptied)
     wait_for(lambda: "attribute Office.users" in hosts.probe().objects["a"]["orphans"], "the orphan")
     hosts.expect()
-    deploy("c", Renamed)
+    deploy("c", Emptied)
     assert "attribute Office.users" in hosts.expect("orphaned data")[0].message
 
 

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import re
-import sys
 import time
-import types
 from dataclasses import make_dataclass
 from functools import partial
 from pathlib import Path
@@ -45,6 +42,10 @@ class Old(Replicated):
         self.total += 1
         return self.total
 
+    @query
+    def get(self) -> int:
+        return self.total
+
 
 class Extended(Old):
     @command
@@ -65,11 +66,6 @@ class RenamedCommand(Replicated):
     def increment(self) -> int:
         self.total += 1
         return self.total
-
-
-class RenamedAttribute(Replicated):
-    def __init__(self) -> None:
-        self.count = 0
 
 
 class Upgraded(Old):
@@ -100,9 +96,12 @@ def test_start_waits_for_the_fix_of_a_failed_upgrade(tmp_path: Path) -> None:
         def upgrade(self, old_version: int) -> None:
             time.sleep(0.3)
 
-    for counter, version in ((Old(), 1), (Broken(), 1), (Fixed(), 2)):
-        with Peer.local({"Counter": counter}, tmp_path):
-            assert counter.version == version
+    for counter in (Old(), Broken(), Fixed()):
+        read = (
+            pytest.raises(SchemaError, match="upgrade failed") if type(counter) is Broken else contextlib.nullcontext()
+        )
+        with Peer.local({"Counter": counter}, tmp_path), read:
+            assert counter.total == 0
 
 
 def test_leader_without_method_hands_over(cluster: Cluster) -> None:
@@ -161,19 +160,26 @@ def test_leadership_does_not_bounce(cluster: Cluster) -> None:
     cluster.pin_leader("c")
     for total in (2, 3, 4):
         assert client.apply(RenamedCommand.increment) == total
-        with pytest.raises(CommandError, match=r"not run: the code of the leader, c, has no command 'Counter\.add'"):
+        with pytest.raises(
+            CommandError, match=r"not run: the code of the leader, c, has no command or query 'Counter\.add'"
+        ):
             client.apply(Old.add)
 
 
 def test_upgrade_waits_for_all_members(cluster: Cluster) -> None:
-    """Meanwhile, a member with the old code runs the commands."""
+    """Meanwhile, a member with the old code serves the old callers."""
     deploy(cluster, Old)
     deploy(cluster, Upgraded, "ab")
     cluster.elect("a")
     peer, counter = cluster.peers["a"], cluster.objects["a"]["Counter"]
-    assert (peer.apply(counter.add), counter.version) == (1, 1)
+    client = cluster.client().options(object="Counter")
+    assert client.apply(Old.add) == 1
+    cluster.elect("b")
+    assert client.query(Old.get) == 1
+    with pytest.raises(SchemaError, match=r"waits for the new code on c$"):
+        _ = counter.total
     deploy(cluster, Upgraded, "c")
-    assert (peer.apply(counter.add), counter.version) == (101, 2)
+    assert peer.apply(counter.add) == 101
 
 
 def test_old_code_cannot_write_upgraded_data(single: Cluster) -> None:
@@ -182,9 +188,8 @@ def test_old_code_cannot_write_upgraded_data(single: Cluster) -> None:
     client.apply(Old.add)
     deploy(single, Upgraded)
     deploy(single, Old)
-    with pytest.raises(SchemaError, match="older than the data of Counter"):
+    with pytest.raises(SchemaError, match="but the leader, a, has version 1"):
         client.apply(Upgraded.add)
-    assert single.objects["a"]["Counter"].version == 2
 
 
 class Prices(Replicated):
@@ -252,7 +257,7 @@ def test_code_that_cannot_read_the_data_does_not_start(tmp_path: Path, ids: str)
         peer.close()
         # The second attempt shows that the first has not recorded its field.
         for _ in range(2):
-            with pytest.raises(SchemaError, match=r"nothing was changed.*'ada'.*User has no field email"):
+            with pytest.raises(SchemaError, match=r"nothing was changed.*User.email has no constant default"):
                 cluster.peer("a", KeyValue(), types=[new]).start()
         peer, kv = cluster.start(KeyValue, "a", types=[new], wait=False)
         for use in (partial(peer.apply, kv.put, "bob", 1), kv.keys):
@@ -261,43 +266,21 @@ def test_code_that_cannot_read_the_data_does_not_start(tmp_path: Path, ids: str)
         wait_for(lambda: cluster.raft("a").error, "the peer to stop")
         _, kv = cluster.start(KeyValue, "a", types=[old])
         assert kv.items() == {"ada": old("Ada")}
-        with pytest.raises(SchemaError, match="User has no field email"):
+        with pytest.raises(SchemaError, match=r"User\.email has no constant default"):
             cluster.observer(KeyValue(), types=[new])
 
 
-def test_documented_migration_serves_every_read(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    page = (Path(__file__).parents[3] / "docs/deploys.md").read_text(encoding="utf-8")
-    _, old, new = modules = [types.ModuleType(f"version{number}") for number in range(3)]
-    for module, source in zip(modules, re.findall(r"```python\n(.*?)\noffice = ", page, re.DOTALL), strict=True):
-        monkeypatch.setitem(sys.modules, module.__name__, module)
-        exec(source, vars(module))
-    peer, office = cluster.start(old.BoxOffice)
-    peer.apply(office.sell, "A2", "Bob")
-    for count in (1, 2, 3):
-        cluster.start(new.BoxOffice, "abc"[count - 1])
-        for peer_id in "abc"[:count]:
-            assert (cluster.objects[peer_id].owner_of("A2"), cluster.objects[peer_id].cents()) == ("Bob", 1200)
-    wait_for(lambda: cluster.objects["a"].version == 2, "the upgrade")
-    assert (cluster.objects["a"].owner_of("A2"), cluster.objects["a"].cents()) == ("Bob", 1200)
-
-
-@pytest.mark.parametrize(
-    ("name", "cls", "orphan"),
-    [("Counter", RenamedAttribute, "attribute Counter.total"), ("Other", Old, "object Counter")],
-)
-def test_rename_is_reported_at_startup(
-    single: Cluster, caplog: pytest.LogCaptureFixture, name: str, cls: type[Replicated], orphan: str
-) -> None:
+def test_removal_is_reported_at_startup(single: Cluster, caplog: pytest.LogCaptureFixture) -> None:
     deploy(single, Old)
     single.client().options(object="Counter").apply(Old.add)
     assert "lacks stored data" not in caplog.text
-    single.start(lambda: {name: cls()})
-    assert f"a: this code lacks stored data: {orphan}. The data is kept" in caplog.text
+    deploy(single, Replicated)
+    assert "a: this code lacks stored data: attribute Counter.total. The data is kept" in caplog.text
     deploy(single, Old)
     assert single.objects["a"]["Counter"].total == 1
 
 
-@pytest.mark.parametrize("magic", [b"\xc1\x01", b"\xc1\x02"])
+@pytest.mark.parametrize("magic", [b"\xc1\x01", b"\xc1\x04"])
 def test_data_of_earlier_builds_is_refused_and_untouched(single: Cluster, magic: bytes) -> None:
     directory = single.directory / "a"
     peers = (PeerAddress("a", single.urls["a"]),)

@@ -21,7 +21,6 @@ READS: list[Callable[[Shop], object]] = [
     lambda shop: "pen" in shop.items,
     lambda shop: shop.settings.get("key"),
     lambda shop: shop.get_total(),
-    lambda shop: shop.version,
     lambda shop: shop.revision,
     vars,
 ]

@@ -151,15 +151,16 @@ def test_type_parameter_registers_the_payload(single: Cluster) -> None:
 
 
 @pytest.mark.parametrize("outdated", ["worker", "leader"])
-def test_undecodable_payload_fails_only_its_job(single: Cluster, outdated: str) -> None:
+def test_undecodable_job_is_set_aside_without_an_attempt(single: Cluster, outdated: str) -> None:
     peer, jobs = single.start(JobQueue[Email | Report])
     for payload in (Report(1), Email("ada")):
         peer.apply(jobs.put, payload, attempts=1)
     if outdated == "leader":
         single.start(JobQueue[Email])
     assert drain(JobQueue[Email], single.client()) == [(Email("ada"), 1)]
-    _, jobs = single.start(JobQueue[Email | Report])
-    assert [(job.payload, "DecodeError" in job.error) for job in jobs.dead_letters()] == [(Report(1), True)]
+    assert single.raft("a").status().result()["objects"]["tables"]["JobQueue._undecodable"]["items"] == 1
+    peer, jobs = single.start(JobQueue[Email | Report])
+    assert drain(jobs, peer) == [(Report(1), 1)]
 
 
 def test_payload_can_exceed_half_of_a_transaction() -> None:

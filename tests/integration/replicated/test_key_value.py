@@ -158,7 +158,7 @@ def test_watches_any_table(single: Cluster) -> None:
     peer.apply(shop.settings.put, "color", "blue")
     assert take(peer.watch(shop.items, start="b", timeout=WAIT_TIMEOUT_S), 1) == [("b", Item("b"))]
     assert take(client.watch(Shop, "items", prefix="c", timeout=WAIT_TIMEOUT_S), 1) == [("c", Item("c"))]
-    for watch in (shop.settings.watch(peer), KeyValue.watch(client.options(object="Shop.settings"))):
+    for watch in (shop.settings.watch(peer), KeyValue.watch(client.nested(Shop, "settings"))):
         assert take(watch, 1) == [("color", "blue")]
     with pytest.raises(TimeoutError, match=r"no change of Shop\.items has arrived within 0\.05 s"):
         next(peer.watch(shop.items, stop="a", timeout=0.05))

@@ -9,7 +9,7 @@ from datetime import datetime, timedelta
 import pytest
 
 from support.command import WAIT_TIMEOUT_S
-from zmqraft import Queue, Replicated, command, query
+from zmqraft import Queue, Replicated, SchemaError, command, query, timer_arguments
 from zmqraft.errors import CommandError
 from zmqraft.replicated import KeyValue, Table
 from zmqraft.testing import AsyncMemoryPeer, MemoryPeer
@@ -51,6 +51,7 @@ class NewOffice(Office):
 
     def upgrade(self, old_version: int) -> None:
         self.revenue = 100 // self.revenue
+        timer_arguments(self.release)
 
 
 office = Office()
@@ -153,7 +154,7 @@ def test_deploy_upgrades_data_and_keeps_timers() -> None:
             assert (new.version, new.revenue, new.seats) == (2, 5, {"A1": "ada"})
             await peer.pass_time(300)
             assert not new.seats
-            with pytest.raises(TypeError, match="not one of the objects"):
+            with pytest.raises(SchemaError, match="the caller has version 1"):
                 await peer.apply(office.pay, "A1")
 
     asyncio.run(main())
@@ -168,9 +169,9 @@ def test_failed_deploy_keeps_old_code(peer: MemoryPeer) -> None:
 def test_deploy_reports_orphans_and_their_timers(peer: MemoryPeer) -> None:
     peer.apply(office.hold, "A1", "ada")
     with pytest.warns(UserWarning, match="object Office") as caught:
-        peer.deploy(NewOffice())
+        peer.deploy([])
     assert caught[0].filename == __file__
     with pytest.raises(CommandError, match="waits for code"):
         peer.pass_time(600)
-    peer.deploy([office, NewOffice()])
+    peer.deploy(office)
     assert not office.seats

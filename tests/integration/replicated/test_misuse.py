@@ -48,7 +48,7 @@ def takes_nothing() -> None: ...
         (lambda: command(staticmethod(waits)), "write @command directly above its `def`"),
         (lambda: type("Jobs", (Replicated,), {"queue": deque()}), "Jobs.queue is a class attribute, .* in __init__"),
         (lambda: type("Jobs", (Replicated,), {"count": cached_property(len)}), "change the state .*; use @property"),
-        (lambda: type("Jobs", (Replicated,), {"version": "2"}), "Jobs.version must be an integer, not '2'"),
+        (lambda: type("Jobs", (Replicated,), {"version": "2"}), "Jobs.version must be a positive integer, not '2'"),
     ],
 )
 def test_invalid_definition(create: Callable[[], object], message: str) -> None:

@@ -101,7 +101,8 @@ def test_client_follows_leader_and_keeps_idempotency(cluster: Cluster) -> None:
 
 def test_named_and_nested_objects(single: Cluster) -> None:
     peer, shops = single.start(lambda: {"today": Shop(), "ever": Shop()})
-    today, ever, settings = (single.client().options(object=name) for name in ("today", "ever", "ever.settings"))
+    today, ever = (single.client().options(object=name) for name in ("today", "ever"))
+    settings = ever.nested(Shop, "settings")
     today.apply(Shop.add, 2)
     assert (today.query(Shop.get_total), ever.query(Shop.get_total)) == (2, 0)
     peer.apply(shops["ever"].settings.put, "color", "red")
@@ -123,7 +124,7 @@ def test_large_values(cluster: Cluster) -> None:
         peer.apply(shop.settings.put, "huge", bytes(9_000_000))
     cluster.observer(observed := Shop())
     assert shop.settings.items() == observed.settings.items() == values
-    assert cluster.client().options(object="Shop.settings").query(KeyValue.items) == values
+    assert cluster.client().nested(Shop, "settings").query(KeyValue.items) == values
 
 
 def test_calls_wait_for_quorum(cluster: Cluster) -> None:
@@ -509,7 +510,7 @@ def test_drop(cluster: Cluster) -> None:
     peer.drop("KeyValue")
     with pytest.raises(CommandError, match="there is no stored object 'KeyValue'"):
         peer.drop("KeyValue")
-    cluster.observer(observed := KeyValue())
+    cluster.observer([Shop(), observed := KeyValue()])
     assert len(observed) == 0
 
 

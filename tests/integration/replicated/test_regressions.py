@@ -33,6 +33,7 @@ from zmqraft import (
     KeyValue,
     Replicated,
     RequestError,
+    SchemaError,
     command,
 )
 from zmqraft.cli.keys import create_key
@@ -199,7 +200,7 @@ def test_old_client_fails_all_replicas(cluster: Cluster) -> None:
 
     with (
         Client(cluster.urls, types=[old_item], **cluster.options()) as client,
-        pytest.raises(DecodeError, match="name"),
+        pytest.raises(SchemaError, match=r"Item\.name"),
     ):
         client.options(object="Shop").apply(OldShop.put, old_item(1))
     for total, (peer, shop) in enumerate(map(cluster.__getitem__, "abc"), 1):

@@ -31,7 +31,7 @@ from zmqraft.replicated.hosting import catalog_of
 from zmqraft.replicated.node import compatibility
 from zmqraft.replicated.node.inline import InlineLeader
 from zmqraft.replicated.node.invoker import Series
-from zmqraft.replicated.node.messages import decode_result
+from zmqraft.replicated.node.messages import POSTPONED, decode_result
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.view import QueryView, View
 
@@ -58,7 +58,7 @@ IMPORTS = """import attrs, copy, enum
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 from pydantic import BaseModel, Field
-from zmqraft.replicated import Queue, Replicated, Table, command, query, unknown_fields
+from zmqraft.replicated import Queue, Replicated, Table, command, query, timer_arguments, unknown_fields
 """
 APP = """class App(Replicated):
     version = {version}
@@ -67,7 +67,10 @@ APP = """class App(Replicated):
     def at(self, index): return list(self.items)[index] if hasattr(self.items, "keys") else index
     def upgrade(self, old_version):
         for key in map(self.at, range(len(self.items))):
-            self.items[key] = assign(self.items[key], "in place", holder=unknown_fields(self.items[key])["owner"])
+            self.items[key] = self.convert(self.items[key])
+        for arguments in timer_arguments(self.insert):
+            arguments["item"] = self.convert(arguments["item"])
+    def convert(self, item): return assign(item, "in place", holder=unknown_fields(item)["owner"])
     @command
     def insert(self, item, tags=None{parameters}):
         if hasattr(self.items, "keys"): self.items[max(self.items, default=0) + 1] = item
@@ -149,7 +152,7 @@ class Spec:
         match random.choice([*["add"] * 4, *["default"] * 3, "remove", "order", "kind", "member", "other", "rename"]):
             case "default" if editable:
                 fields[editable[-1]] = self.default(random)
-            # An upgrade retires the fields that it lacks, which would rule out a rollback within its version.
+            # An upgrade forgets the fields that it lacks, so the model would have to tell them from later ones.
             case "remove" if editable and self.version == 1:
                 del fields[random.choice(editable)]
             case "order":
@@ -307,10 +310,12 @@ class Cluster:
 
     def call(self, code: Code, method: str, key: str | None, arguments: dict[str, Any]) -> Any:
         definition, name, services = code.catalog.definitions["App"], f"App.{method}", self.leader.services
-        callee = Callee.of(name, vars(code.names["App"])[method], definition.codec, definition.versions)
+        callee = Callee(name, vars(code.names["App"])[method], definition.codec, definition.code)
         invocation = callee.invocation((), arguments, None if key is None else hash_key(key), 2**20)
         if (target := services.catalog.queries.get(name)) is None:
-            return decode_result(callee.codec, self.leader.call(invocation))
+            if (result := self.leader.call(invocation)).startswith(POSTPONED):
+                raise CommandError(result[1:].decode())
+            return decode_result(callee.codec, result)
         view = QueryView(services.catalog, self.leader.store, self.leader.wall_seconds, invocation[3])
         job: Any = next(services.invoker.query_series(Series(name, target, [invocation[2]]), view, 0, 0))
         return decode_result(callee.codec, job.function().result)
@@ -328,11 +333,12 @@ class Cluster:
 
 #: The results of a call that has changed nothing, and of one that has succeeded with a result that cannot be decoded.
 FAILED, UNREADABLE = "<failed>", "<unreadable>"
-OUTDATED = {"upgraded to version 2", "older than the data"}
+#: The causes for which an access must fail.
+OLDER, NEWER, INCOMPATIBLE = GATE = ("upgraded to version 2", "until the upgrade has committed", "incompatible")
 
 
 class Generated:
-    """What a leader has stored for a volatile default. It equals the first such value that is read, and no other."""
+    """What an upgrade has stored for a volatile default. It equals the first such value that is read, and no other."""
 
     value: object = None
     __hash__ = None  # type: ignore[assignment]
@@ -356,14 +362,17 @@ class Case:
 
     def __init__(self, seed: int) -> None:
         self.random, self.codes = Random(f"case {seed}"), history(seed // CASES_PER_HISTORY)
-        self.leader, self.led = self.codes[0], [self.codes[0]]
+        #: The last leader, and the last one that had the version of the data.
+        self.leader = self.deployed = self.codes[0]
         self.cluster = Cluster(self.leader)
         self.items: list[dict[str, Any]] = []
         self.version, self.recorded = 1, dict(self.leader.defaults)
         self.is_one_record = self.leader.spec.container in ("dict", "list")
-        self.removed: set[tuple[str, str]] = set()
-        #: The version of the data at the first call with each idempotency key.
+        #: The item of the pending timer, if any.
+        self.postponed: list[dict[str, Any]] = []
+        #: The version of the data and the fields of the leader at the first call with each idempotency key.
         self.first_versions: dict[str | None, int] = {}
+        self.first_fields: dict[str | None, set[tuple[str, str]]] = {}
         self.log: list[str] = []
 
     def run(self) -> None:
@@ -387,9 +396,7 @@ class Case:
         cls = value["class"]
         result = {name: each for name, each in value.items() if code.has(cls, name)}
         for name, source in code.spec.fields[cls].items():
-            if name not in result and (cls, name) in self.removed:
-                causes.add(name)
-            elif name not in result and (cls, name) in (defaults := code.defaults | self.recorded):
+            if name not in result and (cls, name) in (defaults := code.defaults | self.recorded):
                 result[name] = defaults[cls, name]
             elif name not in result and source == "fresh" and may_generate:
                 result[name] = Generated()
@@ -400,19 +407,27 @@ class Case:
             result["part"] = self.seen(code, value["part"], causes, may_generate=may_generate)
         return result
 
+    def gate(self, code: Code) -> set[str]:
+        """Return why some code must not access the data at all."""
+        if code.spec.version != self.version:
+            return {OLDER if code.spec.version < self.version else NEWER}
+        for cls in ("Item", "Part"):
+            fewer, more = sorted((code, self.deployed), key=lambda each: len(each.spec.fields[cls]))
+            difference = fewer.spec.fields[cls].keys() ^ more.spec.fields[cls].keys()
+            if any((cls, name) not in more.defaults for name in difference):
+                return {INCOMPATIBLE}
+        return set()
+
     def unreadable(self, code: Code, items: list[dict[str, Any]], *, may_generate: bool = False) -> set[str]:
         """Return the causes for which some code cannot read some items, and the record that contains them."""
-        causes = set(OUTDATED) if code.spec.version < self.version else set()
+        causes: set[str] = set()
         for item in items + (self.items if self.is_one_record else []):
             self.seen(code, item, causes, may_generate=may_generate)
         return causes
 
-    def rejections(self, caller: Code, *items: dict[str, Any], arguments: bool = False) -> set[str]:
-        """Return the causes for which the leader cannot run a command that touches some items."""
-        causes = self.unreadable(self.leader, [*items], may_generate=True)
-        if caller.spec.version > self.version and arguments:
-            causes.add("needs the upgraded data")
-        return causes | (OUTDATED if caller.spec.version < self.version else set())
+    def rejections(self, caller: Code, *items: dict[str, Any]) -> set[str]:
+        """Return the causes for which the leader cannot run a call that touches some items."""
+        return self.gate(caller) or self.gate(self.leader) or self.unreadable(self.leader, [*items])
 
     def moved(self, index: int) -> list[dict[str, Any]]:
         """Return the other items that the removal of one may touch. A queue closes a gap by moving them."""
@@ -424,10 +439,6 @@ class Case:
         unknown = {key: each for key, each in fields_of(item).items() if key[0] in classes and not code.has(*key)}
         return {key[1] for key, each in unknown.items() if each != self.recorded.get(key, FAILED)}
 
-    def retired(self, item: dict[str, Any]) -> set[str]:
-        """Return the fields that the upgrade has removed from the code. No argument may have them."""
-        return {name for cls, name in fields_of(item).keys() & self.removed}
-
     def rebuilt(self, code: Code, how: str, target: str = "") -> set[str]:
         """Return the classes whose unknown fields may not survive `modify`."""
         return {
@@ -437,9 +448,9 @@ class Case:
             or (target in (cls, "Part") and kind not in MODELS and (how == "replace" or kind in IMMUTABLE))
         }
 
-    def stored(self, item: dict[str, Any]) -> dict[str, Any]:
+    def stored(self, item: dict[str, Any], *, may_generate: bool = False) -> dict[str, Any]:
         """Return an item as the leader stores it."""
-        return merged(item, self.seen(self.leader, item, set(), may_generate=True))
+        return merged(item, self.seen(self.leader, item, set(), may_generate=may_generate))
 
     # --- checks
 
@@ -459,8 +470,9 @@ class Case:
     def call(self, caller: Code, method: str, causes: set[str], key: str | None = None, **arguments: Any) -> Any:
         self.log.append(f"  {caller}: {method} {arguments}")
         self.first_versions.setdefault(key, self.version)
+        self.first_fields.setdefault(key, self.leader.fields)
         result = self.attempt(lambda: self.cluster.call(caller, method, key, arguments), causes)
-        assert result is FAILED or not causes & OUTDATED, "outdated code has used upgraded data"
+        assert result is FAILED or causes.isdisjoint(GATE), f"{caller} has passed the gate"
         return result
 
     def check(self, code: Code, result: Any, item: dict[str, Any]) -> None:
@@ -478,13 +490,16 @@ class Case:
     def read(self, reader: Code, index: int, *, is_remote: bool) -> Any:
         item = self.items[index]
         if is_remote:
-            causes = self.rejections(reader) | self.unreadable(self.leader, [item])
+            causes = self.rejections(reader, item)
             return self.call_for(item, reader, "get", causes, index=index)
-        app, causes = self.cluster.view(reader.catalog).instance("App"), self.unreadable(reader, [item])
+        app, causes = (
+            self.cluster.view(reader.catalog).instance("App"),
+            self.gate(reader) or self.unreadable(reader, [item]),
+        )
         result = self.attempt(lambda: (len(app.items), app.items[app.at(index)]), causes)
         if result is FAILED:
             return FAILED
-        assert not causes & OUTDATED, "outdated code has read upgraded data"
+        assert causes.isdisjoint(GATE), f"{reader} has passed the gate"
         assert result[0] == len(self.items), f"there are {result[0]} items instead of {len(self.items)}"
         self.check(reader, result[1], item)
         return result[1]
@@ -494,32 +509,28 @@ class Case:
     def change_leader(self) -> None:
         code = self.random.choice(self.codes)
         self.log.append(f"{code} leads")
-        # A rollback must start.
-        causes = set() if code in self.led else self.unreadable(code, self.items, may_generate=True) - {"holder"}
+        causes, is_upgrade = self.gate(code) & {INCOMPATIBLE}, code.spec.version > self.version
+        if is_upgrade:
+            causes = self.unreadable(code, self.items + self.postponed, may_generate=True) - {"holder"}
+            old, new = (each.spec.fields["Part"].keys() for each in (self.deployed, code))
+            causes |= {"renamed"} if old - new and new - old else set()
         if self.attempt(lambda: self.cluster.lead(code), causes) is FAILED:
             return
-        known = {key for old in self.led for key in old.fields}
-        if code.spec.version == self.version:
-            missing = causes & {name for _, name in code.fields - known}
-            assert not missing, f"{code} has started, although stored items lack its new required {missing}"
+        assert INCOMPATIBLE not in causes, f"{code} has started, although it is incompatible with {self.deployed}"
         self.leader = code
-        self.led.append(code)
         if code.spec.version < self.version:
             return
-        self.recorded = code.defaults | self.recorded
-        if code.spec.version > self.version:
-            self.removed = known - code.fields
-            self.version, self.items = 2, [self.upgraded(item) for item in self.items]
-        for index, item in enumerate(self.items):
-            if not self.unreadable(code, [item], may_generate=True):
-                self.items[index] = self.stored(item)
+        self.deployed, self.recorded = code, code.defaults | self.recorded
+        if is_upgrade:
+            self.version = 2
+            for items in (self.items, self.postponed):
+                items[:] = [self.stored(self.upgraded(item), may_generate=True) for item in items]
+            self.recorded = {key: each for key, each in self.recorded.items() if not code.has(*key)} | code.defaults
+        self.items = [item if self.unreadable(code, [item]) else self.stored(item) for item in self.items]
 
-    def after_deploy(self, item: dict[str, Any], probability: float) -> dict[str, Any]:
-        """Maybe change the leader, and return what an item outside of the state stands for afterward."""
-        version = self.version
+    def maybe_deploy(self, probability: float) -> None:
         if self.random.random() < probability:
             self.change_leader()
-        return item | {"holder": self.upgraded(item)["holder"]} if self.version > version else item
 
     def upgraded(self, item: dict[str, Any]) -> dict[str, Any]:
         kept = {name: each for name, each in item.items() if self.leader.has("Item", name)}
@@ -529,7 +540,7 @@ class Case:
         value = eval(source := caller.arguments(self.random), caller.names)
         item, key = self.stored(written := caller.plain(value)), f"key {len(self.log)}"
         options = {name: 0 for name in caller.spec.parameters if self.random.random() < 0.2}
-        causes = self.rejections(caller, written, arguments=True) | {*options}.difference(self.leader.spec.parameters)
+        causes = self.rejections(caller, written) | {*options}.difference(self.leader.spec.parameters)
         if self.call_for(item, caller, "insert", causes, key=key, item=value, tags={1: 1, 2: 2}, **options) is FAILED:
             return
         self.items.append(item)
@@ -553,12 +564,15 @@ class Case:
 
     def retry(self, first: dict[str, Any], caller: Code, method: str, causes: set[str], key: str, **args: Any) -> None:
         self.change_leader()
-        if caller.spec.version < self.first_versions[key]:
-            causes.add("the caller has version 1")
-        if self.retired(first):
-            # No upgrade converts a stored result, so any field that it lacks may be a renamed one.
+        if caller.spec.version != self.first_versions[key]:
+            self.log.append(f"  {caller}: retry of {method}")
+            retry = functools.partial(self.cluster.call, caller, method, key, args)
+            assert self.attempt(retry, {"the caller has version"}) is UNREADABLE
+            return
+        # The defaults of its version may be gone, and its code may be incompatible with the caller's.
+        if caller.spec.version < self.version:
             causes |= {name for _, name in caller.fields - fields_of(first).keys()}
-            first = {"holder": first.get("owner")} | first
+        causes |= {"looks like a rename", "no constant default"} if caller.fields - self.first_fields[key] else set()
         self.call_for(first, caller, method, causes, key=key, **args)
 
     def edit(self, caller: Code, index: int) -> None:
@@ -573,15 +587,9 @@ class Case:
             return
         how, target = self.random.choice(["deepcopy", "replace"]), self.random.choice(["Item", "Part"])
         value, old = modify(value, how, target, self.random.randrange(100)), self.items[index]
-        sent = merged(old, caller.plain(value))
-        item = self.after_deploy(sent, 0.3)
-        causes = self.rejections(caller, sent, arguments=True) | self.retired(sent)
-        causes |= self.at_risk(caller, old, rebuilt := self.rebuilt(caller, how, target))
-        if "Item" in rebuilt and item is not sent and "holder" in sent:
-            # Nothing tells it from a new instance, so it overwrites the upgrade like any other write since the read.
-            item = caller.plain(value) | {"part": item["part"]}
-        # A backfill may have happened since the read.
-        causes |= {name for _, name in fields_of(self.items[index]).keys() - fields_of(old).keys()}
+        item = merged(old, caller.plain(value))
+        self.maybe_deploy(0.3)
+        causes = self.rejections(caller, item) | self.at_risk(caller, old, self.rebuilt(caller, how, target))
         if self.call(caller, "put", causes, index=index, item=value) is not FAILED:
             self.items[index] = self.stored(merged(self.items[index], item))
 
@@ -594,8 +602,8 @@ class Case:
             return
         del self.items[index]
         if value is not UNREADABLE:
-            item = self.after_deploy(sent := merged(old, caller.plain(value)), 0.2)
-            causes = self.rejections(caller, sent, arguments=True) | self.retired(sent)
+            self.maybe_deploy(0.2)
+            causes = self.rejections(caller, item := merged(old, caller.plain(value)))
             if self.call(caller, "put_back", causes, item=copy.deepcopy(value)) is not FAILED:
                 self.items.append(self.stored(item))
         if self.random.random() < 0.3:
@@ -609,7 +617,7 @@ class Case:
             return
         item = caller.plain(value := eval(caller.arguments(self.random), caller.names))
         lost = self.at_risk(caller, old := self.items[index], {"Item", "Part"})
-        causes = self.rejections(caller, item, arguments=True) | lost
+        causes = self.rejections(caller, item) | lost
         causes |= self.at_risk(self.leader, old, {"Item", "Part"}) & {"extra"}
         if self.call(caller, "put", causes, index=index, item=value) is not FAILED:
             if self.rejections(caller, old):  # The leader's own code must be able to repair it.
@@ -621,14 +629,16 @@ class Case:
         """Let a timer insert a new item, or one that the command has removed."""
         value = eval(caller.arguments(self.random), caller.names) if self.random.random() < 0.5 else None
         item = self.items[index] if value is None else caller.plain(value)
-        causes = self.rejections(caller, item, *self.moved(index) if value is None else (), arguments=value is not None)
+        causes = self.rejections(caller, item, *self.moved(index) if value is None else ())
         if (timer := self.call(caller, "postpone", causes, index=index, item=value)) is FAILED:
             return
-        item = self.after_deploy(sent := self.stored(self.items.pop(index) if value is None else item), 0.8)
+        self.postponed = [self.stored(self.items.pop(index) if value is None else item)]
+        self.maybe_deploy(0.8)
         while self.leader.spec.version < self.version:
             assert self.attempt(self.cluster.fire_timer, {"paused"}) is FAILED, "outdated code has used upgraded data"
             self.change_leader()
-        if self.attempt(self.cluster.fire_timer, self.rejections(self.leader, sent) | self.retired(sent)) is FAILED:
+        item = self.postponed.pop()
+        if self.attempt(self.cluster.fire_timer, self.rejections(self.leader, item)) is FAILED:
             self.call(self.leader, "cancel_timer", set(), timer=timer)
         else:
             self.items.append(self.stored(item))

@@ -118,7 +118,7 @@ SCALARS = st.one_of(
     *(DECIMALS, st.dates(), st.timedeltas(), st.times()),
     st.datetimes(timezones=st.none() | st.sampled_from(["UTC", "Europe/Paris", "Asia/Kathmandu"]).map(ZoneInfo)),
     st.integers(0, 7).map(values.Access),
-    st.integers(-2, 2**40).map(values.Bits),
+    st.integers(0, 1).map(values.Bits),
 )
 KEYS = st.recursive(
     SCALARS, lambda keys: st.tuples(keys, keys) | st.frozensets(keys, max_size=3) | keys.map(Point), max_leaves=4
@@ -502,20 +502,23 @@ def test_may_delete_instance_with_unknown_fields(module: Any) -> None:
 
 
 @pytest.mark.parametrize("kind", MUTABLE_KINDS)
-def test_volatile_default_is_fixed_by_the_first_command(module: Any, kind: str) -> None:
+def test_volatile_default_is_generated_only_by_an_upgrade(module: Any, kind: str) -> None:
     inner = make_dataclass("Inner", [("id", UUID, field(default_factory=uuid4))])
     old = make_class(kind)
     new = make_class(kind, id=uuid4, day=lambda: date.today(), inner=inner, tags=set, fixed=lambda: [1], model=Model)
     codec, record = module.Codec([], [new, inner, Model]), Codec([], [old]).encode(old())
     assert codec.shapes["Hold"].volatile_names == {"id", "day", "inner"}
-    with pytest.raises(DecodeError, match="no value for its new field id until a leader"):
-        codec.decode(record)
-    scope = codec.scope()
+    for decode in (codec.decode, codec.scope().decode):
+        with pytest.raises(DecodeError, match="has no field id; give it a constant default"):
+            decode(record)
+    scope = codec.scope(Versioning(is_upgrade=True))
     hold = scope.decode(record)
     assert codec.decode(scope.encode(hold, record)) == hold
-    # Two calls of a coarse clock may return the same value.
-    coarse = module.Codec([], [make_class(kind, day=lambda: date.today())]).scope()
-    assert coarse.encode(coarse.decode(record), record) != record
+
+
+def test_flag_with_unnamed_bits_is_refused(module: Any) -> None:
+    with pytest.raises(ValueError, match="bits that no member of Bits names"):
+        module.Codec([], [values.Bits]).encode(values.Bits(9))
 
 
 def test_defaults_may_depend_on_other_fields(module: Any) -> None:
@@ -526,14 +529,14 @@ def test_defaults_may_depend_on_other_fields(module: Any) -> None:
         attrs.make_class("Hold", {"user": attrs.field(), "loud": attrs.field(default=factory)}),
         make_class("model", "user", loud=lambda fields: fields["user"].upper()),
     ):
-        assert module.Codec([], [cls]).scope().decode(record).loud == "ADA"
+        assert module.Codec([], [cls]).scope(Versioning(is_upgrade=True)).decode(record).loud == "ADA"
 
 
 @pytest.mark.parametrize("kind", MUTABLE_KINDS)
 def test_upgrade_renames_a_field(module: Any, kind: str) -> None:
     versions, renamed = Versions(module, kind), make_class(kind, "owner", paid=False)
     codec = module.Codec([], [renamed])
-    with pytest.raises(DecodeError, match="has no field owner; give it a default, or set it in upgrade"):
+    with pytest.raises(DecodeError, match="has no field owner; give it a constant default, or set it in upgrade"):
         codec.scope().decode(versions.record)
     scope = codec.scope(Versioning(is_upgrade=True))
     with pytest.raises(ValueError, match=r"\[0\]: Hold.owner is not set"):
@@ -878,7 +881,7 @@ def test_encoding_a_broken_exception_never_raises(codec: Codec) -> None:
 def test_new_field_over_a_limit_is_no_modification() -> None:
     old, new = (make_dataclass("Row", [(name, int, 0) for name in names]) for names in ("a", "ab"))
     record = Codec([], [old]).encode([old(), *[0] * (ITEMS_MAX - 3)])
-    scope = Codec([], [new]).scope(Versioning(is_query=True))
+    scope = Codec([], [new]).scope()
     value = scope.decode(record)
     assert not scope.is_modified(value, record)
     value[0].b = 1

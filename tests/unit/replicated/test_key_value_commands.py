@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from support.executors import Leader
-from zmqraft import DecodeError, KeyValue, LeaseLostError
+from zmqraft import DecodeError, KeyValue, LeaseLostError, Replicated, command
 from zmqraft.replicated.recipes import key_value
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.locks import LOCKS
@@ -143,3 +143,44 @@ def test_undecodable_value_can_be_replaced_deleted_and_expired() -> None:
 @pytest.mark.parametrize("subject", [KeyValue, KeyValue.put, KeyValue().put])
 def test_help_shows_docstring_of_command(subject: object) -> None:
     assert "Set the value of a key." in pydoc.render_doc(subject)
+
+
+class Carts(Replicated):
+    def __init__(self) -> None:
+        self.carts = KeyValue()
+        self.carts.put("ada", ["tea"])
+
+    @command
+    def run(self, edit: str) -> None:
+        eval(edit, {"carts": self.carts})
+
+
+@pytest.mark.parametrize(
+    "value", ["carts['ada']", "carts.get('ada')", "carts.items()['ada']", "carts.scan().items[0].value"]
+)
+@pytest.mark.parametrize("ttl", [None, 60])
+def test_edit_in_place_changes_the_revision(value: str, ttl: float | None) -> None:
+    leader = Leader(shop := Carts())
+    revision = leader.apply(shop.carts.put, "ada", ["tea"], ttl=ttl)
+    leader.apply(shop.run, value)
+    assert shop.carts.get_with_revision("ada") == (["tea"], revision)
+    leader.apply(shop.run, f"{value}.append('jam')")
+    assert not leader.apply(shop.carts.put, "ada", ["tea", "egg"], revision=revision)
+    assert (shop.carts.get_with_revision("ada"), shop.carts.ttl("ada")) == ((["tea", "jam"], shop.revision - 1), ttl)
+
+
+def test_edit_in_upgrade_changes_the_revision() -> None:
+    leader = Leader(shop := Carts())
+    revision = leader.apply(shop.carts.put, "ada", ["tea"])
+    new = type("Carts", (Carts,), {"version": 2, "upgrade": lambda self, _: self.carts["ada"].clear()})()
+    assert not Leader(new, leader.store).apply(new.carts.put, "ada", ["tea", "egg"], revision=revision)
+
+
+def test_initial_value_has_a_revision() -> None:
+    leader = Leader(shop := Carts())
+    _, revision = shop.carts.get_with_revision("ada")
+    assert [bool(leader.apply(shop.carts.put, "ada", [], revision=each)) for each in (0, revision, revision)] == [
+        False,
+        True,
+        False,
+    ]

@@ -8,7 +8,6 @@ from decimal import Decimal
 from enum import Enum, IntEnum, IntFlag, StrEnum
 from fractions import Fraction
 from itertools import permutations
-from random import Random
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -47,7 +46,7 @@ class Level(IntEnum):
 
 
 class Seat(NamedTuple):
-    color: Color
+    color: str
     number: float
 
 
@@ -97,7 +96,7 @@ def test_prefix_range_holds_exactly_the_matching_keys(strategy: st.SearchStrateg
 
 
 def test_prefix_matches_equal_values() -> None:
-    assert prefix_range(Seat(Color.RED, 2.0)) == prefix_range(("red", 2))
+    assert prefix_range(Seat("red", 2.0)) == prefix_range(("red", 2))
 
 
 @pytest.mark.parametrize("prefix", [1, None, (1.5,)])
@@ -181,7 +180,7 @@ def test_storage_format_is_stable() -> None:
         ((1.5, "id"), TypeError, "scale it to an int"),
         (IntFlag("Bits", "A")(1), TypeError, r"\.value"),
         (Enum("Ratio", {"ONE": 1.0}, type=float)(1.0), TypeError, r"\.value"),
-        (Seat(Color.RED, 1), TypeError, r"tuple\(x\)"),
+        (Seat("red", 1), TypeError, r"tuple\(x\)"),
         (subclass(str)(), TypeError, "base class"),
         ([1], TypeError, "list.*Supported types are str, bytes, int"),
         (NOON.astimezone(EAST), ValueError, "astimezone"),
@@ -199,11 +198,10 @@ def test_rejects_key_with_remedy(key: Any, error: type[Exception], remedy: str) 
 @pytest.mark.parametrize(
     ("key", "stored"),
     [
-        *((number, 2) for number in (2.0, Level.HIGH, Decimal(2), Fraction(2), 2 + 0j)),
+        *((number, 2) for number in (2.0, Decimal(2), Fraction(2), 2 + 0j)),
         (True, 1),
         (-0.0, 0),
-        (Color.RED, "red"),
-        ((Seat(Color.RED, 2.0), None), (("red", 2), None)),
+        ((Seat("red", 2.0), None), (("red", 2), None)),
         (memoryview(b"a"), b"a"),
         (NOON.astimezone(EAST), NOON),
         (datetime(2026, 1, 1, fold=1), datetime(2026, 1, 1)),
@@ -245,30 +243,12 @@ def test_rejects_malformed_data(data: bytes) -> None:
         decode_key(data)
 
 
-@pytest.mark.parametrize("wrap", [lambda key: key, lambda key: (key, "a\0"), lambda key: (11, (key,))])
-@pytest.mark.parametrize(
-    "pool",
-    [
-        [Color.RED, *StrEnum("Word", {"A": "reds", "B": "", "C": "re"}), "red", "", "reds"],
-        [Level.HIGH, *IntEnum("Number", {"A": 255, "B": 0, "C": -1}), 2, 0, 11, 255],
-    ],
-)
-def test_enum_keys_work_as_in_a_dict(pool: list[Any], wrap: Any) -> None:
-    random, table, model = Random(1), Table[Any, int](), dict[Any, int]()
-    for number in range(200):
-        key, other = map(wrap, random.choices(pool, k=2))
-        if random.random() < 0.6:
-            table[key] = model[key] = number
-        else:
-            assert table.pop(key, None) == model.pop(key, None)
-        assert (repr(table.copy()), table.get(other), other in table) == (repr(model), model.get(other), other in model)
-        assert repr([*table.range(key, other)]) == repr(
-            sorted(each for each in model.items() if key <= each[0] < other)
-        )
-        if not isinstance(key, int):
-            assert [*table.keys_with_prefix(key)] == sorted(each for each in model if each[: len(key)] == key)
-
-
-def test_rejects_bound_that_would_misplace_enum_member() -> None:
-    with pytest.raises(TypeError, match=r"with the key Color\.RED"):
-        Table({Color.RED: 1}).range("red\0")
+@pytest.mark.parametrize("member", [Color.RED, Level.HIGH, Enum("Plain", "A").A])  # type: ignore[attr-defined]
+@pytest.mark.parametrize("wrap", [lambda key: key, lambda key: (1.0, (key,))])
+def test_enum_member_is_never_a_key(member: Enum, wrap: Any) -> None:
+    table: Table[Any, int] = Table()
+    for use in (table.get, table.__contains__, table.__delitem__, table.range, lambda key: table.prefix((key,))):
+        with pytest.raises(TypeError, match=r"use member\.value"):
+            use(wrap(member))
+    with pytest.raises(TypeError, match=r"use member\.value"):
+        table[member] = 1

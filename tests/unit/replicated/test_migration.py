@@ -14,25 +14,28 @@ from uuid import uuid4
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from pydantic import create_model
+from pydantic import BaseModel, create_model
 
 from support.executors import NO_DATA, WRITER, Leader, view_of
 from zmqraft import Replicated, command
-from zmqraft.errors import CommandError, DecodeError, IdempotencyKeyError, SchemaError
-from zmqraft.replicated import Queue, Table, unknown_fields
+from zmqraft.errors import DecodeError, IdempotencyKeyError, SchemaError
+from zmqraft.replicated import JobQueue, KeyValue, Queue, Table, timer_arguments, unknown_fields
 from zmqraft.replicated.calls import Callee, hash_key
 from zmqraft.replicated.hosting import catalog_of
 from zmqraft.replicated.node import compatibility, manifests
 from zmqraft.replicated.node.executor import Proposal, Request
 from zmqraft.replicated.node.messages import POSTPONED, Commands, OpenSession, decode_result
 from zmqraft.replicated.store import schema, timers
-from zmqraft.replicated.store.keys import enum_values
 from zmqraft.replicated.store.records import Store, WriteSet
 
 
 def app(version: int = 1, upgrade: Any = None, run: Any = lambda self: None, **attributes: Any) -> Any:
     """Return an instance of a new class named ``App``, whose command is ``run``."""
-    namespace = {"version": version, "run": command(run), "upgrade": upgrade or Replicated.upgrade}
+    namespace = (
+        {"run": command(run)}
+        | ({"version": version} if version > 1 else {})
+        | ({"upgrade": upgrade} if upgrade else {})
+    )
     instance = type("App", (Replicated,), namespace)()
     vars(instance).update(attributes)
     return instance
@@ -47,6 +50,10 @@ def hold(*fields: Any) -> type:
     return make_dataclass("Hold", fields)
 
 
+def data_version(leader: Leader) -> int:
+    return leader.services.catalog.definitions["App"].data_version(leader.store.spaces)
+
+
 def orphans(objects: Any, store: Store, *types: type) -> list[str]:
     return compatibility.check(catalog_of(objects, types), store, expects_all_objects=True).orphans
 
@@ -58,7 +65,7 @@ def report(code: Any, store: Store, *types: type) -> compatibility.Report:
 def call(leader: Leader, code: Any, cls: type, *args: Any, key: str | None = None) -> Any:
     """Call ``App.run`` from a process that has another version of a value class."""
     definition = catalog_of(code, [cls]).definitions["App"]
-    callee = Callee.of("App.run", code.run.method, definition.codec, definition.versions)
+    callee = Callee("App.run", code.run.method, definition.codec, definition.code)
     return decode_result(definition.codec, leader.call(callee.invocation(args, {}, key and hash_key(key), 2**20)))
 
 
@@ -147,59 +154,26 @@ def test_failed_conversion_keeps_data(plain: Any, cls: type, message: str) -> No
     assert (new.data, new.data.__class__ is type(plain)) == (plain, True)
 
 
-def test_volatile_default_is_stored_once() -> None:
+def test_volatile_default_is_stored_by_an_upgrade() -> None:
     old, new = hold("user"), hold("user", ("code", Any, field(default_factory=uuid4)))
-    store = stored(old, seats=Table((key, old("ada")) for key in range(600)), inner=app(last=[old("bob")]))
-
-    def code() -> Any:
-        return app(seats=Table(), inner=app(last=[]))
-
-    for proposal in Leader(code(), store, types=[new]).proposals:
-        leader = Leader(one := code(), proposal.store, types=[new])
-        view_of(other := code(), leader.store, [new])
-        assert (one.seats, one.inner.last) == (other.seats, other.inner.last)
-    assert len({each.code for each in one.seats.values()}) == 600
+    store = stored(old, seats=Table({1: old("ada"), 2: old("bob")}))
+    assert "has no field code" in Leader(app(2, seats=Table()), store, types=[new]).executor.failures["App"]
+    Leader(code := app(2, lambda self, _: [*self.seats.values()], seats=Table()), store, types=[new])
+    assert code.seats[1].code == code.seats[1].code != code.seats[2].code
 
 
-def test_volatile_default_is_stored_again_after_old_code_has_led() -> None:
-    """In a rolling deploy or a rollback, old code creates instances without the field after the first backfill."""
-    old, new = hold("user"), hold("user", ("code", Any, field(default_factory=uuid4)))
+def test_volatile_attribute_is_unreadable_until_it_is_stored() -> None:
+    class App(Replicated):
+        def __init__(self) -> None:
+            self.secret, self.limit = uuid4(), 5
 
-    def run(self: Any) -> None:
-        self.seats[2] = old("bob")
-
-    store = Leader(first := app(seats=Table()), stored(old, seats=Table({1: old("ada")})), types=[new]).store
-    leader = Leader(code := app(run=run, seats=Table()), store, types=[old])
-    leader.apply(code.run)
-    assert orphans(app(seats=Table()), leader.store, old) == ["field Hold.code in App"]
-    leader = Leader(second := app(seats=Table()), leader.store, types=[new])
-    assert second.seats[2].code == second.seats[2].code
-    assert second.seats[1] == first.seats[1]
-
-
-@pytest.mark.parametrize("is_nested", [False, True])
-def test_default_that_becomes_volatile_is_stored(is_nested: bool) -> None:
-    def types(default: Any) -> list[type]:
-        if not is_nested:
-            return [hold("user", ("code", Any, default))]
-        inner = make_dataclass("Code", [("id", Any, default)])
-        return [hold("user", ("code", Any, field(default_factory=inner))), inner]
-
-    store = stored(old := hold("user"), seats=Table({1: old("ada")}))
-    store = Leader(app(seats=Table()), store, types=types(None)).store
-    Leader(code := app(seats=Table()), store, types=types(field(default_factory=uuid4)))
-    assert code.seats[1].code == code.seats[1].code
-
-
-def test_backfill_skips_unreadable_record_and_is_repeated() -> None:
-    small, large = enum.Enum("Size", "S"), enum.Enum("Size", "S L")  # type: ignore[misc]
-    old, new = hold("size"), hold("size", ("code", Any, field(default_factory=uuid4)))
-    store = stored(old, large, seats=Table({1: old(large.L), 2: old(large.S)}))
-    leader = Leader(code := app(seats=Table()), store, types=[new, small])
-    assert code.seats[2].code == code.seats[2].code
-    assert "cannot read App.seats" in leader.executor.failures["App"]
-    Leader(code := app(seats=Table()), leader.store, types=[new, large])
-    assert code.seats[1].code == code.seats[1].code
+    view_of(early := App(), store := stored())
+    assert early.limit == 5
+    with pytest.raises(SchemaError, match=r"App\.secret has another initial value in each process"):
+        _ = early.secret
+    store = Leader(first := App(), store).store
+    view_of(late := App(), store)
+    assert late.secret == first.secret
 
 
 def test_old_code_never_drops_new_field() -> None:
@@ -319,19 +293,9 @@ def test_recorded_default_is_checked_and_migrated_like_a_stored_value() -> None:
 
     store = stored(first := hold("user"), seats=Table({1: first("ada")}))
     store = Leader(app(seats=Table()), store, types=types()).store
-    with pytest.raises(SchemaError, match="Prefs has no field zone"):
-        report(app(seats=Table()), store, *types("zone")).verify()
     Leader(code := app(2, upgrade, seats=Table()), store, types=types("zone"))
     assert code.seats[1].prefs.zone == "UTC"
-    Leader(code := app(seats=Table()), store, types=types(("id", Any, field(default_factory=uuid4))))
-    assert code.seats[1].prefs.id == code.seats[1].prefs.id
-
-
-def test_unread_data_does_not_hide_unreadable_data() -> None:
-    old, box = hold("user"), make_dataclass("Box", ["gone"])
-    store = stored(old, box, a=old("ada"), b=box(old("bob")), seats=Table({1: old("eve")}))
-    with pytest.raises(SchemaError, match=r"App\.seats\[1\]"):
-        report(app(b=0, seats=Table()), store, hold("user", "email"), make_dataclass("Box", [])).verify()
+    assert "no field zone" in Leader(app(2, seats=Table()), store, types=types("zone")).executor.failures["App"]
 
 
 def test_new_caller_gets_no_default_for_field_that_old_leader_has_left_out() -> None:
@@ -367,36 +331,83 @@ def test_retry_matches_after_deploy() -> None:
                 call(each, app(run=after), new, *arguments, key="k")
 
 
+def private(name: str) -> type:
+    return type("Hold", (BaseModel,), {"__module__": __name__, name: 0})
+
+
+VOLATILE = ("code", Any, field(default_factory=uuid4))
+
+
 @pytest.mark.parametrize(
-    ("old", "value", "new", "cause"),
+    ("old", "new", "cause"),
     [
-        (hold("user"), lambda cls: cls("ada"), hold("user", "email"), "Hold has no field email"),
-        (hold("user"), lambda cls: cls("ada"), make_dataclass("Booking", ["user"]), "the class 'Hold' is unknown"),
-        (enum.Enum("Size", "S L"), lambda cls: cls.L, enum.Enum("Size", "S XL"), "Size has no member 'L'"),
+        (hold("user"), hold("user", "email"), "Hold.email has no constant default"),
+        (hold("user"), hold("user", VOLATILE), "Hold.code has no constant default"),
+        (hold("user", "email"), hold("user"), "Hold.email can only be removed after"),
+        (hold(("dollars", int, 0)), hold(("cents", int, 0)), "Hold gains cents and loses dollars"),
+        (private("_dollars"), private("_cents"), "Hold gains _cents and loses _dollars"),
+        (enum.Enum("Size", "S L"), enum.Enum("Size", "S XL"), "Size gains XL and loses L"),
     ],
-    ids=["required field", "renamed class", "renamed member"],
+    ids=["required", "volatile", "removed", "field", "private attribute", "member"],
 )
-def test_check_refuses_new_code_but_not_a_rollback(old: Any, value: Any, new: Any, cause: str) -> None:
-    before = stored(old, seats=Table({0: "Hold", 1: [value(old)]}))
-    with pytest.raises(SchemaError, match=rf"App\.seats\[1\].*{cause}"):
-        report(app(seats=Table()), before, new).verify()
-    # Nothing is certain to fail if no such value is stored or read, or if an upgrade is coming.
-    assert not report(app(seats=Table()), stored(old, seats=Table()), new).errors
-    assert not report(app(), before, new).errors
-    errors, (warning,), _ = report(app(2, seats=Table()), before, new)
-    assert (errors, cause in warning) == ([], True)
-    leader = Leader(
-        code := app(run=lambda self: self.seats.update({1: value(old)})), stored(new, seats=Table()), types=[old]
-    )
-    leader.apply(code.run)
-    (rollback := report(app(seats=Table()), leader.store, new)).verify()
-    assert cause in rollback.errors[0].text
+def test_incompatible_class_is_refused_at_startup_and_in_each_access(old: type, new: type, cause: str) -> None:
+    """No value is stored, because the old code could store one during the deploy."""
+    leader = Leader(app(price=1), types=[old])
+    view_of(reader := app(price=1), leader.store, [new])
+    for access in (
+        report(app(price=1), leader.store, new).verify,
+        lambda: reader.price,
+        lambda: call(leader, app(), new),
+    ):
+        with pytest.raises(SchemaError, match=f"incompatible.*{cause}"):
+            access()
+    report(app(2, price=1), leader.store, new).verify()
 
 
-def test_check_warns_about_volatile_default() -> None:
-    store = stored(old := hold("user"), seats=Table({1: old("ada")}))
-    errors, (warning,), _ = report(app(seats=Table()), store, hold("user", ("code", Any, field(default_factory=uuid4))))
-    assert (errors, "the new field code" in warning) == ([], True)
+@pytest.mark.parametrize(
+    ("code", "cause"),
+    [
+        (lambda: app(cents=0, inner=app(size=1)), "App gains cents and loses dollars"),
+        (lambda: app(dollars=0, inner=app(length=1)), "App.inner gains length and loses size"),
+        (lambda: {"Shop": app(dollars=0, inner=app(size=1))}, "adds the object Shop and lacks App"),
+    ],
+)
+def test_renamed_attribute_or_object_is_refused(code: Callable[[], Any], cause: str) -> None:
+    with pytest.raises(SchemaError, match=cause):
+        report(code(), stored(dollars=12, inner=app(size=1))).verify()
+
+
+def test_renamed_class_is_refused_if_it_is_stored() -> None:
+    old, new = hold(), make_dataclass("Booking", [])
+    report(app(seat=None), stored(old, seat=None), new).verify()
+    with pytest.raises(SchemaError, match="adds the class Booking and lacks the stored class Hold"):
+        report(app(seat=None), store := stored(old, seat=old()), new).verify()
+    report(app(seat=None), Leader(app(seat=None), store).store, new).verify()
+
+
+def test_rollbacks_and_additions_after_a_removal_start() -> None:
+    store = NO_DATA
+    for names in ("a", "ab", "a", "ac", "c", "cd", "c", "ac"):
+        cls, code = hold(*[(name, int, 0) for name in names]), app(**dict.fromkeys(names, 0))
+        report(app(**dict.fromkeys(names, 0)), store, cls).verify()
+        store = Leader(code, store, types=[cls]).store
+
+
+def test_code_must_fit_what_every_member_last_ran() -> None:
+    def starts(**attributes: int) -> bool:
+        return not report(app(**attributes), leader.store).errors
+
+    leader = Leader(app(old=0, new=0), stored(old=0), members="abc")
+    leader.announce("b", app(old=0, new=0))
+    leader.announce("c", app(old=0))
+    assert not starts(new=0)
+    # A member announces itself before it checks its code.
+    leader.announce("c", app(new=0))
+    assert not starts(new=0)
+    leader.announce("c", app(old=0, new=0))
+    assert starts(new=0)
+    leader.announce("c", app(new=0))
+    assert not starts(old=0)
 
 
 @pytest.mark.parametrize("is_taken", [False, True])
@@ -433,11 +444,11 @@ def test_retry_of_outdated_caller_gets_no_default_for_renamed_field() -> None:
 
 
 def test_reports_only_orphans_that_hold_data() -> None:
-    old, unused, gone = hold("user"), make_dataclass("Unused", ["name"]), make_dataclass("Gone", [])
+    old, unused, gone = hold(("user", str, "")), make_dataclass("Unused", ["name"]), make_dataclass("Gone", [])
     store = stored(old, unused, gone, seats=Table({1: old("ada")}), other=gone(), inner=app(size=1))
     assert orphans(app(seats=Table(), other=0, inner=app(size=0)), store, old, gone) == []
-    assert orphans({"Renamed": app()}, store) == ["object App"]
-    assert sorted(orphans(app(seats=Table(), inner=app()), store, hold("owner"))) == [
+    assert orphans([], store) == ["object App"]
+    assert sorted(orphans(app(seats=Table(), inner=app()), store, hold())) == [
         "attribute App.inner.size",
         "attribute App.other",
         "class Gone in App",
@@ -449,8 +460,9 @@ def test_reports_only_orphans_that_hold_data() -> None:
     ("old", "new", "kind"),
     [(Table, Queue, "table"), (dict, app, "plain value"), (app, dict, "nested object"), (Queue, app, "queue")],
 )
-def test_reports_attribute_of_another_kind(old: Any, new: Any, kind: str) -> None:
-    assert orphans(app(data=new()), stored(data=old())) == [f"{kind} App.data"]
+def test_refuses_attribute_of_another_kind(old: Any, new: Any, kind: str) -> None:
+    with pytest.raises(SchemaError, match=f"App.data is stored as a {kind}"):
+        report(app(data=new()), stored(data=old())).verify()
 
 
 def test_class_attribute_cannot_overwrite_stored_one() -> None:
@@ -472,12 +484,12 @@ def test_each_upgrade_runs_once() -> None:
     store = stored(steps=[])
     for version in (2, 2, 1, 2, 4, 4):
         store = Leader(code := app(version, upgrade, steps=[]), store).store
-    assert (code.steps, code.version) == ([(1, 2), (2, 4)], 4)
+    assert code.steps == [(1, 2), (2, 4)]
 
 
 def test_new_cluster_needs_no_upgrade() -> None:
-    leader = Leader(code := app(3, lambda *_: 1 / 0), NO_DATA)
-    assert (code.version, leader.executor.failures) == (3, {})
+    leader = Leader(app(3, lambda *_: 1 / 0), NO_DATA)
+    assert (data_version(leader), leader.executor.failures) == (3, {})
 
 
 def test_upgrade_renames_attribute_and_field() -> None:
@@ -520,58 +532,66 @@ def test_upgrade_runs_without_garbage_collector_and_in_parts(fails: bool) -> Non
         assert not fails
 
     states: list[bool] = []
-    leader = Leader(code := app(2, upgrade), stored(rows=Table(dict.fromkeys(range(70_000), 0))))
+    leader = Leader(app(2, upgrade), stored(rows=Table(dict.fromkeys(range(70_000), 0))))
+    view_of(code := app(1 if fails else 2), leader.store)
     assert (states, gc.isenabled(), sum(code.rows.values())) == ([False], True, 0 if fails else 35_000)
-    assert [len(each.writes) for each in leader.transactions()] == ([] if fails else [5003, 10_000, 10_000, 10_000])
+    assert [len(each.writes) for each in leader.transactions()] == ([] if fails else [5001, 10_000, 10_000, 10_000])
 
 
-def test_old_shape_does_not_outlive_upgrade_in_timer_or_result() -> None:
-    def run(self: Any, order: Any = None) -> Any:
-        if order is None:
-            self.call_later(1, self.run, old(12))
-            return old(12)
-        self.orders.append(order)
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_upgrade_must_carry_over_the_arguments_of_timers(has_failed: bool) -> None:
+    def run(self: Any, amount: Any = None) -> None:
+        if amount is None:
+            self.call_later(1, self.run, 12)
+        else:
+            assert self.version == 2
+            self.orders.append(amount)
 
-    old, new = hold("dollars"), hold(("cents", int, 0))
-    leader = Leader(code := app(run=run, orders=[]), types=[old])
-    leader.apply(code.run, key="k")
-    with pytest.raises(SchemaError, match=r"has the field Hold\.cents, which needs the upgraded data"):
-        call(Leader(app(run=run), leader.store, types=[hold(("dollars", int, 0))]), app(2, run=run), new, new(1200))
-    leader = Leader(code := app(2, run=run, orders=[]), leader.store, types=[new])
-    leader.pass_time(2)
-    assert (code.orders, leader.store.space(timers.TIMERS).length) == ([], 1)
-    assert call(leader, app(run=run), old, key="k") == old(12)
-    with pytest.raises(DecodeError, match=r"has succeeded.*left out the field cents"):
-        leader.apply(code.run, key="k")
-    leader.apply(code.run, 1, key="new")
-    with pytest.raises(DecodeError, match=r"has succeeded.*the caller has version 1"):
-        call(leader, app(run=run), old, 1, key="new")
-
-
-@pytest.mark.parametrize("is_dropped", [False, True])
-def test_copy_with_removed_field_is_stale_only_if_upgrade_has_dropped_it(is_dropped: bool) -> None:
-    def code() -> Any:
-        return app(2, lambda self, _: is_dropped and unknown_fields(self.seat), lambda self, seat: seat.user, seat=None)
-
-    old, new = hold("user", "note"), hold("user")
-    view_of(early := code(), store := stored(old, seat=old("ada", "aisle")), [new])
-    leader = Leader(late := code(), store, types=[new])
-    if is_dropped:
-        with pytest.raises(SchemaError, match=r"Hold\.note, so it is from before the upgrade"):
-            leader.apply(late.run, early.seat)
-    assert leader.apply(late.run, late.seat) == "ada"
-
-
-@pytest.mark.parametrize("is_forgotten", [False, True])
-def test_upgrade_sees_recorded_default_of_renamed_field(is_forgotten: bool) -> None:
     def upgrade(self: Any, _: int) -> None:
-        self.cents = 0 if is_forgotten else 100 * unknown_fields(self.seat)["price"]
+        (arguments,) = timer_arguments(self.run)
+        arguments["amount"] *= 100
+
+    def misspelled(self: Any, _: int) -> None:
+        timer_arguments(self.run)[0]["cents"] = 1
+
+    (old := Leader(code := app(run=run, orders=[]))).apply(code.run)
+    old.pass_time(1000 * has_failed)
+    for wrong, message in ((None, "call timer_arguments(self.run) in upgrade()"), (misspelled, "do not fit App.run")):
+        assert message in Leader(app(2, wrong, run, orders=[]), old.store).executor.failures["App"]
+    leader = Leader(code := app(2, upgrade, run, orders=[]), old.store)
+    ((_, timer),) = timers.timers_of(leader.store.spaces, "App")
+    assert leader.services.catalog.definitions["App"].codec.decode(timer.arguments) == {"amount": 1200}
+    leader.pass_time(2)
+    assert code.orders == ([] if has_failed else [1200])
+
+
+def test_result_of_an_idempotency_key_keeps_its_version() -> None:
+    cls = hold()
+    (leader := Leader(code := app(run=lambda self: 12))).apply(code.run, key="old")
+    (leader := Leader(code := app(2, run=lambda self: 1200), leader.store)).apply(code.run, key="new")
+    assert (call(leader, app(), cls, key="old"), call(leader, app(2), cls, key="new")) == (12, 1200)
+    for version, key in ((2, "old"), (1, "new")):
+        with pytest.raises(DecodeError, match=f"has succeeded.*the caller has version {version}"):
+            call(leader, app(version), cls, key=key)
+
+
+def test_result_of_an_idempotency_key_is_not_read_with_a_replaced_field() -> None:
+    old, both, new = (hold(*[(name, int, 0) for name in names]) for names in ("a", "ab", "b"))
+    (leader := Leader(code := app(run=lambda self: old(12)), types=[old])).apply(code.run, key="k")
+    leader = Leader(app(), Leader(app(), leader.store, types=[both]).store, types=[new])
+    with pytest.raises(DecodeError, match=r"has succeeded.*looks like a rename"):
+        call(leader, app(), new, key="k")
+
+
+def test_upgrade_sees_recorded_default_of_removed_field() -> None:
+    def upgrade(self: Any, _: int) -> None:
+        self.cents = 100 * unknown_fields(self.seat)["price"]
 
     store = stored(first := hold("user"), seat=first("ada"))
     store = Leader(app(seat=None), store, types=[hold("user", ("price", int, 12))]).store
     store = Leader(code := app(2, upgrade, seat=None, cents=0), store, types=[first]).store
     Leader(restored := app(2, seat=None, cents=0), store, types=[hold("user", ("price", int, 15))])
-    assert (code.cents, restored.seat.price) == ((0, 12) if is_forgotten else (1200, 15))
+    assert (code.cents, restored.seat.price) == (1200, 15)
 
 
 def test_class_attribute_cannot_hide_stored_one_from_upgrade() -> None:
@@ -580,30 +600,48 @@ def test_class_attribute_cannot_hide_stored_one_from_upgrade() -> None:
         report(code, stored(revenue=12)).verify()
 
 
-def test_nested_object_keeps_its_version_while_code_lacks_it() -> None:
-    store = Leader(app(2), stored(inner=app(size=1))).store
-    inner = app(2, lambda self, _: setattr(self, "size", self.size * 10), size=0)
-    Leader(code := app(3, lambda self, _: setattr(self, "seen", self.inner.version), inner=inner, seen=0), store)
-    assert (code.inner.size, code.seen) == (10, 2)
+@pytest.mark.parametrize("inner", [lambda: app(2), lambda: app(upgrade=lambda *_: None)])
+def test_nested_object_has_no_version(inner: Callable[[], Any]) -> None:
+    with pytest.raises(TypeError, match=r"App\.inner is a nested object, so its class must not define `version`"):
+        catalog_of(app(2, inner=inner()))
 
 
-def test_version_of_nested_object_requires_that_of_outer_one() -> None:
-    with pytest.raises(SchemaError, match=r"App\.inner was raised, so that of App must be"):
-        report(app(inner=app(2)), stored(inner=app())).verify()
+@pytest.mark.parametrize("is_implied", [False, True])
+@pytest.mark.parametrize("forgotten", ["nothing", "seat", "jobs", "prices", "timer", "total"])
+def test_upgrade_fails_if_it_forgets_a_rename(forgotten: str, is_implied: bool) -> None:
+    old, new = hold(("dollars", int, 12)), hold(("cents", int, 0))
+    first = hold() if is_implied else old
 
+    def fill(self: Any, value: Any = None) -> None:
+        self.seat = first()
+        self.jobs.put(first(), delay=5)
+        self.prices.put("tea", first(), ttl=5)
+        self.prices.put("expired", first(), ttl=1e-6)
+        self.call_later(5, self.run, first())
 
-def test_forgotten_rename_keeps_field_and_reports_it() -> None:
-    old, new = hold("id"), hold(("paid", bool, False), ("idle", str, "Hold\nid"))
-    store = stored(old, seats=Table({1: old(7)}))
-    for version in (2, 3):
-        code = app(version, lambda self, _: setattr(self.seats[1], "paid", True), seats=Table())
-        store = Leader(code, store, types=[new]).store
-        assert code.seats == {1: new(paid=True)}
-        assert orphans(app(version, seats=Table()), store, new) == ["field Hold.id in App"]
-    code = app(4, lambda self, _: setattr(self, "found", unknown_fields(self.seats[1])), seats=Table(), found={})
-    store = Leader(code, store, types=[new]).store
-    assert code.found == {"id": 7}
-    assert orphans(app(4, seats=Table(), found={}), store, new) == []
+    def upgrade(self: Any, _: int) -> None:
+        def convert(place: str, value: Any) -> Any:
+            if place != forgotten:
+                value.cents = 100 * unknown_fields(value)["dollars"]
+            return value
+
+        convert("seat", self.seat)
+        self.jobs.migrate(lambda payload: convert("jobs", payload))
+        self.prices.migrate(lambda _, value: convert("prices", value))
+        convert("timer", timer_arguments(self.run)[0]["value"])
+        if forgotten != "total":
+            del self.total
+
+    def code(version: int, **total: int) -> Any:
+        return app(version, upgrade, fill, seat=None, jobs=JobQueue(), prices=KeyValue(), **total)
+
+    (leader := Leader(before := code(1, total=0), types=[first])).apply(before.run)
+    store = Leader(code(1, total=0), leader.store, types=[old]).store
+    leader = Leader(after := code(2, sum=0), store, types=[new], wall_us=store.time_us + 10)
+    if forgotten == "nothing":
+        assert (after.seat, after.prices.items(), after.prices.ttl("tea")) == (new(1200), {"tea": new(1200)}, 4.99999)
+    else:
+        assert "renamed" in leader.executor.failures["App"]
 
 
 def test_reports_stored_classes_and_members_that_code_lacks() -> None:
@@ -625,13 +663,6 @@ def test_upgrade_changes_kinds_of_attributes() -> None:
     assert (code.a, code.b, code.c, type(code.d)) == ({1: 2}, {0: "x"}, [1, 2], Table)
 
 
-def test_nested_object_is_upgraded_first() -> None:
-    inner = app(2, lambda self, _: setattr(self, "size", self.size * 10), size=0)
-    code = app(2, lambda self, _: setattr(self, "seen", self.inner.size), inner=inner, added=app(5, lambda *_: 1 / 0))
-    Leader(code, stored(inner=app(size=1)))
-    assert (code.seen, code.inner.version, code.added.version) == (10, 2, 5)
-
-
 @pytest.mark.parametrize(
     ("upgrade", "message"),
     [
@@ -645,9 +676,10 @@ def test_failed_upgrade_changes_nothing_and_allows_rollback(upgrade: Callable[..
     old = hold("user")
     before = stored(old, seats=Table({1: old("ada")}))
     leader = Leader(new := app(2, upgrade, seats=Table(), tax=1), before, types=[hold("owner")], upgrade_size=1000)
-    with pytest.raises(CommandError, match=rf"not run: App\.upgrade failed, and changed nothing: .*{message}"):
-        leader.apply(new.run)
-    assert (new.version, leader.store.changed_at("App")) == (1, before.changed_at("App"))
+    for access in (lambda: leader.apply(new.run), lambda: new.tax):
+        with pytest.raises(SchemaError, match=rf"App\.upgrade failed, and changed nothing: .*{message}"):
+            access()
+    assert leader.store.changed_at("App") == before.changed_at("App")
     assert Leader(code := app(run=lambda self: self.seats[1].user), leader.store, types=[old]).apply(code.run) == "ada"
 
 
@@ -661,35 +693,37 @@ def test_upgrade_may_exceed_limits_of_commands() -> None:
 def test_upgrade_waits_for_running_members(is_removed: bool) -> None:
     leader = Leader(code := app(2), stored(), members="abc")
     leader.announce("b", app(2))
-    assert leader.call(leader.invocation(code.run)) == POSTPONED + b"the upgrade of App waits for the new code on c"
+    assert leader.call(leader.invocation(code.run)).endswith(b"waits for the new code on c")
     leader.announce("c", app(1))
     leader.pass_time(60)
     assert leader.call(leader.invocation(code.run)).startswith(POSTPONED)
-    assert (code.version, leader.proposals[-1].successor) == (1, "c")
+    assert (data_version(leader), leader.proposals[-1].successor) == (1, None)
+    assert leader.call(("App.run", None, b"", b"")).startswith(POSTPONED)
+    assert leader.proposals[-1].successor == "c"
     if is_removed:
         leader.executor.members = "ab"
     else:
         leader.announce("c", app(2))
     leader.apply(code.run)
-    assert code.version == 2
+    assert data_version(leader) == 2
 
 
 @pytest.mark.parametrize("has_reported", [False, True])
 def test_upgrade_stops_waiting_for_silent_member(has_reported: bool) -> None:
-    leader = Leader(code := app(2), stored(), members="abc", down="" if has_reported else "c")
+    leader = Leader(app(2), stored(), members="abc", down="" if has_reported else "c")
     leader.announce("b", app(2))
     leader.down = "c"
     leader.pass_time(4.9)
-    assert code.version == 1
+    assert data_version(leader) == 1
     leader.pass_time(3)
-    assert code.version == 2
+    assert data_version(leader) == 2
 
 
 def test_upgrade_waits_for_majority() -> None:
     leader = Leader(code := app(2), stored(), members="abcd", down="cd")
     leader.announce("b", app(2))
     leader.pass_time(60)
-    assert leader.call(leader.invocation(code.run)) == POSTPONED + b"the upgrade of App waits for the new code on c, d"
+    assert leader.call(leader.invocation(code.run)).endswith(b"waits for the new code on c, d")
 
 
 def test_change_of_liveness_does_not_repeat_failed_upgrade() -> None:
@@ -702,11 +736,12 @@ def test_change_of_liveness_does_not_repeat_failed_upgrade() -> None:
 
 
 def test_old_code_cannot_write_upgraded_data() -> None:
-    leader = Leader(old := app(), Leader(app(2), stored()).store, members="ab")
-    with pytest.raises(CommandError, match="older than the data of App"):
-        leader.apply(old.run)
+    leader = Leader(app(), Leader(app(2), stored()).store, members="ab")
+    leader.pass_time(60)
+    with pytest.raises(SchemaError, match="but the leader, a, has version 1"):
+        call(leader, app(2), hold())
     leader.announce("b", app(2))
-    assert leader.call(leader.invocation(old.run)).startswith(POSTPONED)
+    assert leader.call(("App.run", None, b"", catalog_of(app(2)).definitions["App"].code)).startswith(POSTPONED)
     assert leader.proposals[-1].successor == "b"
 
 
@@ -716,7 +751,6 @@ def test_old_code_cannot_read_upgraded_data() -> None:
     for read in (lambda: old.price, lambda: vars(old), lambda: getattr(old, "other", None)):
         with pytest.raises(SchemaError, match="App was upgraded to version 2, but this process has version 1"):
             read()
-    assert old.version == 2
 
 
 # --- handing over -----------------------------------------------------------------------------------------------------
@@ -756,148 +790,3 @@ def test_renamed_command_moves_leadership_only_to_reachable_newer_code() -> None
     assert manifests.successor(writes.spaces, "App.new", "c", "ab") == "b"
     assert manifests.successor(writes.spaces, "App.new", "c", "a") is None
     assert manifests.successor(writes.spaces, "App.old", "b", "ac") is None
-
-
-@pytest.mark.parametrize("base", [enum.Enum, enum.StrEnum, enum.IntEnum])
-def test_enum_keys_survive_conversion_and_upgrade(base: Any) -> None:
-    def upgrade(self: Any, _: int) -> None:
-        self.jobs[state.B, 1] = self.jobs.pop((state.A, 1))
-
-    state = base("State", "A B")
-    store = Leader(app(jobs=Table()), stored(state, jobs={(state.A, 1): 5}), types=[state]).store
-    leader = Leader(new := app(2, upgrade, lambda self: [*self.jobs], jobs=Table()), store, types=[state])
-    assert repr(leader.apply(new.run)) == repr([*new.jobs.keys_with_prefix((state.B,))]) == repr([(state.B, 1)])
-
-
-@pytest.mark.parametrize(("members", "is_refused"), [({"C": 1}, True), ({"A": 2, "B": 1}, True), ({"B": 2}, False)])
-def test_reports_changed_enum_member_in_key(members: dict[str, int], is_refused: bool) -> None:
-    base: Any = enum.IntEnum
-    old, new = base("State", "A B"), base("State", members)
-    store = stored(old, jobs=Table({old.A: 1}))
-    [problem] = compatibility.check(catalog_of(app(jobs=Table()), [new]), store, expects_all_objects=True).errors
-    assert problem.is_new == is_refused
-    assert problem.text.startswith("cannot read App.jobs: a table key has the enum member 'State.A=1'")
-    view_of(view := app(jobs=Table()), store, [new])
-    with pytest.raises(DecodeError, match=r"State\.A=1"):
-        list(view.jobs)
-
-
-@pytest.mark.parametrize(("base", "members"), [(enum.Enum, {"B": 2, "A": 2}), (enum.Flag, {"A": 1, "B": 2})])
-def test_refuses_key_member_that_became_an_alias_or_flag(base: Any, members: dict[str, int]) -> None:
-    old: Any = enum.Enum("State", "A B")
-    catalog = catalog_of(app(jobs=Table()), [base("State", members)])
-    with pytest.raises(SchemaError, match=r"State\.A"):
-        compatibility.check(catalog, stored(old, jobs=Table({old.A: 1})), expects_all_objects=True).verify()
-
-
-@pytest.mark.parametrize(
-    "use",
-    [
-        lambda self, member: self.jobs.get((member, 1)),
-        lambda self, member: self.jobs.update({(member, 1): 5}),
-        lambda self, member: [*self.jobs.prefix((member,))],
-        lambda self, member: [*self.jobs.range(None, (member,))],
-        lambda self, member: setattr(self, "jobs", Table({(member, 1): 5})),
-        lambda self, member: setattr(self, "jobs", {(member, 1): 5}),
-    ],
-)
-def test_renumbered_member_is_a_key_only_after_upgrade(use: Callable[[Any, Any], object]) -> None:
-    """No key exists yet, so both versions of the code pass the startup check."""
-
-    def deploy(version: int, member: enum.Enum, store: Store) -> Store:
-        def run(self: Any, should_use: int) -> object:
-            return use(self, member) if should_use else self.jobs.clear()
-
-        leader = Leader(code := app(version, run, run, jobs=Table()), store, types=[type(member)])
-        leader.apply(code.run, should_use=True)
-        leader.apply(code.run, should_use=False)
-        return leader.store
-
-    base: Any = enum.IntEnum
-    first, second = base("State", "A B C"), base("State", "B A C")
-    store = stored(first, jobs=Table())
-    for version, (old, new) in enumerate([(first, second), (second, first)], 1):
-        store = deploy(version, new.C, store)
-        with pytest.raises(SchemaError, match=f"State.A={old.A:d} has become State.A={new.A:d}"):
-            deploy(version, new.A, store)
-        store = deploy(version + 1, new.A, deploy(version, old.A, store))
-
-
-@pytest.mark.parametrize("names", ["B A", "X A B"])
-def test_renumbered_member_does_not_find_the_item_of_another(names: str) -> None:
-    base: Any = enum.IntEnum
-    old, new = base("State", "A B"), base("State", names)
-    view_of(view := app(jobs=Table()), stored(old, jobs=Table({old.A: "a"})), [new])
-    with pytest.raises(SchemaError, match=f"has become State.{names[0]}=1"):
-        view.jobs.get(new(1))
-
-
-def test_migration_stores_no_renumbered_key() -> None:
-    base: Any = enum.IntEnum
-    old, new = base("State", "A B"), base("State", "B A")
-    store = stored(old, jobs={old.A: "a", old.B: "b"})
-    with pytest.raises(SchemaError, match="has become"):
-        report(app(limits=Table({new.A: 1})), store, new).verify()
-    assert "has become" in report(app(jobs=Table()), store, new).warnings[0]
-    view_of(view := app(jobs={}), Leader(app(jobs=Table()), store, types=[new]).store, [old])
-    assert view.jobs[old.A] == "a"
-
-
-def test_renumbering_does_not_affect_keys_of_other_enums() -> None:
-    def rotate(self: Any) -> None:
-        self.previous, self.jobs = self.jobs, Table()
-
-    base: Any = enum.IntEnum
-    old, new, other = base("State", "B A"), base("State", "A B"), base("JobState", "A")
-    store, attributes = stored(old), {"jobs": Table({other.A: new.A}), "previous": Table()}
-    report(app(**attributes), store, new, other).verify()
-    Leader(code := app(run=rotate, **attributes), store, types=[new, other]).apply(code.run)
-    assert code.previous[other.A] is new.A
-
-
-def test_upgrade_rebuilds_table_with_overlapping_enum() -> None:
-    """This is the recipe in docs/deploys.md."""
-
-    def upgrade(self: Any, _: int) -> None:
-        self.jobs = Table({new[key.name]: job for key, job in self.jobs.items()})
-
-    base: Any = enum.IntEnum
-    old, new = base("State", "A B"), base("NewState", "X A B")
-    Leader(code := app(2, upgrade, jobs=Table()), stored(old, jobs=Table({old.A: "a", old.B: "b"})), types=[old, new])
-    assert repr(code.jobs.copy()) == repr({new.A: "a", new.B: "b"})
-
-
-@pytest.mark.parametrize("wrap", [lambda key: key, lambda key: (1, (key,))])
-def test_member_does_not_overwrite_the_item_of_another_enum(wrap: Any) -> None:
-    def move(self: Any) -> None:
-        for member in old:
-            self.jobs[wrap(new[member.name])] = self.jobs.pop(wrap(member))
-
-    base: Any = enum.IntEnum
-    old, new = base("State", "A B"), base("NewState", "X A B")
-    items = {wrap(old.A): "a", wrap(old.B): "b"}
-    leader = Leader(code := app(run=move, jobs=Table()), stored(old, jobs=Table(items)), types=[old, new])
-    with pytest.raises(TypeError, match=r"NewState\.A.* would overwrite .*<State\.B"):
-        leader.apply(code.run)
-    assert code.jobs.copy() == items
-
-
-def test_bytes_key_that_resembles_an_enum_key_is_distinct() -> None:
-    items = {b"\x0b\x00\xff": 1, b"\x0b": 2}
-    assert Table(items).copy() == items
-
-
-def test_code_without_enum_finds_its_keys_by_value() -> None:
-    state: Any = enum.StrEnum("state", "UNHEARD")
-    store = stored(state, jobs=Table({state.UNHEARD: 1}))
-    enum_values.remove("unheard")  # as in another process
-    Leader(old := app(run=lambda self: self.jobs.update(unheard=2), jobs=Table()), store).apply(old.run)
-    assert (len(old.jobs), old.jobs["unheard"]) == (1, 2)
-
-
-def test_refuses_unknown_enum_in_key() -> None:
-    items = dict.fromkeys(enum.Enum("State", "A"))
-    with pytest.raises(TypeError, match=r"types=\[State\]"):
-        stored(jobs=Table(items))
-    with pytest.raises(TypeError, match=r"types=\[State\]"):
-        Leader(new := app(run=lambda self: self.jobs.update(items), jobs=Table())).apply(new.run)

@@ -7,7 +7,6 @@ import itertools
 import math
 from collections import deque
 from collections.abc import Callable
-from http import HTTPMethod
 from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
@@ -36,7 +35,7 @@ from zmqraft.storage import MemoryLog, MemorySnapshot
 
 SPACE = "App.table"
 READER = Caller("r", "dashboard", KeyRole.READER)
-CODEC = catalog_of(KeyValue(), [HTTPMethod]).definitions["KeyValue"].codec
+CODEC = catalog_of(KeyValue()).definitions["KeyValue"].codec
 
 
 class Cluster(BlockingCaller):
@@ -58,7 +57,7 @@ class Cluster(BlockingCaller):
         self._entry_size_max = entry_size_max
         self._ids = itertools.count(1)
         self._callbacks: deque[Callable[[], None]] = deque()
-        self._channel = Channel(cast(Any, None))
+        self._channel = Channel(cast(Any, SimpleNamespace(postponement=None)))
         self._channel.driver = cast(Any, SimpleNamespace(check=lambda: None, now=lambda: self.now))
         self._pending: list[Call] = []
         self._lead()
@@ -566,12 +565,3 @@ def test_watches_of_a_key_in_debt_wait_while_others_continue(cluster: Cluster) -
     cluster.now = cluster._wake_at
     cluster.run()
     assert served == [other, READER]
-
-
-@pytest.mark.parametrize("prefix", ["GE", HTTPMethod.GET])
-def test_enum_key_is_the_same_item_as_its_value(prefix: str) -> None:
-    cluster = Cluster()
-    cluster.write({HTTPMethod.GET: 1, HTTPMethod.PUT: 1})
-    assert next(watch := cluster.watch(prefix)).key is HTTPMethod.GET
-    cluster.commit([(SPACE, encode_key(HTTPMethod.GET), None), (SPACE, encode_key("GET"), CODEC.encode(2))])
-    assert [(each.key, each.value) for each in itertools.islice(watch, 2)] == [("GET", 2)] * 2

@@ -64,7 +64,7 @@ class Call:
         self.name = name
         self.arguments = arguments
         self.key = key
-        #: The caller's code, as `describe_caller` returns it.
+        #: The caller's encoded `Code`.
         self.code = code
         self.deadline = deadline
         #: Whether the call only completes once local reads include it; see `CallSession.applied`.

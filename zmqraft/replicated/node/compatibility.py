@@ -1,152 +1,138 @@
-"""Compares code with the stored data, at startup and for ``zmqraft check``.
+"""Compares code with the stored records: at startup, at the end of an upgrade, and for ``zmqraft check``.
 
-The schema says which classes may be affected, a search finds a record for each way in which they are stored, and
-decoding those records shows what is certain to fail. So code that equals the schema reads no record.
+The gate only compares names. The checks here also need the data. The schema says which classes may be affected, and a
+search finds a record for each way in which they are stored. So code that equals the schema reads no record.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from functools import partial
+from itertools import chain
 from typing import Final, NamedTuple
 
 from zmqraft.errors import DecodeError, SchemaError
-from zmqraft.replicated.store import tree
+from zmqraft.replicated.node import manifests
+from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.catalog import Catalog
-from zmqraft.replicated.store.codec import Census
+from zmqraft.replicated.store.codec import Census, Versioning
 from zmqraft.replicated.store.codec.layout import ENUM_PREFIX
-from zmqraft.replicated.store.keys import decode_key, encode_label
 from zmqraft.replicated.store.records import EMPTY, MARKERS, NESTED, QUEUE, TABLE, Space, Store
 from zmqraft.replicated.store.schema import (
     NO_SCHEMA,
+    OBJECT_PREFIX,
     SCHEMAS,
-    Age,
     Definition,
     Schema,
-    age_of,
+    check_code,
+    decode_code,
     read_schema,
     record_of,
     scan_layouts,
     stored_layouts,
 )
-from zmqraft.replicated.store.transaction import COLLECTIONS, decode_at
+from zmqraft.replicated.store.transaction import COLLECTIONS, decode_at, label_of
 
 _KINDS: Final[dict[bytes | None, str]] = {TABLE: "table", QUEUE: "queue", NESTED: "nested object"}
-
-
-class Problem(NamedTuple):
-    """Something that is certain to fail."""
-
-    text: str
-    #: Whether the cause is a name that no earlier code had. Otherwise, this may be a rollback, which must still start.
-    is_new: bool
 
 
 class Report(NamedTuple):
     """The result of `check`."""
 
-    errors: list[Problem]
-    #: What fails only until a migration has run.
+    #: Why the code must not start.
+    errors: list[str]
+    #: Why it cannot use an object until other code is deployed, or the data is upgraded.
     warnings: list[str]
-    #: The stored objects, attributes, classes and fields that the code lacks, as after a rename.
+    #: The stored objects, attributes, classes and fields that the code lacks, as after a rollback.
     orphans: list[str]
 
     def verify(self) -> None:
         """Raise SchemaError if the code must not start."""
-        if texts := [each.text for each in self.errors if each.is_new]:
+        if self.errors:
             raise SchemaError(
-                f"this code does not fit the stored data, so nothing was changed: {'. '.join(texts[:5])}. Fix the "
-                "code, or raise `version` and convert the data in upgrade()"
+                f"this code does not fit the stored data, so nothing was changed: {'. '.join(self.errors[:5])}"
             )
 
 
 def check(catalog: Catalog, store: Store, *, expects_all_objects: bool) -> Report:
     """Compare code with the data."""
-    names = [key.decode() for key in store.space(SCHEMAS).keys()]  # noqa: SIM118
-    lacking = [name for name in names if expects_all_objects and name not in catalog.definitions]
-    report = Report([], [], [f"object {name}" for name in lacking])
+    spaces, names = store.spaces, [key.decode() for key in store.space(SCHEMAS).keys()]  # noqa: SIM118
+    lacking, added = (
+        [name for name in names if name not in catalog.definitions],
+        sorted(catalog.definitions.keys() - names),
+    )
+    report = Report([], [], [f"object {name}" for name in lacking if expects_all_objects])
+    if added and (lost := [name for name in lacking if any(manifests.codes_of(spaces, name))]):
+        report.errors.append(
+            f"it adds the object {added[0]} and lacks {lost[0]}, which looks like a rename. To keep the data, pass "
+            f"{{{lost[0]!r}: ...}} as the objects. Otherwise, add and remove them in separate deploys, members first"
+        )
     for name, definition in catalog.definitions.items():
-        if (schema := read_schema(store.spaces, name)) is None:
+        if (schema := read_schema(spaces, name)) is None:
             continue
         try:
-            problems = unreadable(definition, store.spaces)
+            check_code(schema, name, definition.code, "this process")
         except SchemaError as error:
-            report.errors.append(Problem(str(error), False))
-            continue
-        report.warnings.extend(_unfilled(definition, schema, store.spaces))
-        if age_of(definition.versions, schema) is Age.SAME:
-            report.errors.extend(problems)
-            _check_renumbered(definition, store.spaces, report)
-            report.orphans.extend(_orphans(definition, schema, store.spaces))
-        else:
-            report.errors.extend(_unraised_versions(definition, schema))
-            report.errors.extend(_hidden_attributes(definition, store.spaces))
-            report.warnings.extend(f"until the upgrade has committed, this code {each.text}" for each in problems)
+            (report.errors if definition.version == schema.version else report.warnings).append(str(error))
+        if definition.version > schema.version:
+            report.errors.extend(_hidden_attributes(definition, spaces))
+        elif definition.version == schema.version:
+            report.errors.extend(_changed_kinds(definition, spaces))
+            report.errors.extend(_renamed_classes(definition, schema, spaces))
+            report.orphans.extend(_orphans(definition, schema, spaces))
     return report
 
 
-def unreadable(definition: Definition, spaces: Mapping[str, Space]) -> list[Problem]:
-    """Return an example of each kind of record that the code cannot decode. Raises SchemaError if it is outdated."""
-    versioning, codec = definition.versioning(spaces), definition.codec
-    schema = read_schema(spaces, definition.name) or NO_SCHEMA
-    lacking, unfilled = definition.lacking_fields(schema), definition.unfilled_fields(schema)
-    added = {name: {*names}.difference(schema.fields.get(name, ())) for name, names in codec.fields.items()}
-    has_new_class = not codec.fields.keys() <= schema.fields.keys()
-
-    def is_new(name: str, layout: frozenset[str]) -> bool:
-        """Return whether there is a new required field, or what looks like a renamed class or enum member."""
-        if name not in codec.fields:
-            return has_new_class
-        if name not in codec.shapes:
-            return bool(added[name] and layout.difference(codec.fields[name]))
-        return any(
-            codec.shapes[name].defaults[each] is None for each in (added[name] & unfilled.get(name, set())) - layout
-        )
-
-    names = [*unfilled, *(name for name in lacking if name not in codec.shapes)]
-    problems: dict[str, Problem] = {}
-    new_census = partial(Census, names, schema.defaults, codec.fields)
-    for name, key, data in (
-        scan_layouts(_reachable(definition, schema, spaces), definition.name, new_census()) if names else ()
-    ):
+def leftovers(definition: Definition, schema: Schema, spaces: Mapping[str, Space]) -> Iterator[str]:
+    """Describe the data that an upgrade has failed to convert. ``schema`` is still that of the old version."""
+    codec, renames = definition.codec, {}
+    for owner, names in decode_code(definition.code).names.items():
+        old = {name for variant in schema.deployed.get(owner, ()) for name in variant}
+        if (lost := old - names.keys()) and (gained := names.keys() - old):
+            renames[owner] = lost, gained
+    for path in definition.classes:
+        for name in sorted(renames.get(OBJECT_PREFIX + path, ((), ()))[0]):
+            if record_of(spaces, f"{path}.{name}") is not None:
+                yield f"it would leave the attribute {path}.{name}, which seems renamed; move its data, and `del` it"
+    census = Census(schema.fields, schema.defaults, codec.fields)
+    found = scan_layouts(_reachable(definition, schema, spaces), definition.name, census)
+    records = ((label_of(*_place(definition, name, key)), data) for name, key, data in found)
+    pending = timers.timers_of(spaces, definition.name)
+    arguments = ((f"a timer for {timer.name}", timer.arguments) for _, timer in pending if census.add(timer.arguments))
+    for label, data in chain(records, arguments):
         try:
-            decode_at(codec.scope(versioning).decode, data, *_place(definition, name, key))
+            decode_at(codec.scope(Versioning(schema.defaults)).decode, data, label)
         except DecodeError as error:
-            (census := new_census()).add(data)
-            found = [is_new(cls, layout) for cls, layouts in census.found.items() if cls in names for layout in layouts]
-            if found and not problems.get(cause := str(error).rpartition(" a value: ")[2], Problem("", False)).is_new:
-                problems[cause] = Problem(str(error), any(found))
-    return [*problems.values(), *_unreadable_keys(definition, schema, spaces)]
+            yield f"it would leave data that this code {error}"
+        for cls in sorted(renames.keys() & codec.shapes.keys()):
+            lost, gained = renames[cls]
+            if any(layout & lost or (gained & {*codec.fields[cls]}) - layout for layout in census.found.get(cls, ())):
+                yield (
+                    f"it would leave a {cls} in {label} with the field {min(lost)}, which seems to be renamed; pass "
+                    "each instance to unknown_fields(), including those in a JobQueue or KeyValue, with its migrate()"
+                )
 
 
-def _unreadable_keys(definition: Definition, schema: Schema, spaces: Mapping[str, Space]) -> Iterator[Problem]:
-    """Find keys with enum members that the code lacks. Lookups would miss those of a renamed or renumbered one."""
-    members = definition.codec.key_members
-    # Unlike the labels, these include aliases and flags.
-    enums = {cls: each for cls, each in definition.codec.fields.items() if cls.startswith(ENUM_PREFIX)}
-    names = {f"{cls.removeprefix(ENUM_PREFIX)}.{name}" for cls, each in enums.items() for name in each}
-    has_new_member = not members.keys() <= schema.key_members.keys()
-    for label in sorted(schema.key_members.keys() - members.keys()):
-        text = encode_label(label)
-        for name, space in _reachable(definition, schema, spaces).items():
-            leaves = (leaf for leaf in tree.leaves(space.records) if text in leaf)
-            try:
-                for key in (key for leaf in leaves for key, _ in space._replace(records=leaf).items() if text in key):
-                    decode_key(key, members)
-            except DecodeError as error:
-                yield Problem(f"cannot read {name}: {error}", has_new_member or label.partition("=")[0] in names)
+def _changed_kinds(definition: Definition, spaces: Mapping[str, Space]) -> Iterator[str]:
+    for path in definition.attributes:
+        old, new = record_of(spaces, path), record_of(definition.initial, path)
+        # Only plain values and collections can stand in for each other.
+        if old not in (None, new) and (NESTED in (old, new) or (old in COLLECTIONS and new in COLLECTIONS)):
+            kinds = [_KINDS.get(each, "plain value") for each in (old, new)]
+            yield f"{path} is stored as a {kinds[0]}, not as a {kinds[1]}; raise `version`, and convert it in upgrade()"
 
 
-def _check_renumbered(definition: Definition, spaces: Mapping[str, Space], report: Report) -> None:
-    """Only the initial items of a table prove that the code uses an enum in keys."""
-    tables = [space for name, space in definition.initial.items() if record_of(definition.initial, name) == TABLE]
-    for new, old in definition.versioning(spaces).renumbered.items() if tables else ():
-        text = f"{old} has become {new}, so it cannot be in a table key of {definition.name} until an upgrade"
-        label = encode_label(new)
-        if any(label in key for table in tables for key, _ in table.items()):
-            report.errors.append(Problem(text, True))
-        else:
-            report.warnings.append(f"{text}; if the code uses it in one, raise `version`")
+def _renamed_classes(definition: Definition, schema: Schema, spaces: Mapping[str, Space]) -> Iterator[str]:
+    """Unlike a field, a class that is missing causes an error when it is read. So only stored classes matter."""
+    own = definition.codec.names.keys()
+    if added := sorted(own - schema.fields.keys()):
+        deployed = {name for code in manifests.codes_of(spaces, definition.name) for name in code.names}
+        lost = deployed.intersection(schema.fields).difference(own)
+        for name in sorted(lost.intersection(stored_layouts(spaces, definition.name, lost))):
+            name = name.removeprefix(ENUM_PREFIX)
+            yield (
+                f"it adds the class {added[0].removeprefix(ENUM_PREFIX)} and lacks the stored class {name}, which "
+                f"looks like a rename; keep that class, or write `__zmqraft_name__ = {name!r}` in its replacement"
+            )
 
 
 def undecodable(definition: Definition, spaces: Mapping[str, Space]) -> Iterator[str]:
@@ -181,31 +167,12 @@ def _reachable(definition: Definition, schema: Schema, spaces: Mapping[str, Spac
     return reachable
 
 
-def _unfilled(definition: Definition, schema: Schema, spaces: Mapping[str, Space]) -> Iterator[str]:
-    shapes, unfilled = definition.codec.shapes, definition.unfilled_fields(schema)
-    volatile = {name: names for name in unfilled if (names := unfilled[name] & shapes[name].volatile_names)}
-    for name, layouts in stored_layouts(spaces, definition.name, volatile).items():
-        for field in sorted({each for layout in layouts for each in volatile.get(name, set()) - layout}):
-            yield (
-                f"reading a stored {name} outside a command fails until a leader with this code has stored a value for "
-                f"the new field {field}; to avoid that, give it a constant default instead of a factory"
-            )
-
-
-def _unraised_versions(definition: Definition, schema: Schema) -> Iterator[Problem]:
-    """A client knows only the version of the class that it calls, although its arguments may reach nested objects."""
-    raised = {path for path, version in definition.versions.items() if version > schema.versions.get(path, version)}
-    for path in sorted(raised):
-        if (outer := path.rpartition(".")[0]) and outer not in raised:
-            yield Problem(f"the version of {path} was raised, so that of {outer} must be raised, too", True)
-
-
-def _hidden_attributes(definition: Definition, spaces: Mapping[str, Space]) -> Iterator[Problem]:
+def _hidden_attributes(definition: Definition, spaces: Mapping[str, Space]) -> Iterator[str]:
     for path, cls in definition.classes.items():
         for name in map(bytes.decode, spaces.get(path, EMPTY).keys()):
             if hasattr(cls, name):
                 text = f"upgrade() cannot read the stored {path}.{name}, because the class defines that name"
-                yield Problem(f"{text}; leave at most an annotation there until the next deploy", True)
+                yield f"{text}; leave at most an annotation there until the next deploy"
 
 
 def _orphaned_attributes(definition: Definition, schema: Schema) -> list[str]:
@@ -216,11 +183,6 @@ def _orphans(definition: Definition, schema: Schema, spaces: Mapping[str, Space]
     for path in _orphaned_attributes(definition, schema):
         if path.rpartition(".")[0] in definition.classes and record_of(spaces, path) is not None:
             yield f"attribute {path}"
-    for path in definition.attributes:
-        old, new = record_of(spaces, path), record_of(definition.initial, path)
-        # Only plain values and collections can stand in for each other.
-        if old not in (None, new) and (NESTED in (old, new) or (old in COLLECTIONS and new in COLLECTIONS)):
-            yield f"{_KINDS.get(old, 'plain value')} {path}"
     # The schema lists every class that the code could store, but only stored ones matter.
     lacking = definition.lacking_fields(schema)
     layouts = stored_layouts(spaces, definition.name, lacking)

@@ -13,7 +13,8 @@ import inspect
 import math
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
+from functools import partial
 from itertools import groupby
 from operator import itemgetter
 from random import Random
@@ -56,7 +57,16 @@ from zmqraft.replicated.store.codec import Versioning
 from zmqraft.replicated.store.kernel import pack_tuple
 from zmqraft.replicated.store.locks import LOCKS
 from zmqraft.replicated.store.records import EMPTY, Space, Store, WriteSet, within
-from zmqraft.replicated.store.schema import SCHEMAS, Age, Definition, age_of, read_schema
+from zmqraft.replicated.store.schema import (
+    NO_SCHEMA,
+    SCHEMAS,
+    Definition,
+    FailedUpgrade,
+    UpgradePendingError,
+    check_code,
+    read_schema,
+    write_schema,
+)
 from zmqraft.replicated.store.transaction import Context, Transaction
 from zmqraft.server.config.settings import ObjectLimits
 
@@ -87,6 +97,7 @@ _SUSPICION_FACTOR: Final = 10
 #: Seconds between rounds after a refusal for lack of disk space. Each takes an entry, and callers may retry at once.
 _SHORTAGE_PAUSE: Final = 0.02
 _ENTRY_ID_SIZE: Final = 8
+_ERROR_LENGTH_MAX: Final = 2000
 #: The caller of timers and migrations.
 _CLUSTER: Final = Caller("", "", KeyRole.PEER)
 #: The spaces that determine when a timer or a lease is due.
@@ -145,19 +156,60 @@ class Proposal(NamedTuple):
         return max(sum(map(len, self.payloads)), _ENTRY_SIZE_MIN)
 
 
-def missing_method(services: Services, name: str, kind: str) -> str:
-    """Explain that the leader's code lacks a command or query."""
-    root = name.partition(".")[0]
-    lacking = f"{kind} {shown(name)}" if root in services.catalog.definitions else f"object {shown(root)}"
-    paths = [path for path, each in services.catalog.instances.items() if type(each).__name__ == root]
-    hint = f"; a client can name one with options(object={paths[0]!r})" if paths and root not in paths else ""
-    return f"the code of the leader, {services.peer_id}, has no {lacking}{hint}"
+class Rejection(NamedTuple):
+    """Why the leader does not run a command or query now."""
+
+    #: The result for the caller: a refusal, or `POSTPONED`.
+    result: bytes
+    #: The member that should take over, because it can run the call.
+    successor: str | None = None
 
 
-def outdated_leader(services: Services, name: str) -> str:
-    """Explain that the leader's code must not run a command or query."""
-    root = name.partition(".")[0]
-    return f"the code of the leader, {services.peer_id}, is older than the data of {root}; deploy the new one"
+def reject(
+    services: Services,
+    clock: LeaderClock,
+    members: Collection[str],
+    spaces: dict[str, Space],
+    name: str,
+    target: Target | None,
+    code: bytes | None,
+) -> Rejection:
+    """Answer a call that has no target in this code, or that has not passed the gate. A timer has no ``code``."""
+    root, leader = name.partition(".")[0], f"the leader, {services.peer_id},"
+    schema = read_schema(spaces, root)
+    try:
+        if code is not None:
+            check_code(schema, root, code, "the caller")
+    except UpgradePendingError as error:
+        return Rejection(POSTPONED + str(error).encode())
+    except SchemaError as error:
+        return Rejection(refusal(error))
+    try:
+        if target is None:
+            raise SchemaError(f"the code of {leader} has no {_describe_missing(services.catalog, name)}")
+        check_code(schema, root, target.definition.code, leader)
+        raise UpgradePendingError(f"the leader has not stored {root} yet")
+    except SchemaError as error:
+        reason, is_temporary = str(error), isinstance(error, UpgradePendingError)
+    find_successor, now = partial(manifests.successor, spaces, name, services.peer_id), services.now()
+    successor = find_successor(clock.candidates(members, now))
+    if is_temporary or successor is not None or find_successor(clock.awaited(members, now)) is not None:
+        return Rejection(POSTPONED + reason.encode(), successor)
+    return Rejection(refusal(SchemaError(f"the call was not run: {reason}")))
+
+
+def _describe_missing(catalog: Catalog, name: str) -> str:
+    if (root := name.partition(".")[0]) in catalog.definitions:
+        return f"command or query {shown(name)}"
+    for path in (path for path, each in catalog.instances.items() if type(each).__name__ == root):
+        outer, _, attribute = path.partition(".")
+        hint = (
+            f"nested({type(catalog.instances[outer]).__name__}, {attribute!r})"
+            if attribute
+            else f"options(object={path!r})"
+        )
+        return f"object {shown(root)}; a client can name one with {hint}"
+    return f"object {shown(root)}"
 
 
 def _fire(transaction: Transaction, timer_id: int, target: Target, arguments: bytes) -> Any:
@@ -215,12 +267,10 @@ class Executor:
         self._successor: str | None = None
         # By object: its migration, and the next step.
         self._migrations: dict[str, tuple[migration.Migration, migration.Step]] = {}
-        self._ages: dict[str, Age] = {}
-        # The names of the commands that certainly have no `_rejection`.
+        # The names of the commands whose object needs no migration, and lets this code pass the gate.
         self._ready: set[str] = set()
         self._reviewed_members: Sequence[str] | None = None
-        # The members that were alive at the last planning, and when to plan the upgrades that wait again.
-        self._alive: Collection[str] = ()
+        # When to plan the upgrades that wait again.
         self._replan_at = math.inf
         self._scheduler = Scheduler(store.spaces, services.now())
         # The commands whose timers were logged, and what happened to them.
@@ -459,52 +509,33 @@ class Executor:
         if name == RESET_TIME:
             return self._reset_time(int.from_bytes(arguments[:8]), caller)
         target = self._services.catalog.commands.get(name)
-        if name not in self._ready and (rejection := self._rejection(name, target)) is not None:
-            return rejection
-        assert target is not None
-        try:
-            return self._begin(target.definition, caller, target.definition.versioning(self._spaces, code))
-        except SchemaError as error:
-            return refusal(error)
+        stated = code if target is None or target.is_gated else None
+        if target is not None and name in self._ready:
+            try:
+                return self._begin(target.definition, caller, target.definition.versioning(self._spaces, stated))
+            except SchemaError:
+                pass
+        return self._rejection(name, target, stated)
 
     def _remember(self, key: bytes, name: str, result: bytes) -> None:
         writes = WriteSet(self._spaces)
         sessions.remember(writes, key, name, result, self._time_us)
         self._keep(writes)
 
-    def _rejection(self, name: str, target: Target | None) -> bytes | None:
-        """Return the result of a command that this code must not run now, or None if it may."""
-        services, root = self._services, name.partition(".")[0]
-        is_temporary = False
-        if target is None:
-            reason = missing_method(services, name, "command")
-        elif self._ages[root] is Age.OLDER:
-            reason = outdated_leader(services, name)
-        elif root in self._migrations and self._migrations[root][1].is_blocking:
+    def _rejection(self, name: str, target: Target | None, code: bytes | None) -> bytes:
+        """Return the result of a command that must not run now, and hand over if another member can run it."""
+        if (root := name.partition(".")[0]) in self._migrations:
             return POSTPONED + f"{root} is being migrated".encode()
-        elif self._ages[root] is Age.SAME:
-            return None
-        elif root in self.failures:
-            reason = self.failures[root]
-        else:
-            lagging = migration.lagging_members(target.definition, self._spaces, self.members, self._alive)
-            reason, is_temporary = f"the upgrade of {root} waits for the new code on {', '.join(lagging)}", True
-        candidates = self._clock.candidates(self.members, now := services.now())
-        if (successor := manifests.successor(self._spaces, name, services.peer_id, candidates)) is not None:
-            self._successor, is_temporary = successor, True
-        elif manifests.successor(self._spaces, name, services.peer_id, self._clock.awaited(self.members, now)):
-            is_temporary = True
-        if is_temporary:
-            return POSTPONED + reason.encode()
-        error_class = CommandError if root in self.failures and target is not None else SchemaError
-        return refusal(error_class(f"the call was not run: {reason}"))
+        result, successor = reject(self._services, self._clock, self.members, self._spaces, name, target, code)
+        self._successor = successor or self._successor
+        return result
 
     def _drop(self, name: str, caller: Caller) -> bytes:
         if caller.role < KeyRole.ADMIN:
             return refusal(AccessDeniedError(f"the key {caller.name} needs the role admin to drop an object"))
         if self._space(SCHEMAS).get(name.encode()) is None:
             return refusal(CommandError(f"there is no stored object {shown(name)}"))
-        if users := [each for each in self.members if manifests.interface_of(self._spaces, each, name) is not None]:
+        if users := [each for each in self.members if manifests.code_of(self._spaces, each, name) is not None]:
             return refusal(CommandError(f"{name} cannot be dropped: the code of {', '.join(users)} still has it"))
         writes = WriteSet(self._spaces, self._revision + 1)
         writes.drop(name)
@@ -559,8 +590,8 @@ class Executor:
             timer = timers.read_timer(self._space(timers.TIMERS), item.timer_id)
             assert timer is not None
             name, target = timer.name, self._services.catalog.commands.get(timer.name)
-            if name not in self._ready and name not in missing and (rejection := self._rejection(name, target)):
-                if target is not None or rejection.startswith(POSTPONED):
+            if name not in self._ready and name not in missing:
+                if self._rejection(name, target, None).startswith(POSTPONED) or target is not None:
                     scheduler.pause(queue, name, now())
                     return
                 missing.add(name)
@@ -630,6 +661,7 @@ class Executor:
         services, definitions = self._services, self._services.catalog.definitions
         if self._reviewed_members != (members := self.members):
             self._reviewed_members = members
+            self._update_schemas()
             self._plan([name for name in definitions if name not in self._migrations], members)
         elif services.now() >= self._replan_at:
             self._plan(self._waiting_upgrades(), members)
@@ -637,41 +669,51 @@ class Executor:
             self._resume_at = services.now() + _SHORTAGE_PAUSE
             return
         for name, (steps, step) in sorted(self._migrations.items()):
-            versioning = replace(definitions[name].versioning(self._spaces), is_upgrade=step.is_upgrade)
-            transaction = self._begin(definitions[name], _CLUSTER, versioning)
+            definition, schema = definitions[name], read_schema(self._spaces, name) or NO_SCHEMA
+            transaction = self._begin(definition, _CLUSTER, Versioning(schema.defaults, is_upgrade=step.is_upgrade))
             outcome = yield from services.invoker.transact(step.name, transaction, step.function, is_bulk=True)
             if outcome.error is None:
                 self._commit(transaction, outcome.record)
+                self._update_schemas()
             else:
                 self.failures[name] = f"{step.name} failed, and changed nothing: {outcome.error}"
                 self.failure_summaries[name] = f"{step.name} failed, and changed nothing: {outcome.summary}"
                 logger.error("%s: %s", services.peer_id, self.failures[name])
+                if step.is_upgrade:
+                    failure = FailedUpgrade(
+                        definition.version, definition.digest, self.failures[name][:_ERROR_LENGTH_MAX]
+                    )
+                    write_schema(writes := WriteSet(self._spaces), name, schema._replace(failure=failure))
+                    self._keep(writes)
             self._advance(name, steps, outcome.error is None)
+
+    def _update_schemas(self) -> None:
+        manifests.update_schemas(writes := WriteSet(self._spaces), self.members)
+        self._keep(writes)
 
     def _plan(self, names: list[str], members: Sequence[str]) -> None:
         services, now = self._services, self._services.now()
-        self._alive = {*self._clock.alive(members, now), services.peer_id} & {*members}
+        alive = {*self._clock.alive(members, now), services.peer_id} & {*members}
         for name in names:
             self.failures.pop(name, None)
             self.failure_summaries.pop(name, None)
-            definition = services.catalog.definitions[name]
-            self._advance(name, migration.migrate(definition, lambda: self._spaces, members, self._alive))
+            self._advance(name, migration.migrate(services.catalog, name, lambda: self._spaces, alive))
         self._replan_at = now + _REPLAN_INTERVAL if self._waiting_upgrades() else math.inf
 
     def _waiting_upgrades(self) -> list[str]:
         """Return the objects whose upgrade waits for other members. One that has failed needs other code instead."""
-        newer = [name for name, age in self._ages.items() if age is Age.NEWER]
+        definitions = self._services.catalog.definitions
+        newer = [name for name, each in definitions.items() if each.version > each.data_version(self._spaces)]
         return [name for name in newer if name not in self._migrations and name not in self.failures]
 
     def _advance(self, name: str, steps: migration.Migration, is_ok: Any = None) -> None:
         definition = self._services.catalog.definitions[name]
-        self._ages[name] = age_of(definition.versions, read_schema(self._spaces, name))
         try:
             self._migrations[name] = (steps, steps.send(is_ok))
         except StopIteration:
             self._migrations.pop(name, None)
         commands = {key for key, target in self._services.catalog.commands.items() if target.definition is definition}
-        is_ready = self._ages[name] is Age.SAME and name not in self._migrations
+        is_ready = name not in self._migrations and definition.may_access(self._spaces)
         self._ready = self._ready | commands if is_ready else self._ready - commands
         # Timers may have been paused for this.
         self._due_at = -math.inf

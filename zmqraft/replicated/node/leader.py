@@ -20,16 +20,15 @@ from typing import Any, Final
 import msgpack
 
 from zmqraft.constants import OBJECT_CALL
-from zmqraft.errors import AccessDeniedError, DiskFullError, SchemaError
+from zmqraft.errors import AccessDeniedError, DiskFullError
 from zmqraft.protocol.keys import ANONYMOUS, KeyRole
 from zmqraft.protocol.packing import pack
 from zmqraft.replicated.node import manifests
 from zmqraft.replicated.node.clock import LeaderClock
-from zmqraft.replicated.node.executor import Executor, Proposal, Request, Services, missing_method, outdated_leader
+from zmqraft.replicated.node.executor import Executor, Proposal, Request, Services, reject
 from zmqraft.replicated.node.invoker import Series
 from zmqraft.replicated.node.messages import (
     BATCH_SIZE,
-    POSTPONED,
     RETURNED,
     SKIPPED,
     Announce,
@@ -52,7 +51,6 @@ from zmqraft.replicated.node.waiters import Waiters
 from zmqraft.replicated.node.watches import Watches, read_table
 from zmqraft.replicated.node.worker import Steps, Worker
 from zmqraft.replicated.store.records import Store
-from zmqraft.replicated.store.schema import Age, age_of, read_schema
 from zmqraft.replicated.store.view import QueryView
 from zmqraft.server.engine.clients.read_budget import ReadBudget, transfer_seconds
 from zmqraft.server.engine.queues import CommandQueue
@@ -486,10 +484,8 @@ class Leader:
         if manifests.stored(store.spaces, announce.member_id) != announce.manifest:
             return False
         # The fix for a failed upgrade has the same manifest. The member must not report ready before that has run.
-        if store.term != self.term and any(
-            age_of(definition.versions, read_schema(store.spaces, name)) is Age.NEWER
-            for name, definition in self._services.catalog.definitions.items()
-        ):
+        definitions = self._services.catalog.definitions.values()
+        if store.term != self.term and any(each.version > each.data_version(store.spaces) for each in definitions):
             return False
         request.reply(Response(Status.OK, None, self._state.position).encode())
         if self._executor is not None:
@@ -593,7 +589,7 @@ class Leader:
         if now > expires_at:
             return Response(Status.OK, [SKIPPED] * len(queries.calls), state.position)
         results: list[bytes] = []
-        deadline, time = now + _SLICE_SECONDS, self._read_time()
+        deadline, time, spaces = now + _SLICE_SECONDS, self._read_time(), state.store.spaces
         for (name, code), group in groupby(queries.calls, itemgetter(0, 3)):
             calls = [call[2] for call in group]
             while calls:
@@ -601,10 +597,13 @@ class Leader:
                     new = [RETURNED] * len(calls)
                 elif results and (size >= BATCH_SIZE or services.now() >= deadline):
                     new = [SKIPPED] * len(calls)
-                elif (target := services.catalog.queries.get(name)) is None:
-                    new = [self._hand_over_query(name, state, SchemaError(missing_method(services, name, "query")))]
-                elif target.definition.is_outdated(state.store.spaces):
-                    new = [self._hand_over_query(name, state, SchemaError(outdated_leader(services, name)))]
+                elif (target := services.catalog.queries.get(name)) is None or not target.definition.may_access(
+                    spaces, code
+                ):
+                    result, successor = reject(services, self._clock, self._members, spaces, name, target, code)
+                    if successor is not None:
+                        self._peer.call_soon(partial(self._transfer_leadership, successor))
+                    new = [result] * len(calls)
                 else:
                     series = Series(name, target, calls)
                     view = QueryView(services.catalog, state.store, lambda: time, code)
@@ -613,15 +612,6 @@ class Leader:
                 size += sum(map(len, new))
                 calls = calls[len(new) :]
         return Response(Status.OK, results, state.position)
-
-    def _hand_over_query(self, name: str, state: State, error: SchemaError) -> bytes:
-        services = self._services
-        find_successor, now = partial(manifests.successor, state.store.spaces, name, services.peer_id), services.now()
-        if (successor := find_successor(self._clock.candidates(self._members, now))) is not None:
-            self._peer.call_soon(partial(self._transfer_leadership, successor))
-        elif find_successor(self._clock.awaited(self._members, now)) is None:
-            return refusal(error)
-        return POSTPONED + str(error).encode()
 
     def _send_page(self, request: Request, operation: ReadTable) -> None:
         self._in_background(request, lambda: read_table(self._state, operation, self._read_time()))

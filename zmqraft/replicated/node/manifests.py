@@ -8,15 +8,26 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 import msgpack
 
 from zmqraft._msgpack import unpack_untrusted
-from zmqraft.errors import shown
+from zmqraft.errors import SchemaError, shown
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import EMPTY, Space, WriteSet, within
-from zmqraft.replicated.store.schema import Age, age_of, read_schema
+from zmqraft.replicated.store.schema import (
+    NO_SCHEMA,
+    SCHEMAS,
+    Code,
+    check_code,
+    conflicts,
+    decode_code,
+    read_schema,
+    with_variant,
+    write_schema,
+)
 
 #: By member id: the cluster time at which any member first ran this code, and the manifest.
 MEMBERS: Final = "#members"
@@ -27,7 +38,8 @@ _TIME_SIZE: Final = 8
 class Interface(NamedTuple):
     """One top-level object in a manifest."""
 
-    versions: dict[str, int]
+    #: The encoded `Code`.
+    code: bytes
     commands: list[str]
     queries: list[str]
 
@@ -36,7 +48,7 @@ def encode(catalog: Catalog) -> bytes:
     """Return the manifest of this code."""
     interfaces = {
         name: Interface(
-            definition.versions,
+            definition.code,
             sorted(method for method in catalog.commands if within(method, name)),
             sorted(method for method in catalog.queries if within(method, name)),
         )
@@ -55,10 +67,9 @@ def decode(manifest: bytes) -> dict[str, Interface]:
 
 def _decode_interface(name: object, fields: object) -> Interface:
     match name, fields:
-        case str(), [dict(versions), list(commands), list(queries)] if name in versions:
-            has_names = all(type(each) is str for each in (*versions, *commands, *queries))
-            if has_names and all(type(each) is int for each in versions.values()):
-                return Interface(versions, commands, queries)
+        case str(), [bytes(code), list(commands), list(queries)] if decode_code(code).version > 0:
+            if all(type(each) is str for each in (*commands, *queries)):
+                return Interface(code, commands, queries)
     raise ValueError(f"invalid interface of {shown(name)}")
 
 
@@ -68,10 +79,36 @@ def stored(spaces: Mapping[str, Space], member_id: str) -> bytes | None:
     return None if record is None else record[_TIME_SIZE:]
 
 
-def interface_of(spaces: Mapping[str, Space], member_id: str, name: str) -> Interface | None:
-    """Return how a member defines an object, or None if it lacks the object or has not announced itself."""
+def code_of(spaces: Mapping[str, Space], member_id: str, name: str) -> Code | None:
+    """Return a member's code for an object, or None if it lacks the object or has not announced itself."""
     manifest = stored(spaces, member_id)
-    return None if manifest is None else decode(manifest).get(name)
+    interface = None if manifest is None else decode(manifest).get(name)
+    return None if interface is None else decode_code(interface.code)
+
+
+def codes_of(spaces: Mapping[str, Space], name: str) -> list[Code]:
+    """Return the code that each member has last announced for an object."""
+    codes = (code_of(spaces, key.decode(), name) for key in spaces.get(MEMBERS, EMPTY).keys())  # noqa: SIM118
+    return [code for code in codes if code is not None]
+
+
+def update_schemas(writes: WriteSet, members: Collection[str]) -> None:
+    """Record the code of the members in the schemas, where the gate finds it."""
+    for name in [key.decode() for key in writes.space(SCHEMAS).keys()]:  # noqa: SIM118
+        schema = read_schema(writes.spaces, name)
+        assert schema is not None
+        codes = {member_id: code_of(writes.spaces, member_id, name) for member_id in sorted(members)}
+        known, running, is_settled = schema.deployed, NO_SCHEMA.deployed, True
+        for code in (code for code in codes.values() if code is not None and code.version == schema.version):
+            if any(conflicts(code.names, known)):
+                # Refused code must not displace what its member ran before, or its second start would pass.
+                is_settled = False
+            else:
+                known, running = with_variant(known, code), with_variant(running, code)
+        deployed = known | running if is_settled else known
+        versions = {member_id: code and code.version for member_id, code in codes.items()}
+        failure = schema.failure if versions == schema.members else None
+        write_schema(writes, name, schema._replace(deployed=deployed, members=versions, failure=failure))
 
 
 def record(writes: WriteSet, member_id: str, manifest: bytes, members: Collection[str], now_us: int) -> None:
@@ -107,6 +144,7 @@ def successor(spaces: Mapping[str, Space], name: str, leader_id: str, reachable:
 def _runnable(spaces: Mapping[str, Space], manifest: bytes) -> set[str]:
     names: set[str] = set()
     for name, interface in decode(manifest).items():
-        if age_of(interface.versions, read_schema(spaces, name)) is Age.SAME:
+        with suppress(SchemaError):
+            check_code(read_schema(spaces, name), name, interface.code, "a member")
             names.update(interface.commands, interface.queries)
     return names

@@ -38,7 +38,7 @@ from zmqraft.replicated.node.worker import Steps, Worker
 from zmqraft.replicated.store import entries, timers
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import QUEUE, SNAPSHOT_MAGIC, TABLE, SnapshotLoader, Store
-from zmqraft.replicated.store.schema import Age, age_of, read_schema
+from zmqraft.replicated.store.schema import read_schema
 from zmqraft.server.config.settings import ObjectLimits
 from zmqraft.server.engine.engine import Changes
 from zmqraft.server.runtime.host import Host, HostedMachine
@@ -441,8 +441,7 @@ class Member(HostedMachine):
         """Return the fields in docs/monitoring.md, "Status". They must not contain application data."""
         store, definitions = self.replica.state.store, self._catalog.definitions
         schemas = {name: read_schema(store.spaces, name) for name in definitions}
-        ages = {name: age_of(definitions[name].versions, schema) for name, schema in schemas.items()}
-        members = self._peer.engine.raft.configuration.urls
+        stored = [(definitions[name], schema) for name, schema in schemas.items() if schema is not None]
         return {
             "objects": {
                 "failure": self.replica.failure,
@@ -453,18 +452,17 @@ class Member(HostedMachine):
                 "size": store.size,
                 "tables": _table_sizes(store, [path for each in definitions.values() for path in each.attributes]),
                 "versions": {
-                    path: {"code": version, "data": None if schema is None else schema.versions.get(path)}
+                    name: {"code": definitions[name].version, "data": None if schema is None else schema.version}
                     for name, schema in schemas.items()
-                    for path, version in definitions[name].versions.items()
                 },
                 "failedMigrations": {} if self._leader is None else self._leader.failures,
                 "waitingMigrations": {
-                    name: lagging
-                    for name, age in ages.items()
-                    if age is Age.NEWER
-                    and (lagging := migration.lagging_members(definitions[name], store.spaces, members, members))
+                    each.name: lagging
+                    for each, schema in stored
+                    if each.version > schema.version
+                    and (lagging := migration.lagging_members(schema, each.version, schema.members))
                 },
-                "outdated": [name for name, age in ages.items() if age is Age.OLDER],
+                "outdated": [each.name for each, schema in stored if each.version < schema.version],
                 "orphans": self.orphans,
                 **self._invoker.status(),
                 "abandonedThreads": self.abandoned_threads,

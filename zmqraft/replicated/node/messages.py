@@ -19,7 +19,7 @@ from zmqraft.constants import OBJECT_ANNOUNCE, OBJECT_CALL, OBJECT_QUERY
 from zmqraft.errors import RemoteProtocolError
 from zmqraft.replicated.node import manifests
 from zmqraft.replicated.store.codec import DIGEST_SIZE, Codec, Defaults
-from zmqraft.replicated.store.schema import decode_caller
+from zmqraft.replicated.store.schema import decode_code
 
 #: The maximum number of calls in a batch.
 CALLS_MAX: Final = 256
@@ -43,8 +43,8 @@ _HEADER_SIZE_MAX: Final = 128 * 1024
 _TICKET_SIZE: Final = 16
 _KEY_FIELD_SIZE: Final = KEY_SIZE + 2 * DIGEST_SIZE
 
-#: A call: the full name of the method, the idempotency key or None, the encoded arguments, and the caller's code as
-#: `describe_caller` returns it.
+#: A call: the full name of the method, the idempotency key or None, the encoded arguments, and the caller's
+#: encoded `Code`.
 Invocation: TypeAlias = tuple[str, bytes | None, bytes, bytes]
 #: A change of a table: the revision, the encoded key, and the record, or None if it was deleted.
 RecordChange: TypeAlias = tuple[int, bytes, bytes | None]
@@ -119,22 +119,24 @@ class ReadEntries(NamedTuple):
 class ReadTable(NamedTuple):
     """Read the first page of the records with ``start <= key < stop``, linearizably.
 
-    The value is ``(revision, [(key, record), ...], rest, schema, time_us)``, where ``rest`` is the start of the next
-    page or None, ``schema`` is as for `Watch`, and ``time_us`` is the `Source.steady_time_us` of the read. The value is
-    None if no such `Table` is stored.
+    The value is ``(revision, [(key, record), ...], rest, defaults, time_us)``, where ``rest`` is the start of the next
+    page or None, ``defaults`` is as for `Watch`, and ``time_us`` is the `Source.steady_time_us` of the read. The value
+    is None if no such `Table` is stored.
     """
 
     space: str
     start: bytes
     stop: bytes | None
+    #: The caller's encoded `Code`.
+    code: bytes = b""
 
 
 class Watch(NamedTuple):
     """Wait briefly for changes of the records with ``start <= key < stop`` after a revision.
 
-    The value is ``(after, revision, changes, schema)``: each `RecordChange` in the range ``(after, revision]``, ordered
-    by revision and then by key. ``schema`` has the versions of the data, and the defaults that the records may need. If
-    changes may be missing, the request is refused with a `HistoryLostError`.
+    The value is ``(after, revision, changes, defaults)``: each `RecordChange` in the range ``(after, revision]``,
+    ordered by revision and then by key, and the recorded defaults that they may need. If changes may be missing, the
+    request is refused with a `HistoryLostError`.
     """
 
     #: The space of a `Table`, such as ``BoxOffice.seats``.
@@ -148,6 +150,8 @@ class Watch(NamedTuple):
     wait: bool = True
     #: Whether to continue after a response, which then has `Status.PARTIAL`, until the wait ends or a page is full.
     is_stream: bool = False
+    #: The caller's encoded `Code`.
+    code: bytes = b""
 
 
 class Wait(NamedTuple):
@@ -178,6 +182,8 @@ def encode_request(operation: Operation) -> tuple[bytes, list[bytes]]:
                 body.append(arguments)
             header = msgpack.packb((name, *operation[:-2], calls, [*codes], operation.wait_max))
             return OBJECT_CALL if isinstance(operation, Commands) else OBJECT_QUERY, [header, b"".join(body)]
+        case ReadTable() | Watch():
+            return OBJECT_QUERY, [msgpack.packb((name, *operation[:-1])), operation.code]
         case Announce():
             return OBJECT_ANNOUNCE, [msgpack.packb((name, *operation[:-1])), operation.manifest]
     return OBJECT_CALL if isinstance(operation, OpenSession) else OBJECT_QUERY, [msgpack.packb((name, *operation)), b""]
@@ -208,16 +214,17 @@ def decode_request(message_type: bytes, frames: Sequence[bytes]) -> Operation:
             case ("ReadEntries", int(index), int(term)) if index >= 0:
                 return ReadEntries(index, term)
             case ("ReadTable", str(space), bytes(start), bytes() | None as stop):
-                return ReadTable(space, start, stop)
+                return ReadTable(space, start, stop, _checked_code(body))
             case ("Wait", tuple() as queues, int() as waiter_id, bytes() as ticket) if len(ticket) <= _TICKET_SIZE:
                 if all(type(each) is str for each in queues):
                     return Wait(tuple(dict.fromkeys(queues)), waiter_id, ticket)
             case ("Watch", str(space), bytes(start), bytes() | None as stop, int(revision), seen, bool(), bool()):
+                options = fields[-2], fields[-1], _checked_code(body)
                 match seen:
                     case None if revision >= 0:
-                        return Watch(space, start, stop, revision, None, *fields[-2:])
+                        return Watch(space, start, stop, revision, None, *options)
                     case (bytes(origin), int(term), int(index)) if min(revision, index) >= 0:
-                        return Watch(space, start, stop, revision, Position(origin, term, index), *fields[-2:])
+                        return Watch(space, start, stop, revision, Position(origin, term, index), *options)
     elif message_type == OBJECT_ANNOUNCE:
         match fields:
             case ("Announce", str(member_id), int(wall_us)) if 0 <= wall_us < 2**57:
@@ -234,14 +241,21 @@ def _checked_manifest(manifest: bytes) -> bytes:
     return manifest
 
 
+def _checked_code(code: object) -> bytes:
+    try:
+        if type(code) is not bytes or len(code) > _HEADER_SIZE_MAX:
+            raise ValueError("invalid description of the code")
+        decode_code(code)
+    except ValueError as error:
+        raise RemoteProtocolError(f"malformed request for replicated objects: {error}") from None
+    return code
+
+
 def _decode_calls(calls: object, codes: Any, body: bytes, size_max: int) -> list[Invocation]:
     if type(calls) is not tuple or type(codes) is not tuple:
         raise RemoteProtocolError(f"invalid calls: {errors.shown(calls)}")
-    try:
-        for code in codes:
-            decode_caller(b"" + code)
-    except (TypeError, ValueError) as error:
-        raise RemoteProtocolError(f"malformed request for replicated objects: {error}") from None
+    for code in codes:
+        _checked_code(code)
     decoded, end, indexes = [], 0, range(len(codes))
     for call in calls:
         # A match statement would take three times as long.

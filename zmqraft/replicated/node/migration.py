@@ -6,34 +6,33 @@ leader starts over from whatever was committed.
 
 from __future__ import annotations
 
+import inspect
 from collections import deque
 from collections.abc import Callable, Collection, Generator, Mapping
 from functools import partial
-from itertools import islice
 from typing import Any, Final, NamedTuple, TypeAlias
 
-import msgpack
-
-from zmqraft.errors import DecodeError, SchemaError
-from zmqraft.replicated.node import compatibility, manifests
-from zmqraft.replicated.store.codec import Census
-from zmqraft.replicated.store.collections import check_numbering
-from zmqraft.replicated.store.keys import encode_key, lookup_key
-from zmqraft.replicated.store.records import EMPTY, MARKERS, NESTED, TABLE, Space, within
+from zmqraft.errors import SchemaError
+from zmqraft.replicated.node import compatibility
+from zmqraft.replicated.store import timers
+from zmqraft.replicated.store.catalog import Catalog
+from zmqraft.replicated.store.codec.encoded import parse
+from zmqraft.replicated.store.keys import encode_key
+from zmqraft.replicated.store.records import EMPTY, MARKERS, TABLE, Space
 from zmqraft.replicated.store.schema import (
     NO_SCHEMA,
-    SCHEMAS,
-    Age,
     Definition,
     Schema,
-    age_of,
+    decode_code,
     read_schema,
     record_of,
     stored_layouts,
+    with_variant,
+    write_schema,
 )
 from zmqraft.replicated.store.transaction import COLLECTIONS, Transaction, decode_at, is_convertible
 
-#: The number of records that one step converts or rewrites.
+#: The number of records that one step converts.
 _CHUNK: Final = 500
 
 Spaces = Callable[[], Mapping[str, Space]]
@@ -42,108 +41,75 @@ Migration: TypeAlias = Generator["Step", bool, None]
 
 
 class Step(NamedTuple):
-    """A transaction of a migration."""
+    """A transaction of a migration. The commands of the object wait until the last one has run."""
 
     name: str
     function: Callable[[Transaction], object]
-    #: Whether the commands of the object must wait for this step.
-    is_blocking: bool = True
     is_upgrade: bool = False
 
 
-def migrate(definition: Definition, spaces: Spaces, members: Collection[str], alive: Collection[str]) -> Migration:
+def migrate(catalog: Catalog, name: str, spaces: Spaces, alive: Collection[str]) -> Migration:
     """Yield the steps that the data of an object needs. ``spaces`` returns the state after the steps so far."""
-    name = definition.name
-    schema = read_schema(spaces(), name)
-    age = age_of(definition.versions, schema)
-    if age is Age.OLDER or (age is Age.NEWER and lagging_members(definition, spaces(), members, alive)):
-        return
-    if age is Age.NEWER or schema != _merged(definition, spaces()):
-        upgrade = Step(f"{name}.upgrade", partial(_upgrade, definition), is_upgrade=True)
-        if not (yield upgrade if age is Age.NEWER else Step(f"{name}.__init__", partial(_introduce, definition))):
-            return
-    for path in definition.classes:
+    definition, schema = catalog.definitions[name], read_schema(spaces(), name)
+    if schema is not None and definition.version > schema.version:
+        upgrade = Step(f"{name}.upgrade", partial(_upgrade, catalog, definition), is_upgrade=True)
+        is_ok = not lagging_members(schema, definition.version, alive) and (yield upgrade)
+    else:
+        is_ok = definition.may_access(spaces())
+        if is_ok and schema != _merged(definition, schema):
+            is_ok = yield Step(f"{name}.__init__", partial(_introduce, definition))
+    for path in definition.classes if is_ok else ():
         for key, marker in definition.initial.get(path, EMPTY).items():
             if marker in COLLECTIONS and spaces().get(path, EMPTY).get(key) not in MARKERS:
                 yield from _convert(definition, path, key, marker)
-    unfilled = definition.unfilled_fields(read_schema(spaces(), name) or NO_SCHEMA)
-    if names := [each for each in unfilled if unfilled[each] & definition.codec.shapes[each].volatile_names]:
-        yield from _backfill(definition, spaces, names)
 
 
-def lagging_members(
-    definition: Definition, spaces: Mapping[str, Space], members: Collection[str], alive: Collection[str]
-) -> list[str]:
-    """Return the members that keep an object from being upgraded to this code.
+def lagging_members(schema: Schema, version: int, alive: Collection[str]) -> list[str]:
+    """Return the members that keep an object from being upgraded to a version.
 
-    Once a majority is ``alive`` and has this code, the members that are down no longer count.
+    Once a majority is ``alive`` and has that version, the members that are down no longer count.
     """
-    interfaces = {member_id: manifests.interface_of(spaces, member_id, definition.name) for member_id in members}
-    lagging = {key for key, each in interfaces.items() if each is None or each.versions != definition.versions}
-    return sorted(lagging & {*alive} if 2 * len({*alive} - lagging) > len(members) else lagging)
+    lagging = {member_id for member_id, each in schema.members.items() if each != version}
+    return sorted(lagging & {*alive} if 2 * len({*alive} - lagging) > len(schema.members) else lagging)
 
 
-def _merged(definition: Definition, spaces: Mapping[str, Space]) -> Schema:
-    """Return the stored schema with the additions of this code."""
-    schema, codec = read_schema(spaces, definition.name) or NO_SCHEMA, definition.codec
+def _merged(definition: Definition, schema: Schema | None) -> Schema:
+    """Return a schema with the additions of this code."""
+    if schema is None:
+        schema = NO_SCHEMA._replace(version=definition.version, deployed=with_variant({}, decode_code(definition.code)))
+    codec = definition.codec
     fields = {name: sorted({*schema.fields.get(name, ()), *names}) for name, names in codec.fields.items()}
     defaults = {name: {**own, **schema.defaults.get(name, {})} for name, own in codec.defaults.items()}
-    retired = {name: sorted({*names} - {*codec.fields.get(name, ())}) for name, names in schema.retired_fields.items()}
-    unfilled = definition.unfilled_fields(schema)
-    layouts, filled = stored_layouts(spaces, definition.name, unfilled), {}
-    for name, shape in codec.shapes.items():
-        missing = {each for layout in layouts.get(name, ()) for each in unfilled.get(name, set()) - layout}
-        # Not merged, because this code may create instances without the fields that other code has filled.
-        filled[name] = sorted({*shape.names} - missing - {*defaults.get(name, schema.defaults.get(name, ()))})
-    return Schema(
-        definition.versions | schema.versions,
-        sorted({*schema.attributes, *definition.attributes}),
-        schema.fields | fields,
-        schema.defaults | defaults,
-        schema.filled_fields | filled,
-        {name: names for name, names in retired.items() if names},
-        schema.upgraded_at,
-        schema.key_members
-        | {
-            label: lookup_key(each) if isinstance(each, str | int) else None
-            for label, each in codec.key_members.items()
-        },
-    )
+    attributes = sorted({*schema.attributes, *definition.attributes})
+    return schema._replace(attributes=attributes, fields=schema.fields | fields, defaults=schema.defaults | defaults)
 
 
-def _upgraded(definition: Definition, spaces: Mapping[str, Space], migrated: Collection[str]) -> Schema:
-    """Return the schema after an upgrade. It forgets the names that are gone, so no later start searches for them."""
-    schema, own = _merged(definition, spaces), definition.codec.fields
-    removed = definition.lacking_fields(schema)
-    layouts = stored_layouts(spaces, definition.name, removed)
+def _upgraded(definition: Definition, schema: Schema, transaction: Transaction) -> Schema:
+    """Return the schema after an upgrade. It forgets the names and defaults that no record needs any longer."""
+    spaces, codec = transaction.spaces, definition.codec
+    layouts = stored_layouts(spaces, definition.name, schema.fields)
     fields = {
-        name: sorted({*own.get(name, ())}.union(*layouts.get(name, ())))
+        name: sorted({*codec.fields.get(name, ())}.union(*layouts.get(name, ())))
         for name in schema.fields
-        if name in own or name in layouts
+        if name in codec.fields or name in layouts
     }
-    defaults = {name: schema.defaults[name] for name in fields if name in schema.defaults}
-    # Unless the upgrade has asked for their unknown fields, records may rely on the default of one.
-    unmigrated = layouts.keys() - {*migrated}
-    retired = {name: removed[name] for name in definition.codec.shapes if name in removed}
+    defaults = {name: dict(own) for name, own in codec.defaults.items()}
+    for name in sorted(fields.keys() & schema.defaults.keys()):
+        for field, data in schema.defaults[name].items():
+            is_needed = field not in codec.fields.get(name, ()) or any(
+                field not in each for each in layouts.get(name, ())
+            )
+            if field in fields[name] and is_needed:
+                defaults.setdefault(name, {})[field] = data
     return Schema(
-        # The data of a nested object that the code lacks is kept.
-        {path: each for path, each in schema.versions.items() if record_of(spaces, path) == NESTED}
-        | definition.versions,
+        definition.version,
         [path for path in schema.attributes if record_of(spaces, path) is not None],
         fields,
-        {
-            name: {key: data for key, data in each.items() if key in fields[name] or name in unmigrated}
-            for name, each in defaults.items()
-        },
-        {name: names for name, names in schema.filled_fields.items() if name in fields},
-        schema.retired_fields
-        | {name: sorted(retired[name].union(schema.retired_fields.get(name, ()))) for name in retired},
-        key_members=dict.fromkeys(definition.codec.key_members) | schema.key_members,
+        defaults,
+        schema.deployed | with_variant({}, decode_code(definition.code)),
+        schema.members,
+        transaction.revision,
     )
-
-
-def _write_schema(transaction: Transaction, name: str, schema: Schema) -> None:
-    transaction.put(SCHEMAS, name.encode(), msgpack.packb(schema))
 
 
 def _introduce(definition: Definition, transaction: Transaction) -> None:
@@ -158,34 +124,46 @@ def _introduce(definition: Definition, transaction: Transaction) -> None:
                 items = definition.initial.get(name, EMPTY)
                 for item_key in items.keys():  # noqa: SIM118
                     transaction.put(name, item_key, items.get(item_key))
-    _write_schema(transaction, definition.name, _merged(definition, transaction.spaces))
+    write_schema(transaction, definition.name, _merged(definition, read_schema(transaction.spaces, definition.name)))
 
 
-def _upgrade(definition: Definition, transaction: Transaction) -> None:
-    before = read_schema(transaction.spaces, definition.name) or NO_SCHEMA
+def _upgrade(catalog: Catalog, definition: Definition, transaction: Transaction) -> None:
+    name, transaction.migrated_timers = definition.name, {}
+    _introduce(definition, transaction)
+    schema = read_schema(transaction.spaces, name)
+    assert schema is not None
 
     def run(_: Transaction) -> None:
-        # Nested objects come first, so that the upgrade of the outer one can use their commands.
-        for path, version in reversed(definition.versions.items()):
-            if version > before.versions.get(path, version):
-                transaction.draft(path).upgrade(before.versions[path])
-                # The upgrade of the outer object may use queries that depend on the version.
-                schema = read_schema(transaction.spaces, definition.name) or NO_SCHEMA
-                _write_schema(transaction, definition.name, schema._replace(versions=schema.versions | {path: version}))
+        transaction.draft(name).upgrade(schema.version)
+        _store_timer_arguments(catalog, transaction)
 
-    _introduce(definition, transaction)
     try:
         transaction.run(run)
-        migrated = transaction.scope.migrated_classes
+        transaction.stamp_revisions()
     finally:
         transaction.release()
-    _write_schema(
-        transaction,
-        definition.name,
-        _upgraded(definition, transaction.spaces, migrated)._replace(upgraded_at=transaction.revision),
-    )
-    if errors := compatibility.unreadable(definition, transaction.spaces):
-        raise SchemaError(f"it would leave data that this code cannot read: {errors[0].text}")
+    if leftover := next(compatibility.leftovers(definition, schema, transaction.spaces), None):
+        raise SchemaError(leftover)
+    write_schema(transaction, name, _upgraded(definition, schema, transaction))
+
+
+def _store_timer_arguments(catalog: Catalog, transaction: Transaction) -> None:
+    """Raise SchemaError unless all timers have arguments of the new version. So a timer needs no version of its own."""
+    older = {timer_id for timer_id, _ in timers.timers_of(transaction.spaces_before, transaction.definition.name)}
+    for timer_id, timer in timers.timers_of(transaction.spaces, transaction.definition.name):
+        target, arguments = catalog.commands.get(timer.name), transaction.migrated_timers.get(timer_id)
+        if target is not None and arguments is not None:
+            try:
+                inspect.signature(target.function).bind(None, **arguments)
+            except TypeError as error:
+                raise SchemaError(f"it would leave a timer whose arguments do not fit {timer.name}: {error}") from None
+            timers.replace_arguments(transaction, timer_id, transaction.scope.encode_timer(arguments))
+        elif timer_id in older and (target is None or target.is_gated) and parse(timer.arguments).children:
+            remedy = "restore that command, and " if target is None else ""
+            raise SchemaError(
+                f"it would leave a timer for {timer.name} with arguments of the old version; {remedy}call "
+                f"timer_arguments(self.{timer.name.partition('.')[2]}) in upgrade(), even if they need no change"
+            )
 
 
 def _convert(definition: Definition, path: str, key: bytes, marker: bytes) -> Migration:
@@ -208,7 +186,6 @@ def _convert(definition: Definition, path: str, key: bytes, marker: bytes) -> Mi
     def copy(transaction: Transaction) -> None:
         for _ in range(min(len(pending), _CHUNK)):
             item_key, value = pending.popleft()
-            check_numbering(transaction, item_key)
             transaction.put(name, encode_key(item_key), scope.encode(value))
 
     is_ok = yield Step(f"convert {name}", begin)
@@ -216,34 +193,3 @@ def _convert(definition: Definition, path: str, key: bytes, marker: bytes) -> Mi
         is_ok = yield Step(f"convert {name}", copy)
     if is_ok:
         yield Step(f"convert {name}", lambda transaction: transaction.put(path, key, marker))
-
-
-def _backfill(definition: Definition, spaces: Spaces, classes: list[str]) -> Migration:
-    """Store a value for each missing field with a volatile default, in every record with an instance of ``classes``."""
-    class_names = [name.encode() for name in Census(classes, definition.versioning(spaces()).defaults).names]
-    errors: deque[DecodeError] = deque(maxlen=1)
-
-    def rewrite(name: str, keys: list[bytes], transaction: Transaction) -> None:
-        for key in keys:
-            old = transaction.space(name).get(key)
-            if old is not None and old not in MARKERS and any(class_name in old for class_name in class_names):
-                try:
-                    value = decode_at(transaction.scope.decode, old, name)
-                except DecodeError as error:
-                    errors.append(error)
-                    continue
-                if (new := transaction.scope.encode(value, old)) != old:
-                    transaction.put(name, key, new)
-
-    def finish(transaction: Transaction) -> None:
-        # The fields then stay unfilled, so that code that can read all records repeats the backfill.
-        if errors:
-            raise errors[0]
-        _introduce(definition, transaction)
-
-    for name in [name for name in spaces() if within(name, definition.name)]:
-        keys = spaces().get(name, EMPTY).keys()
-        while chunk := [*islice(keys, _CHUNK)]:
-            if not (yield Step(f"backfill {name}", partial(rewrite, name, chunk), is_blocking=False)):
-                return
-    yield Step(f"finish backfill {definition.name}", finish, is_blocking=False)

@@ -43,7 +43,7 @@ from zmqraft.replicated.node.replica import Replica, State
 from zmqraft.replicated.node.requests import CallSession, Routine, Task
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import SnapshotLoader, Store
-from zmqraft.replicated.store.schema import SCHEMAS
+from zmqraft.replicated.store.schema import NO_SCHEMA, SCHEMAS, read_schema
 from zmqraft.server.config.settings import ObjectLimits
 
 logger = get_logger(__name__)
@@ -195,6 +195,17 @@ class Node:
         if (route := self.route) is not None:
             return route.leader_id is not None
         return self.platform.now() < self._contact_at + _CONTACT_TIMEOUT
+
+    @property
+    def failed_upgrades(self) -> list[str]:
+        """The objects whose upgrade has failed with the code of this process. A fix has not failed yet."""
+        spaces = self.replica.state.store.spaces
+        failures = {
+            each: (read_schema(spaces, name) or NO_SCHEMA).failure for name, each in self.catalog.definitions.items()
+        }
+        return [
+            each.name for each, failure in failures.items() if failure is not None and failure.digest == each.digest
+        ]
 
     @property
     def error(self) -> Exception | None:
@@ -417,13 +428,12 @@ class Node:
             report.verify()
         if self.member is not None:
             self.member.is_verified = True
-        for text in (*(each.text for each in report.errors), *report.warnings):
+        for text in (*report.errors, *report.warnings):
             logger.warning("%s: %s", self.id, text)
         if report.orphans:
             logger.warning(
-                "%s: this code lacks stored data: %s. The data is kept. If it was renamed, restore the name, or raise "
-                "`version` and move it in upgrade(). To delete an object, call drop(). If newer code has added it, "
-                "nothing is wrong",
+                "%s: this code lacks stored data: %s. The data is kept. To delete it, use upgrade(), or drop() for a "
+                "whole object. If newer code has added it, nothing is wrong",
                 self.id,
                 ", ".join(report.orphans),
             )

@@ -14,18 +14,20 @@ from typing import Any, Final, TypeAlias
 
 import msgpack
 
-from zmqraft.errors import DecodeError, IdempotencyKeyError, SchemaError
+from zmqraft.errors import DecodeError, IdempotencyKeyError
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated.node.messages import KEY_SIZE, returned, split_returned
 from zmqraft.replicated.store.codec import DIGEST_SIZE, Census, defaults_for
+from zmqraft.replicated.store.codec.layout import ENUM_PREFIX
 from zmqraft.replicated.store.kernel import pack_tuple, read_record
 from zmqraft.replicated.store.records import EMPTY, Space, WriteSet
-from zmqraft.replicated.store.schema import NO_SCHEMA, check_versions, decode_caller, read_schema
+from zmqraft.replicated.store.schema import CLI_VERSION, NO_SCHEMA, conflicts, decode_code, read_schema
 from zmqraft.server.config.settings import ObjectLimits
 
 #: `Session` by id.
 SESSIONS: Final = "#sessions"
-#: By the hash of an idempotency key, oldest first: the `Codec.fingerprint` of the call, the versions, and its result.
+#: By the hash of an idempotency key, oldest first: the `Codec.fingerprint` of the call, the version of the data, and
+#: the result.
 KEYS: Final = "#idempotency"
 
 _TIME_SIZE: Final = 8
@@ -96,7 +98,7 @@ def recall(spaces: Mapping[str, Space], key: bytes, name: str, code: bytes, limi
 
     Raises:
         IdempotencyKeyError: The key was used for another call, or the quota is exhausted.
-        DecodeError: The result is from a higher version than the caller's ``code``.
+        DecodeError: The result is from another version than the caller's ``code``, or from incompatible code.
     """
     keys = spaces.get(KEYS, EMPTY)
     if (record := keys.get(key[:KEY_SIZE])) is None:
@@ -106,35 +108,39 @@ def recall(spaces: Mapping[str, Space], key: bytes, name: str, code: bytes, limi
                 "bytes; raise ObjectLimits.idempotency_size, or lower idempotency_ttl"
             )
         return None
+    (version, result), caller = msgpack.unpackb(record[_TIME_SIZE + 2 * DIGEST_SIZE :]), decode_code(code)
+    # First, because an upgrade may also have changed the arguments.
+    if caller.version not in (version, CLI_VERSION):
+        raise _unreadable(f"it has version {version}, but the caller has version {caller.version}")
     if all(key[KEY_SIZE + at :][:DIGEST_SIZE] != record[_TIME_SIZE + at :][:DIGEST_SIZE] for at in (0, DIGEST_SIZE)):
         raise IdempotencyKeyError(
             f"{name} was not run: its idempotency key was already used for another command or other arguments"
         )
-    versions, result = msgpack.unpackb(record[_TIME_SIZE + 2 * DIGEST_SIZE :])
-    try:
-        check_versions(decode_caller(code)[0], versions, "the caller")
-    except SchemaError as error:
-        raise DecodeError(f"the call has succeeded, but its result cannot be read: {error}") from None
-    # The result may be from earlier code.
     data, defaults = split_returned(result)
+    if caller.names and data and (census := Census((), {})).add(data):
+        # The result may predate the deployed code, with which the gate has compared the caller.
+        classes = {
+            cls: [dict.fromkeys(each, True) for each in census.found[cls]]
+            for cls in census.found
+            if not cls.startswith(ENUM_PREFIX)
+        }
+        if conflict := next(conflicts(caller.names, classes), None):
+            raise _unreadable(conflict)
     schema = read_schema(spaces, name.partition(".")[0]) or NO_SCHEMA
-    needed = defaults_for([data], schema.defaults)
+    # An upgrade replaces the recorded defaults, so those of the result's version are unknown.
+    unknown = {cls: dict.fromkeys(names, b"") for cls, names in caller.names.items()}
+    needed = defaults_for([data], schema.defaults if schema.version == version else unknown)
     needed |= {cls: {**needed.get(cls, {}), **fields} for cls, fields in defaults.items()}
-    if schema.retired_fields and (census := Census(schema.retired_fields, {})).add(data):
-        for cls, retired in schema.retired_fields.items():
-            # No upgrade has converted this instance, so a default would stand in for a renamed field.
-            if any(layout.intersection(retired) for layout in census.found.get(cls, ())):
-                needed[cls] = dict.fromkeys(schema.fields.get(cls, ()), b"")
-            # The schema no longer has the defaults that an outdated caller would need.
-            if cls in census.found:
-                needed[cls] = {**needed.get(cls, {}), **dict.fromkeys(retired, b"")}
     return returned(data, needed)
+
+
+def _unreadable(reason: str) -> DecodeError:
+    return DecodeError(f"the call has succeeded under this idempotency key, but its result cannot be read: {reason}")
 
 
 def remember(writes: WriteSet, key: bytes, name: str, result: bytes, now_us: int) -> None:
     """Store the result of a successful call with an idempotency key."""
     if KEYS not in writes.spaces:
         writes.add((KEYS, None, True))
-    versions = (read_schema(writes.spaces, name.partition(".")[0]) or NO_SCHEMA).versions
-    raised = {path: version for path, version in versions.items() if version != 1}
-    writes.put(KEYS, key[:KEY_SIZE], now_us.to_bytes(_TIME_SIZE) + key[KEY_SIZE:] + msgpack.packb((raised, result)))
+    version = (read_schema(writes.spaces, name.partition(".")[0]) or NO_SCHEMA).version
+    writes.put(KEYS, key[:KEY_SIZE], now_us.to_bytes(_TIME_SIZE) + key[KEY_SIZE:] + msgpack.packb((version, result)))

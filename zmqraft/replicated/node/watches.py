@@ -19,7 +19,7 @@ from operator import attrgetter, itemgetter
 from typing import Final, TypeAlias, TypeVar
 
 from zmqraft.api import LogBase
-from zmqraft.errors import HistoryLostError
+from zmqraft.errors import HistoryLostError, SchemaError
 from zmqraft.protocol import EntryBatch, EntryType
 from zmqraft.protocol.keys import Caller
 from zmqraft.replicated.node.executor import Request
@@ -37,9 +37,9 @@ from zmqraft.replicated.node.messages import (
 from zmqraft.replicated.node.replica import State
 from zmqraft.replicated.node.worker import Steps, Worker
 from zmqraft.replicated.store import entries, gaps, timers
-from zmqraft.replicated.store.codec import Defaults, defaults_for
+from zmqraft.replicated.store.codec import defaults_for
 from zmqraft.replicated.store.records import TABLE, Store, changed_at_in_snapshot
-from zmqraft.replicated.store.schema import NO_SCHEMA, read_schema
+from zmqraft.replicated.store.schema import NO_SCHEMA, Schema, UpgradePendingError, check_code, read_schema
 from zmqraft.server.engine.clients.read_budget import ReadBudget
 
 _T = TypeVar("_T")
@@ -80,6 +80,8 @@ class _Group:
     """One key's watchers of a space at one position. They advance together, so an idle one costs almost nothing."""
 
     caller: Caller
+    #: The watchers' encoded `Code`.
+    code: bytes
     space: str
     wait: bool
     #: When the earliest watcher needs a response. The others then get theirs, too.
@@ -232,7 +234,7 @@ class Watches:
             watcher = _Watcher(request, watch.revision, PAGE_SIZE if watch.is_stream else 0)
             deadline, watchers = self._now() + WATCH_WAIT * watch.wait, {(watch.start, watch.stop): [watcher]}
             self._inbox.append(
-                _Group(request.caller, watch.space, watch.wait, deadline, watch.revision, seen, watchers)
+                _Group(request.caller, watch.code, watch.space, watch.wait, deadline, watch.revision, seen, watchers)
             )
             self._worker = self._worker or self._start_worker("watches", self._steps())
             self._worker.wake()
@@ -267,8 +269,9 @@ class Watches:
             yield from self._serve(before, state)
             now = self._now()
             for group in self._groups:
-                if group.watchers and group.deadline <= now and group.position is not None:
-                    self._send(group, {keys: [] for keys in group.watchers}, may_continue=False)
+                is_due = group.watchers and group.deadline <= now and group.position is not None
+                if is_due and (schema := self._pass_gate(group, state.store)) is not None:
+                    self._send(group, {keys: [] for keys in group.watchers}, schema, may_continue=False)
             self._merge_groups()
             yield from self._flush()
             is_behind = any(each.index < state.position.log_index for each in self._groups)
@@ -296,7 +299,9 @@ class Watches:
     def _merge_groups(self) -> None:
         merged: dict[object, _Group] = {}
         for group in filter(attrgetter("watchers"), self._groups):
-            first = merged.setdefault((group.caller, group.space, group.wait, group.revision, group.position), group)
+            first = merged.setdefault(
+                (group.caller, group.code, group.space, group.wait, group.revision, group.position), group
+            )
             if first is not group:
                 first.absorb(group)
         self._groups = [*merged.values()]
@@ -331,13 +336,14 @@ class Watches:
 
     def _advance(self, group: _Group, piece: _Piece | None, state: State) -> Steps[None]:
         """Send a group its changes in a piece, which is None if it is compacted."""
+        if (schema := self._pass_gate(group, state.store)) is None:
+            return
         if piece is None:
             yield from self._skip_snapshot(group, state.position.origin)
         elif (dropped_at := piece.drops.get(group.space, 0)) > group.revision:
             self._refuse(group, f"the table was dropped at revision {dropped_at}")
         else:
             changes, rest = piece.select(group.space, group.watchers, group.revision)
-            schema = read_schema(state.store.spaces, group.space.partition(".")[0]) or NO_SCHEMA
             if rest:
                 # They stay at the old position, and continue in the next round.
                 self._inbox.append(replace(group, watchers=rest, skip_count=1))
@@ -345,19 +351,34 @@ class Watches:
                 self._refuse(group, f"its next changes predate the upgrade at revision {schema.upgraded_at}")
             else:
                 group.advance(piece.end, piece.revision)
-                self._send(group, changes, may_continue=True)
+                self._send(group, changes, schema, may_continue=True)
 
-    def _send(self, group: _Group, changes: dict[_Range, list[RecordChange]], *, may_continue: bool) -> None:
+    def _pass_gate(self, group: _Group, store: Store) -> Schema | None:
+        """Return the schema of a group's object, or end its watches if their code must not read that."""
+        try:
+            return _checked_schema(store, group.space, group.code)
+        except SchemaError as error:
+            frame = _gate_response(error).encode()
+            self._outbox += [(each.request, frame, True) for watchers in group.watchers.values() for each in watchers]
+            group.watchers.clear()
+            return None
+
+    def _send(
+        self, group: _Group, changes: dict[_Range, list[RecordChange]], schema: Schema, *, may_continue: bool
+    ) -> None:
         assert group.position is not None
         for keys, selected in changes.items():
             size = max(_size_of(selected), _RESPONSE_SIZE_MIN)
-            schema = _schema_for(self._state.store, group.space, [record for _, _, record in selected if record])
+            defaults = defaults_for([record for _, _, record in selected if record], schema.defaults)
             frames: dict[tuple[int, bool], bytes] = {}
             for watcher in group.watchers.pop(keys):
                 watcher.credit -= size
                 after, is_last = watcher.revision, watcher.credit <= 0 or not may_continue
                 if (after, is_last) not in frames:
-                    status, value = Status.OK if is_last else Status.PARTIAL, (after, group.revision, selected, schema)
+                    status, value = (
+                        Status.OK if is_last else Status.PARTIAL,
+                        (after, group.revision, selected, defaults),
+                    )
                     frames[after, is_last] = Response(status, value, group.position).encode()
                     self._outbox_size += size
                 self._outbox.append((watcher.request, frames[after, is_last], is_last))
@@ -457,6 +478,10 @@ def read_table(state: State, operation: ReadTable, time: float) -> Steps[Respons
     """Serve a `ReadTable` request, on a worker. ``time`` is the cluster time in seconds."""
     yield from ()
     (path, _, name), store = operation.space.rpartition("."), state.store
+    try:
+        schema = _checked_schema(store, path, operation.code)
+    except SchemaError as error:
+        return _gate_response(error)
     if store.space(path).get(name.encode()) != TABLE:
         return Response(Status.OK, None, state.position)
     items: list[tuple[bytes, bytes]] = []
@@ -467,15 +492,20 @@ def read_table(state: State, operation: ReadTable, time: float) -> Steps[Respons
             break
         items.append((key, record))
         size += len(key) + len(record)
-    schema = _schema_for(store, path, [record for _, record in items])
+    defaults = defaults_for([record for _, record in items], schema.defaults)
     time_us = max(store.time_us, int(time * 1e6)) + timers.set_back_us(store.spaces)
-    return Response(Status.OK, (store.revision, items, rest, schema, time_us), state.position)
+    return Response(Status.OK, (store.revision, items, rest, defaults, time_us), state.position)
 
 
-def _schema_for(store: Store, path: str, records: list[bytes]) -> tuple[dict[str, int], Defaults]:
-    """Return what a watcher, which may have no replica, needs to decode records of an object."""
-    schema = read_schema(store.spaces, path.partition(".")[0]) or NO_SCHEMA
-    return schema.versions, defaults_for(records, schema.defaults)
+def _checked_schema(store: Store, path: str, code: bytes) -> Schema:
+    schema = read_schema(store.spaces, root := path.partition(".")[0])
+    check_code(schema, root, code, "the watcher")
+    return schema or NO_SCHEMA
+
+
+def _gate_response(error: SchemaError) -> Response:
+    is_pending = isinstance(error, UpgradePendingError)
+    return Response(Status.POSTPONED, str(error)) if is_pending else Response(Status.REFUSED, refusal(error))
 
 
 def _size_of(changes: list[RecordChange]) -> int:

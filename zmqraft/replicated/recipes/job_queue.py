@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar, cast
 
 from zmqraft._logging import get_logger
 from zmqraft.client.io.waiting import iterate, run
-from zmqraft.errors import CommandError, DiskFullError, LeaseLostError, RequestTimeoutError
+from zmqraft.errors import CommandError, DecodeError, DiskFullError, LeaseLostError, RequestTimeoutError, SchemaError
 from zmqraft.replicated.calls import BlockingCaller, check_wait
 from zmqraft.replicated.client import ClientBase
 from zmqraft.replicated.locks import TTL, LeaseBase
@@ -45,6 +45,8 @@ _TAKE_INTERVAL: Final = 60.0
 #: The errors after which a worker retries a call, and the seconds before it does.
 _OUTAGES: Final = (RequestTimeoutError, DiskFullError)
 _RETRY_DELAY: Final = 1.0
+#: Seconds for which a worker that could not decode a job leaves all such jobs to other workers.
+_SET_ASIDE_SECONDS: Final = 5.0
 
 
 @dataclass(frozen=True)
@@ -93,6 +95,8 @@ class JobQueue(Replicated, Generic[_T]):
         #: The jobs that are delayed, ready or running.
         self._jobs: Table[int, _Retries] = Table()
         self._ready: Queue[int] = Queue()
+        #: The ready jobs that a worker could not decode. ``zmqraft doctor`` finds them by this name.
+        self._undecodable: Queue[int] = Queue()
         #: By lease: the id of its job, and the timer that retries the job if the lease ends.
         self._running: Table[int, tuple[int, Timer]] = Table()
         self._dead: Table[int, _Retries] = Table()
@@ -144,7 +148,8 @@ class JobQueue(Replicated, Generic[_T]):
         """Iterate over jobs as a worker: ``jobs.consume(peer)``, or ``JobQueue.consume(client)``.
 
         Run each job in a ``with job:`` block, which reports its outcome; see `Delivery`. The worker waits for jobs
-        without polling, and continues after an outage.
+        without polling, and continues after an outage. It pauses while its code has another version than the data. A
+        job that it cannot decode is set aside for other workers, without using up an attempt.
 
         Args:
             caller: The `Peer` or `Observer` of this queue, or a `Client`. It may be blocking or for asyncio.
@@ -154,8 +159,8 @@ class JobQueue(Replicated, Generic[_T]):
                 the GIL or blocks the event loop all that time.
 
         Returns:
-            An iterable for ``for`` or ``async for``. It raises the errors of ``apply``, but those of an outage only if
-            ``wait`` or ``stop`` ends the loop during one.
+            An iterable for ``for`` or ``async for``. It raises the errors of ``apply``, but those of an outage or a
+            pause only if ``wait`` or ``stop`` ends the loop during one.
 
         Raises:
             TypeError: An instance was combined with a client, or the class with a peer.
@@ -167,13 +172,14 @@ class JobQueue(Replicated, Generic[_T]):
         return Consumer(self, caller, math.inf if wait is None else check_wait(wait), stop, ttl)
 
     @command
-    def take(self, lease: int) -> Job[_T]:
+    def take(self, lease: int, *, skip_undecodable: bool = False) -> Job[_T]:
         """Start an attempt at the next job. Workers usually call this through `consume`.
 
         A lease holds one job, and gets the same one until it is `done`. So the call is safe to retry.
 
         Args:
             lease: The id of the worker's lease. If the lease ends first, the attempt has failed.
+            skip_undecodable: Whether to pass over the jobs that a worker has set aside because it cannot decode them.
 
         Returns:
             The job.
@@ -182,7 +188,7 @@ class JobQueue(Replicated, Generic[_T]):
             IndexError: No job is ready. With ``options(wait=...)``, the call waits for one.
             LeaseLostError: The lease has ended.
         """
-        job_id = self._claim(lease)
+        job_id = self._claim(lease, skip_undecodable)
         return self._describe(job_id, self._jobs[job_id])
 
     @command
@@ -214,7 +220,7 @@ class JobQueue(Replicated, Generic[_T]):
     @query
     def counts(self) -> dict[str, int]:
         """Return the numbers of ``"delayed"``, ``"ready"``, ``"running"`` and ``"dead"`` jobs."""
-        ready, running, dead = len(self._ready), len(self._running), len(self._dead)
+        ready, running, dead = len(self._ready) + len(self._undecodable), len(self._running), len(self._dead)
         return {"delayed": len(self._jobs) - ready - running, "ready": ready, "running": running, "dead": dead}
 
     @query
@@ -240,6 +246,20 @@ class JobQueue(Replicated, Generic[_T]):
         self._pop_dead(job_id)
         del self._payloads[job_id]
 
+    def migrate(self, convert: Callable[[Any], _T]) -> None:
+        """Replace the payload of every job, including running ones and dead letters, in ``upgrade()``.
+
+        Args:
+            convert: Takes a payload, and returns the new one.
+
+        Raises:
+            ValueError: It has returned None for a payload that was not None.
+        """
+        for job_id, old in self._payloads.range():
+            if (new := convert(old)) is None and old is not None:
+                raise ValueError(f"migrate() needs a function that returns the payload, but got None for job {job_id}")
+            self._payloads[job_id] = new
+
     def _pop_dead(self, job_id: int) -> _Retries:
         if job_id not in self._dead:
             raise KeyError(f"job {job_id!r} is not a dead letter")
@@ -249,14 +269,23 @@ class JobQueue(Replicated, Generic[_T]):
         return Job(job_id, self._payloads[job_id], retries.attempts, retries.error)
 
     @command
-    def _claim(self, lease: int) -> int:
+    def _claim(self, lease: int, skip_undecodable: bool) -> int:
         """Like `take`, but return only the id."""
         if lease not in self._running:
-            job_id = self._ready.popleft()
+            job_id = (self._ready if skip_undecodable else self._undecodable or self._ready).popleft()
             self._jobs[job_id].attempts += 1
             error = "the worker has died, lost its lease, or left its loop during the job"
             self._running[lease] = (job_id, self.call_on_lease_end(lease, self.done, lease, job_id, error))
         return self._running[lease][0]
+
+    @command
+    def _give_back(self, lease: int, is_undecodable: bool) -> None:
+        """Undo the attempt of a lease, if it has one, because its worker cannot start the job."""
+        if lease in self._running:
+            job_id, timer = self._running.pop(lease)
+            timer.cancel()
+            self._jobs[job_id].attempts -= 1
+            (self._undecodable.append if is_undecodable else self._ready.appendleft)(job_id)
 
     def _schedule(self, job_id: int, delay: float) -> None:
         if delay:
@@ -327,6 +356,8 @@ class Consumer(Generic[_T]):
         # A job only starts once local reads include it. This limits how long a stalled replica can hold one up.
         self._taker = self._caller.options(timeout=min(max(caller._timeout, ttl), _TAKE_INTERVAL))
         self._taker._wakeup_awaits_replica = True
+        # Until when to skip the jobs that were set aside, and the last problem with the code that was logged.
+        self._skips_until, self._logged = -math.inf, ""
 
     def __iter__(self) -> Iterator[Delivery[_T]]:
         self._check_statement("for", is_blocking=True)
@@ -361,7 +392,7 @@ class Consumer(Generic[_T]):
                 try:
                     if not lease.is_held:
                         await (lease := LeaseBase(self._acquire))._enter()
-                    job = await self._take(lease.id, min(max(deadline - self._now(), 0), _TAKE_INTERVAL))
+                    job = await self._take(lease.id, deadline)
                     if job is None or not lease.is_held:
                         continue
                 except IndexError as error:
@@ -371,6 +402,12 @@ class Consumer(Generic[_T]):
                         return
                 except LeaseLostError:
                     lease._acquired().stop()
+                except SchemaError as error:
+                    # A call that has timed out may have given the lease a job.
+                    with contextlib.suppress(SchemaError, *_OUTAGES):
+                        await self._caller._apply(self._queue._give_back, (lease.id, False), {})
+                    if not self._is_stopped():
+                        await self._back_off(error, deadline)
                 except _OUTAGES as error:
                     if lease.is_held and getattr(error, "problem", None) == REPLICA_LAG:
                         # The lease may hold a job that cannot start here, and its renewals would still succeed.
@@ -392,17 +429,29 @@ class Consumer(Generic[_T]):
             if lease.is_held:
                 await lease._acquired().release()
 
-    async def _take(self, lease: int, wait: float) -> Any:
-        """Return the next job, or None if its attempt has failed because its payload cannot be delivered."""
-        with contextlib.suppress(CommandError):
-            return await self._taker.options(wait=wait)._apply(self._queue.take, (lease,), {})
-        # Such a job would block the queue. Another one may be first by now, so claim it before blaming it.
-        job_id = await self._taker._apply(self._queue._claim, (lease,), {})
+    async def _take(self, lease: int, deadline: float) -> Any:
+        """Return the next job, or None if its payload cannot be delivered."""
+        skips = (now := self._now()) < self._skips_until
+        wait = max(min(deadline, self._skips_until if skips else now + _TAKE_INTERVAL) - now, 0)
+        options = {"skip_undecodable": skips}
+        try:
+            return await self._taker.options(wait=wait)._apply(self._queue.take, (lease,), options)
+        except SchemaError:
+            raise
+        except CommandError:
+            # Such a job would block the queue. Another one may be first by now, so claim it before blaming it.
+            job_id = await self._taker._apply(self._queue._claim, (lease,), options)
         try:
             return await self._taker._apply(self._queue.take, (lease,), {})
+        except SchemaError:
+            raise
+        except DecodeError as error:
+            self._log_once(f"job {job_id} is set aside until a worker and the leader can decode it: {error}")
+            await self._caller._apply(self._queue._give_back, (lease, True), {})
+            self._skips_until = self._now() + _SET_ASIDE_SECONDS
         except CommandError as error:
             await self._report(lease, job_id, error)
-            return None
+        return None
 
     async def _report(self, lease: int, job_id: int, failure: BaseException | None) -> None:
         reason, deadline = None, self._now() + self._wait
@@ -414,14 +463,22 @@ class Consumer(Generic[_T]):
                 if not await self._caller._apply(self._queue.done, (lease, job_id, reason), {}):
                     logger.warning("job %d may run again: its worker no longer holds it; consider a longer ttl", job_id)
                 return
-            except _OUTAGES as error:
+            except (SchemaError, *_OUTAGES) as error:
                 await self._back_off(error, deadline)
 
     async def _back_off(self, error: Exception, deadline: float) -> None:
         if self._now() >= deadline or self._is_stopped():
             raise error
-        logger.warning("a worker is waiting for the cluster: %s", error)
+        if isinstance(error, SchemaError):
+            self._log_once(f"a worker is paused: {error}")
+        else:
+            logger.warning("a worker is waiting for the cluster: %s", error)
         await self._caller._new_signal().wait(self._now() + _RETRY_DELAY)
+
+    def _log_once(self, problem: str) -> None:
+        if problem != self._logged:
+            self._logged = problem
+            logger.warning("%s", problem)
 
     def _now(self) -> float:
         return float(self._caller._channel.driver.now())

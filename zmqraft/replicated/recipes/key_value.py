@@ -74,14 +74,16 @@ class KeyValue(Replicated):
             peer.apply(kv.put, "color", "blue")
             print(kv["color"])
 
-    Each key has the revision at which it was last set. For compare-and-swap, pass the revision that you have read, or 0
-    to require that the key does not exist.
+    Each key has the revision at which it was last set, or changed in place by a command. For compare-and-swap, pass the
+    revision that you have read, or 0 to require that the key does not exist.
 
     Once its ``ttl`` has passed, a key is missing for all reads and writes, even if it has not been deleted yet. Local
     reads judge that by the local clock. The store can be an attribute of another object, whose commands can call it.
 
     A value that can no longer be decoded still expires, and can be replaced or deleted without passing its revision.
     """
+
+    _zmqraft_revisioned = "_items"
 
     def __init__(self) -> None:
         self._items: Table[str, _Row] = Table()
@@ -258,14 +260,15 @@ class KeyValue(Replicated):
             return 0
         if (old := self._expiry.get(key)) is not None:
             self._unschedule(key, old)
-        revision = self.revision
+        # In `__init__`, the revision is 0, which would mean that the key is missing. No command has revision 1.
+        revision = self.revision or 1
         if ttl is not None:
             if lease is not None:
                 raise ValueError("pass either ttl or lease, not both")
             self._items[key] = (value, revision, self._schedule(key, ttl))
             return revision
         if lease is not None:
-            self._expiry[key] = self.call_on_lease_end(lease, self.delete, key)
+            self._expiry[key] = self.call_on_lease_end(lease, self._release, key)
         elif old is not None:
             del self._expiry[key]
         self._items[key] = (value, revision)
@@ -301,7 +304,7 @@ class KeyValue(Replicated):
         value, _, *deadline = self._items[key]
         if type(value) is not int:
             raise TypeError(f"cannot increment {key!r}: its value is a {type(value).__name__}, not an integer")
-        self._items[key] = (value + amount, self.revision, *deadline)
+        self._items[key] = (value + amount, self.revision or 1, *deadline)
         return value + amount
 
     @command
@@ -397,7 +400,24 @@ class KeyValue(Replicated):
                 self.put(key, value, ttl=ttl, lease=lease)
         return self.revision
 
+    def migrate(self, convert: Callable[[str, Any], Any]) -> None:
+        """Replace every value, in ``upgrade()``. Unlike with `put`, each key keeps its deadline or lease.
+
+        Args:
+            convert: Takes a key and its value, and returns the new value. It also gets the keys that have expired but
+                were not deleted yet.
+
+        Raises:
+            ValueError: It has returned None.
+        """
+        for key, (value, *rest) in self._items.range():
+            if (value := convert(key, value)) is None:
+                raise ValueError(f"migrate() needs a function that returns the new value, but got None for {key!r}")
+            self._items[key] = (value, self.revision, *rest[1:])
+
     def _has_revision(self, key: str, revision: int) -> bool:
+        if revision and source_of(self) is None:
+            raise RuntimeError("a store without a peer has no revisions; test compare-and-swap with a MemoryPeer")
         return key not in self if revision == 0 else self.get_with_revision(key)[1] == revision
 
     # --- expiry -------------------------------------------------------------------------------------------------------
@@ -424,6 +444,10 @@ class KeyValue(Replicated):
         self._timer = None
         for (deadline, _), _ in islice(self._due.range(), 1):
             self._timer = (deadline, self.call_later((deadline - self._time_us()) / 1e6, self._delete_expired))
+
+    @command
+    def _release(self, key: str) -> None:
+        self.delete(key)
 
     @command
     def _delete_expired(self) -> None:

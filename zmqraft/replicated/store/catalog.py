@@ -8,9 +8,10 @@ from typing import Any, NamedTuple, TypeAlias
 
 from zmqraft.errors import shown
 from zmqraft.replicated.store.codec import Codec
+from zmqraft.replicated.store.locks import LOCKS
 from zmqraft.replicated.store.objects import Command, Method, Replicated, Timer, attributes_of, source_of
 from zmqraft.replicated.store.records import TABLE
-from zmqraft.replicated.store.schema import Definition
+from zmqraft.replicated.store.schema import UNGATED, Definition
 from zmqraft.replicated.store.transaction import initial_state
 
 #: One object, several objects that are named after their classes, or a mapping from name to object.
@@ -23,6 +24,8 @@ class Target(NamedTuple):
     definition: Definition
     path: str
     function: Any
+    #: False for the commands in `UNGATED`.
+    is_gated: bool = True
     #: The names and paths of the attributes that start as a `Table`, and that the function mentions. A command loads
     #: them in advance, because that is faster than a miss in `Replicated.__getattr__`.
     tables: tuple[tuple[str, str], ...] = ()
@@ -31,7 +34,8 @@ class Target(NamedTuple):
 def _target(definition: Definition, path: str, function: Any) -> Target:
     names = function.__code__.co_names if inspect.isfunction(function) else ()
     tables = [name for name in names if definition.initial_record(path, name.encode()) == TABLE]
-    return Target(definition, path, function, tuple((name, f"{path}.{name}") for name in tables))
+    is_gated = f"{function.__module__}.{getattr(function, '__qualname__', '')}" not in UNGATED
+    return Target(definition, path, function, is_gated, tuple((name, f"{path}.{name}") for name in tables))
 
 
 def named(objects: Objects) -> dict[str, Replicated]:
@@ -67,7 +71,7 @@ class Catalog:
         types: Value classes in addition to those that the codec finds.
 
     Raises:
-        TypeError: An attribute cannot be stored.
+        TypeError: An attribute cannot be stored, or a nested object has a version of its own.
         ValueError: An object or a mutable value is in two places, or an object has already set a timer.
     """
 
@@ -82,8 +86,13 @@ class Catalog:
         for name, root in objects.items():
             instances = self._add_instances(name, root)
             classes = {path: type(instance) for path, instance in instances.items()}
-            definition = self.definitions[name] = Definition(name, classes, codec_for(classes.values(), types))
+            codec = codec_for(classes.values(), () if name == LOCKS else types)
+            definition = self.definitions[name] = Definition(name, classes, codec)
             definition.initial = initial_state(definition, instances)
+            # Only the application's own commands can change a value in place.
+            if any(not cls.__module__.startswith("zmqraft.") for cls in classes.values()):
+                tables = {path: cls._zmqraft_revisioned for path, cls in classes.items()}
+                definition.revisioned = tuple(f"{path}.{table}" for path, table in tables.items() if table)
             for path, cls in classes.items():
                 for attribute in dir(cls):
                     if isinstance(method := inspect.getattr_static(cls, attribute), Method):
@@ -97,6 +106,13 @@ class Catalog:
             raise ValueError(
                 f"{path} has set a timer before it was passed to a peer, such as in __init__, so it would never fire; "
                 "set it in a command, and call that with peer.apply()"
+            )
+        if "." in path and any(
+            {"version", "upgrade"} & {*vars(base)} for base in {*type(instance).__mro__} - {Replicated}
+        ):
+            raise TypeError(
+                f"{path} is a nested object, so its class must not define `version` or upgrade(); move them to the "
+                f"class of {path.partition('.')[0]}, whose upgrade() can change the nested objects, too"
             )
         for other_path, other in self.instances.items():
             if other is instance:

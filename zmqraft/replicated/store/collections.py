@@ -20,28 +20,11 @@ from collections.abc import (
     MutableSequence,
     ValuesView,
 )
-from contextlib import suppress
-from enum import Enum
-from itertools import repeat
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, TypeVar, overload
 
-from zmqraft.errors import DecodeError, SchemaError
 from zmqraft.replicated.store import tree
-from zmqraft.replicated.store.codec.discovery import key_labels
 from zmqraft.replicated.store.kernel import Items, simple_key
-from zmqraft.replicated.store.keys import (
-    ENUM_MARK,
-    ENUM_TAG,
-    KeyRange,
-    decode_key,
-    encode_key,
-    enum_values,
-    has_enum_value,
-    key_range,
-    lookup_key,
-    members_in,
-    prefix_range,
-)
+from zmqraft.replicated.store.keys import KeyRange, decode_key, encode_key, key_range, lookup_key, prefix_range
 from zmqraft.replicated.store.records import EMPTY, EMPTY_ORDERED
 
 _K = TypeVar("_K")
@@ -67,55 +50,18 @@ def checked_range(items: Items, keys: KeyRange) -> KeyRange:
     """Return a range, or raise TypeError if Python could not compare one of its bounds with all keys."""
     space = items.space
     for each in keys.incomparable:
-        check_numbering(items.owner, each.bound)
         for key, _ in tree.items(space.records, each.start, each.stop):
             raise each.error(items.path, key)
     return keys
 
 
-def check_member(member: Enum, members: Mapping[str, Enum]) -> None:
-    """Raise TypeError if a key with this member would not come back, because ``members`` lacks it."""
-    cls = type(member)
-    if members.get(key_labels(cls)[member._name_]) is not member:
-        raise TypeError(
-            f"the enum {cls.__qualname__} in a table key is unknown, or shares its name with another class; name it in "
-            f"an annotation of a command, or pass it as in Peer(..., types=[{cls.__qualname__}])"
-        )
-
-
-def _mixes_enums(key: object, other: object) -> bool:
-    """Return whether two equal keys have members of different enums at the same position."""
-    if isinstance(key, tuple) and isinstance(other, tuple):
-        return any(map(_mixes_enums, key, other))
-    return isinstance(key, Enum) and isinstance(other, Enum) and key is not other
-
-
-def check_numbering(owner: object, key: object) -> None:
-    """Raise SchemaError if other running code may store this key differently. ``owner`` is that of its `Items`."""
-    versioning = getattr(owner, "versioning", None)
-    if versioning is None or not versioning.renumbered or versioning.is_upgrade:
-        return
-    for member in members_in(key):
-        if (label := key_labels(type(member)).get(member._name_)) in versioning.renumbered:
-            raise SchemaError(
-                f"{versioning.renumbered[label]} has become {label}, so it cannot be in a table key until the data is "
-                "upgraded; raise `version`, unless you can restore the old value"
-            )
-
-
-def members_of(table: Table[Any, Any]) -> Mapping[str, Enum]:
-    """Return the enum members that the keys of a table may contain, by label."""
-    definition = getattr(table._items.owner, "definition", None)
-    return table._members if definition is None else definition.codec.key_members
-
-
 def _range(table: Table[Any, Any], keys: KeyRange, reverse: bool) -> Iterator[tuple[Any, Any]]:
     """Iterate over items in key order, skipping those that are deleted meanwhile."""
-    items, members = table._items, members_of(table)
+    items = table._items
     space = items.space
     for key, data in space.items(keys.start, keys.stop, reverse=reverse):
         if (value := items.get(key, _MISSING, data if items.space is space else None)) is not _MISSING:
-            yield decode_key(key, members), value
+            yield decode_key(key), value
 
 
 def _position_key(position: int) -> bytes:
@@ -189,83 +135,45 @@ class Table(_Serializable, MutableMapping[_K, _V]):
         self.seats: Table[str, Hold] = Table()
 
     Changing an attribute from ``{}`` to ``Table()`` keeps its data. Keys are str, bytes, int, None, UUID, date,
-    datetime (naive or UTC), timedelta, enum members, or tuples of these. Lookups and changes take O(log n).
+    datetime (naive or UTC), timedelta, or tuples of these. Lookups and changes take O(log n).
 
     Args:
         items: The initial items, as for `dict`.
     """
 
-    __slots__ = ("_items", "_members")
+    __slots__ = ("_items",)
     __zmqraft_not_a_value__ = "a Table must be an attribute of a Replicated object; use dict(table) for a copy"
 
     def __init__(self, items: Mapping[_K, _V] | Iterable[tuple[_K, _V]] = (), /) -> None:
         self._items = Items(EMPTY_ORDERED)
-        # A stored table has no such attribute, because its codec knows the members.
-        self._members: dict[str, Enum] = {}
         self.update(items)
 
     def __len__(self) -> int:
         return len(self._items)
 
-    def _find(self, key: object, plain: bytes | None) -> bytes | None:
-        """Return the stored key with enum members that equals a key, or else ``plain``, its `lookup_key`."""
-        if plain is None:
-            return None
-        check_numbering(self._items.owner, key)
-        if enum_values and has_enum_value(key):
-            for stored, _ in tree.items(self._items.space.records, plain + ENUM_MARK, plain + b"\x01"):
-                return stored
-        return plain
-
-    def _key_to_assign(self, key: object) -> bytes:
-        """Encode a key. As in a dict, an equal one that already exists keeps its type."""
-        encoded = encode_key(key)
-        if not (members := members_in(key) if ENUM_TAG in encoded else ()):
-            return self._find(key, encoded) or encoded
-        for member in members:
-            if self._items.owner is None:
-                self._members.setdefault(key_labels(type(member))[member._name_], member)
-            check_member(member, members_of(self))
-        existing = self._find(key, lookup_key(key))
-        if existing is None or existing == encoded or existing not in self._items:
-            return encoded
-        # During a deploy, the stored key may have a member that only the other code knows.
-        with suppress(DecodeError):
-            if _mixes_enums(key, stored := decode_key(existing, members_of(self))):
-                raise TypeError(
-                    f"the key {key!r} would overwrite the item of {stored!r}, an equal key with another enum; to "
-                    "change the enum of the keys, build a new table"
-                )
-        return existing
-
     def __contains__(self, key: object) -> bool:
-        if (encoded := simple_key(key)) is None or key in enum_values:
-            encoded = self._find(key, encoded or lookup_key(key))
+        encoded = simple_key(key) or lookup_key(key)
         return encoded is not None and encoded in self._items
 
     def __getitem__(self, key: _K) -> _V:
-        if (encoded := simple_key(key)) is None or key in enum_values:
-            encoded = self._find(key, encoded or lookup_key(key))
+        encoded = simple_key(key) or lookup_key(key)
         if encoded is None or (value := self._items.get(encoded, _MISSING)) is _MISSING:
             raise KeyError(key)
         return value  # type: ignore[no-any-return]
 
     def __setitem__(self, key: _K, value: _V) -> None:
-        if (encoded := simple_key(key)) is None or key in enum_values:
-            encoded = self._key_to_assign(key)
-        self._items.set(encoded, value)
+        self._items.set(simple_key(key) or encode_key(key), value)
 
     def __delitem__(self, key: _K) -> None:
-        if (encoded := simple_key(key)) is None or key in enum_values:
-            encoded = self._find(key, encoded or lookup_key(key))
+        encoded = simple_key(key) or lookup_key(key)
         if encoded is None or not self._items.delete(encoded):
             raise KeyError(key)
 
     def __iter__(self) -> Iterator[_K]:
-        return map(decode_key, keys_of(self._items), repeat(members_of(self)))
+        return map(decode_key, keys_of(self._items))
 
     def __reversed__(self) -> Iterator[_K]:
-        return map(decode_key, keys_of(self._items, reverse=True), repeat(members_of(self)))
+        return map(decode_key, keys_of(self._items, reverse=True))
 
     def __repr__(self) -> str:
         return f"Table({dict(self.items())})"
@@ -289,8 +197,7 @@ class Table(_Serializable, MutableMapping[_K, _V]):
     def get(self, key: _K, default: _V | _T) -> _V | _T: ...
     def get(self, key: _K, default: Any = None) -> Any:
         """Return the value of a key, or ``default`` if it does not exist."""
-        if (encoded := simple_key(key)) is None or key in enum_values:
-            encoded = self._find(key, encoded or lookup_key(key))
+        encoded = simple_key(key) or lookup_key(key)
         return default if encoded is None else self._items.get(encoded, default)
 
     def keys(self) -> _Keys[_K]:
@@ -361,9 +268,9 @@ class Table(_Serializable, MutableMapping[_K, _V]):
         Returns:
             An iterator of keys, in key order.
         """
-        items, members = self._items, members_of(self)
+        items = self._items
         start, stop, _ = checked_range(items, prefix_range(prefix))
-        return (decode_key(key, members) for key, _ in items.space.items(start, stop) if key in items)
+        return (decode_key(key) for key, _ in items.space.items(start, stop) if key in items)
 
 
 class Queue(_Serializable, MutableSequence[_V]):

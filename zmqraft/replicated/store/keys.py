@@ -12,23 +12,21 @@ A key is one tag byte and a body:
   big-endian, with n as small as possible.
 - A UUID, date, datetime or timedelta is mapped to an int, and has the body of that int.
 - A tuple has its elements, each with its tag, and then ``00``.
-- An enum member has its label (see `key_labels`), like a str within a tuple.
 
-Members of str and int enums are the exception to one encoding for equal keys. A key that contains any is stored as the
-equal plain key, ``00 ff``, and then its own encoding. So it sorts like the plain key, by which a table finds it.
+Enum members are not keys: a deploy can rename or renumber one, and a lookup would then miss its item.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta
 from enum import Enum
 from numbers import Number
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from zmqraft.errors import DecodeError, shown
-from zmqraft.replicated.store.codec.discovery import key_labels
+from zmqraft.errors import shown
 
 #: The maximum size of an encoded key.
 KEY_BYTES_MAX: Final = 64 * 1024
@@ -50,17 +48,7 @@ _DATE: Final = b"\x07"
 _NAIVE_DATETIME: Final = b"\x08"
 _UTC_DATETIME: Final = b"\x09"
 _TIMEDELTA: Final = b"\x0a"
-_ENUM: Final = b"\x0b"
-#: An encoded key without this byte has no enum member.
-ENUM_TAG: Final = _ENUM[0]
-_DELIMITED: Final = frozenset({_STR, _BYTES, _ENUM})
 _ESCAPED_END: Final = b"\x00\xff"
-#: Follows the plain form of a key with members of str or int enums. UTF-8 cannot contain it.
-ENUM_MARK: Final = b"\x00\xff"
-
-#: The values of all str and int enums that this process has seen in a key or a schema. Only a key with one of them can
-#: be stored with an `ENUM_MARK`, which saves all others a second search. It only grows.
-enum_values: Final[set[object]] = set()
 
 _MICROSECOND: Final = timedelta(microseconds=1)
 _NAIVE_EPOCH: Final = datetime(1970, 1, 1)
@@ -77,7 +65,7 @@ _FROM_INT: Final[dict[bytes, Callable[[int], Any]]] = {
 _SUPPORTED: Final = (str, bytes, int, UUID, datetime, date, timedelta, tuple)
 #: The first match applies.
 _REMEDIES: Final = (
-    (Enum, "use its .value, because only declared members of Enum, StrEnum and IntEnum are supported, and no flags"),
+    (Enum, "use member.value, because a deploy can rename or renumber the member"),
     (bool, "use int(x), because True and 1 would be the same key"),
     (float, "scale it to an int, as in round(x * 1000), because 1.0 and 1 would be the same key"),
     (tuple, "use tuple(x)"),
@@ -86,18 +74,11 @@ _REMEDIES: Final = (
 )
 
 
-class _Label(str):
-    """Stands for an enum member in a key that is only displayed."""
-
-    __slots__ = ()
-    __repr__ = str.__str__
-
-
 def encode_key(key: object) -> bytes:
     """Return the encoding of a key that is to be stored.
 
     Args:
-        key: A str, bytes, int, None, UUID, date, naive or UTC datetime, timedelta, enum member, or a tuple of keys.
+        key: A str, bytes, int, None, UUID, date, naive or UTC datetime, timedelta, or a tuple of keys.
 
     Raises:
         TypeError: The key or one of its elements has another type.
@@ -109,34 +90,20 @@ def encode_key(key: object) -> bytes:
         data = _BYTES + key
     else:
         data = _encode(key, 0)
-        if ENUM_TAG in data and (values := [each for each in members_in(key) if isinstance(each, str | int)]):
-            enum_values.update(_to_plain(tuple(values), 0))
-            data = encode_key(_to_plain(key, 0)) + ENUM_MARK + data
     if len(data) > KEY_BYTES_MAX:
         raise ValueError(f"a table key has {len(data)} bytes, but the limit is {KEY_BYTES_MAX}: use a hash of it")
     return data
 
 
-def decode_key(data: bytes, members: Mapping[str, Enum] | None = None) -> Any:
-    """Return the key that `encode_key` encoded.
-
-    Args:
-        data: The encoded key.
-        members: The enum members by label. Without them, a member is returned as its name, for display.
-
-    Raises:
-        DecodeError: The key has an enum member that is not in ``members``.
-        ValueError: The data is malformed.
-    """
+def decode_key(data: bytes) -> Any:
+    """Return the key that `encode_key` encoded. Raises ValueError if the data is malformed."""
     tag = data[:1]
-    if tag == _STR and 0xFF not in data:
+    if tag == _STR:
         return data[1:].decode("utf-8", "surrogatepass")
     if tag == _BYTES:
         return data[1:]
     try:
-        key, end = (None, data.index(ENUM_MARK)) if tag == _STR else _decode(data, 0, 0, members)
-        if end < len(data) and data.startswith(ENUM_MARK, end):
-            key, end = _decode(data, end + len(ENUM_MARK), 0, members)
+        key, end = _decode(data, 0, 0)
     except (LookupError, OverflowError, ValueError) as error:
         raise ValueError(f"malformed table key {data[:40]!r}") from error
     if end != len(data):
@@ -147,18 +114,15 @@ def decode_key(data: bytes, members: Mapping[str, Enum] | None = None) -> Any:
 def lookup_key(key: object) -> bytes | None:
     """Return the encoding of the plain key that equals this one, or None if there is none.
 
-    This is for reads. As in a dict, ``2.0`` finds ``2``, and a StrEnum member or a NamedTuple finds its plain equal.
+    This is for reads. As in a dict, ``2.0`` finds ``2``, and a NamedTuple finds its plain equal.
 
     Raises:
-        TypeError: The key is unhashable.
+        TypeError: The key is unhashable, or has an enum member.
     """
-    try:
-        data = encode_key(key)
-        if ENUM_TAG not in data or ENUM_MARK not in data:
-            return data
-    except (TypeError, ValueError):
-        pass
+    with suppress(TypeError, ValueError):
+        return encode_key(key)
     hash(key)
+    _refuse_enums(key, 0)
     try:
         plain = _to_plain(key, 0)
         return encode_key(plain) if plain == key else None
@@ -166,26 +130,11 @@ def lookup_key(key: object) -> bytes | None:
         return None
 
 
-def encode_label(label: str) -> bytes:
-    """Return the bytes that stand for an enum member within an encoded key."""
-    return _ENUM + _encode(label, 0)[1:]
-
-
-def members_in(key: object) -> list[Enum]:
-    """Return the enum members in a valid key."""
-    if isinstance(key, tuple):
-        return [member for element in key for member in members_in(element)]
-    return [key] if isinstance(key, Enum) else []
-
-
-def has_enum_value(key: object) -> bool:
-    """Return whether a valid key is or contains one of the `enum_values`."""
-    if not isinstance(key, tuple):
-        return key in enum_values
-    for each in key:  # noqa: SIM110 (a generator would double the time)
-        if each in enum_values or (isinstance(each, tuple) and has_enum_value(each)):
-            return True
-    return False
+def _refuse_enums(key: object, depth: int) -> None:
+    if isinstance(key, Enum):
+        _encode(key, depth)
+    for element in key if isinstance(key, tuple) and depth < _DEPTH_MAX else ():
+        _refuse_enums(element, depth + 1)
 
 
 class Incomparable(NamedTuple):
@@ -241,10 +190,6 @@ def prefix_range(prefix: str | bytes | tuple[Any, ...]) -> KeyRange:
 
 def _incomparable(bound: object, data: bytes, *, is_prefix: bool = False) -> Iterator[Incomparable]:
     """Yield the keys that equal an encoded bound up to one of its tags, and have another tag there."""
-    if data.startswith(_STR) and 0 in data:
-        # The mark of the member "a" sorts after the bound "a\0", which would put it on the wrong side.
-        stem = data[: data.index(_END)]
-        yield Incomparable(stem + ENUM_MARK, stem + b"\x01", bound)
     offset = count = 0
     while offset < len(data):
         head, tag = data[:offset], data[offset : offset + 1]
@@ -257,7 +202,7 @@ def _incomparable(bound: object, data: bytes, *, is_prefix: bool = False) -> Ite
             yield Incomparable(head + bytes([tag[0] + 1]), head + b"\xff", bound)
         if not data.startswith(_TUPLE):
             return
-        offset = offset + 1 if tag in (_TUPLE, _END) else _decode(data, offset, 0, None)[1]
+        offset = offset + 1 if tag in (_TUPLE, _END) else _decode(data, offset, 0)[1]
 
 
 def _encode(key: Any, depth: int) -> bytes:
@@ -283,12 +228,10 @@ def _encode(key: Any, depth: int) -> bytes:
         return _DATE + _encode_int(key.toordinal())
     if kind is timedelta:
         return _TIMEDELTA + _encode_int(key // _MICROSECOND)
-    if isinstance(key, Enum) and (label := key_labels(type(key)).get(key._name_)) and kind[key._name_] is key:
-        return encode_label(label)
     remedy = next(text for kinds, text in _REMEDIES if isinstance(key, kinds))
     raise TypeError(
         f"a table key cannot be or contain a value of type {kind.__name__}: {remedy}. "
-        "Supported types are str, bytes, int, None, UUID, date, datetime, timedelta, enums, and tuples of these"
+        "Supported types are str, bytes, int, None, UUID, date, datetime, timedelta, and tuples of these"
     )
 
 
@@ -308,22 +251,20 @@ def _encode_datetime(key: datetime) -> bytes:
     raise ValueError(f"{key!r} would lose its time zone or fold in a table key: use x.astimezone(datetime.UTC)")
 
 
-def _decode(data: bytes, offset: int, depth: int, members: Mapping[str, Enum] | None) -> tuple[Any, int]:
+def _decode(data: bytes, offset: int, depth: int) -> tuple[Any, int]:
     """Return the self-delimiting key at an offset, and the offset of its end, which is too large if it is truncated."""
     tag = data[offset : offset + 1]
     offset += 1
-    if tag in _DELIMITED:
+    if tag in (_STR, _BYTES):
         end = data.index(_END, offset)
         while data.startswith(_ESCAPED_END, end):
             end = data.index(_END, end + 2)
         body = data[offset:end].replace(_ESCAPED_END, _END)
-        if tag == _ENUM:
-            return _member(body.decode("utf-8", "surrogatepass"), members), end + 1
         return body.decode("utf-8", "surrogatepass") if tag == _STR else body, end + 1
     if tag == _TUPLE and depth < _DEPTH_MAX:
         elements = []
         while data[offset]:
-            element, offset = _decode(data, offset, depth + 1, members)
+            element, offset = _decode(data, offset, depth + 1)
             elements.append(element)
         return tuple(elements), offset + 1
     if tag == _NONE:
@@ -332,17 +273,6 @@ def _decode(data: bytes, offset: int, depth: int, members: Mapping[str, Enum] | 
     size = 0x7F - data[offset] if negative else data[offset] - 0x80
     end = offset + 1 + size
     return _FROM_INT[tag](int.from_bytes(data[offset + 1 : end]) - (negative << 8 * size)), end
-
-
-def _member(label: str, members: Mapping[str, Enum] | None) -> object:
-    if members is None:
-        return _Label(label.partition("=")[0])
-    if label not in members:
-        raise DecodeError(
-            f"a table key has the enum member {shown(label)}, which this code lacks; update the code, or keep the "
-            "name and value of the member until upgrade() has replaced its keys"
-        )
-    return members[label]
 
 
 def _to_plain(key: Any, depth: int) -> Any:

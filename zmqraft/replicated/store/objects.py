@@ -47,9 +47,6 @@ class Source(Protocol):
     def revision(self) -> int:
         """The value of `Replicated.revision`."""
 
-    def version(self, path: str) -> int | None:
-        """Return the version of the stored data, or None if nothing is stored yet."""
-
     def names(self, path: str) -> Iterable[str]:
         """Return the names of the attributes."""
 
@@ -116,15 +113,6 @@ class Timer:
         return running.source.writable("Timer", "cancel()").cancel_timer(self.id)
 
 
-class _StoredVersion:
-    """On a view or a draft, `Replicated.version` is that of the data instead of the code."""
-
-    def __get__(self, instance: Replicated | None, owner: type[Replicated]) -> int:
-        source = None if instance is None else source_of(instance)
-        version = None if instance is None or source is None else source.version(path_of(instance))
-        return owner._zmqraft_version if version is None else version
-
-
 class _HasDict:
     """Provides the real ``__dict__``, which `Replicated` overrides."""
 
@@ -156,8 +144,8 @@ class Replicated(_HasDict):
     attribute hook such as ``__getattr__`` or ``__setattr__``.
 
     Attributes:
-        version: The schema version. Raise it, and implement `upgrade`, to migrate the stored data. On an object that
-            belongs to a peer, this is the version of the data, which lags behind the class during a rolling deploy.
+        version: The version of the data that this code works with. Raise it, and implement `upgrade`, for any change
+            that old and new code cannot both serve. Only a top-level object has one, and it covers the nested objects.
     """
 
     __slots__ = ("_zmqraft_has_timer", "_zmqraft_path", "_zmqraft_source")
@@ -167,22 +155,17 @@ class Replicated(_HasDict):
     _zmqraft_has_timer: bool
     _zmqraft_path: str
     _zmqraft_source: Source | None
-    _zmqraft_version = 1
+    #: The name of a table whose items record their revision; see `Transaction.stamp_revisions`.
+    _zmqraft_revisioned: str | None = None
     #: The names of the class's attributes. For all others, `hasattr` would create an exception.
     _zmqraft_names: frozenset[str] = frozenset()
 
-    if TYPE_CHECKING:
-        version: int = 1
-    else:
-        version = _StoredVersion()
+    version: int = 1
 
     def __init_subclass__(cls, **arguments: Any) -> None:
         super().__init_subclass__(**arguments)
-        if "version" in vars(cls):
-            if type(version := vars(cls)["version"]) is not int:
-                raise TypeError(f"{cls.__name__}.version must be an integer, not {version!r}")
-            cls._zmqraft_version = version
-            del cls.version
+        if type(cls.version) is not int or cls.version < 1:
+            raise TypeError(f"{cls.__name__}.version must be a positive integer, not {cls.version!r}")
         for base in cls.__mro__:
             for name, value in vars(base).items() if base not in Replicated.__mro__ else ():
                 _check_class_attribute(f"{base.__name__}.{name}", name, value)
@@ -289,9 +272,11 @@ class Replicated(_HasDict):
         """Migrate the stored data to the `version` of this class.
 
         This commits once, as a transaction, when all running members, and at least a majority, have the new code. New
-        attributes already have their initial values, and removed ones can still be read and deleted. A value keeps the
-        stored fields that its class no longer has, unless it is passed to `unknown_fields`. If this raises, nothing
-        changes.
+        attributes already have their initial values, and removed ones can still be read and deleted. `unknown_fields`
+        returns the old fields of a value, and `timer_arguments` the arguments of timers.
+
+        Nothing changes if this raises, or if it leaves a renamed attribute or field, a value that this code cannot
+        read, or a timer whose arguments it has not asked for.
 
         Args:
             old_version: The version of the stored data.

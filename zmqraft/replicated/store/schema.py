@@ -1,12 +1,16 @@
-"""What the running code defines, and what the stored data was written with."""
+"""What the running code defines, what the stored data was written with, and the gate that compares the two.
+
+Code only ever sees data of its own version. Every command, query, watch, timer and local read passes `check_code`, with
+the exceptions that `UNGATED` lists. Within one version, code may add or remove optional names, but not rename one.
+"""
 
 from __future__ import annotations
 
-import enum
 import functools
 from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 import msgpack
 
@@ -14,14 +18,174 @@ from zmqraft._msgpack import unpack_untrusted
 from zmqraft.errors import SchemaError
 from zmqraft.replicated.store import tree
 from zmqraft.replicated.store.codec import Census, Codec, Versioning
-from zmqraft.replicated.store.keys import decode_key, enum_values, lookup_key
-from zmqraft.replicated.store.objects import Replicated
-from zmqraft.replicated.store.records import EMPTY, MARKERS, Space, within
+from zmqraft.replicated.store.codec.layout import ENUM_PREFIX
+from zmqraft.replicated.store.objects import Replicated, attributes_of
+from zmqraft.replicated.store.records import EMPTY, MARKERS, Space, WriteSet, within
 
 #: `Schema` by the name of a top-level object.
 SCHEMAS: Final = "#schemas"
+#: In `Code.names`, this precedes the path of an object.
+OBJECT_PREFIX: Final = "@"
+
+#: The version that the ``zmqraft`` command states. It has no application code, so it cannot misread a value.
+CLI_VERSION: Final = 0
+#: Besides that command and the retry of a call that has already run, only these commands pass the gate at any version,
+#: as calls or as timers. They end or return the attempt of a job, or expire a key, and take no application values.
+UNGATED: Final = frozenset(
+    f"zmqraft.replicated.recipes.{name}"
+    for name in (
+        "job_queue.JobQueue.done",
+        "job_queue.JobQueue._give_back",
+        "job_queue.JobQueue._enqueue",
+        "key_value.KeyValue._release",
+    )
+)
+
 #: The number of different callers whose `Versioning` is cached.
 _CALLER_COUNT_MAX: Final = 256
+
+#: The fields of a class, the members of an enum, or the attributes of an object. The value says whether a name is
+#: optional, so that other code may lack it. A field is optional if it has a constant default.
+Names: TypeAlias = dict[str, bool]
+
+
+class UpgradePendingError(SchemaError):
+    """The code is newer than the data, which is upgraded once all running members have that code."""
+
+
+class Code(NamedTuple):
+    """What the gate knows about the code of a process, for one top-level object."""
+
+    version: int
+    #: By the stored name of a class, or by `OBJECT_PREFIX` and the path of an object.
+    names: dict[str, Names]
+    #: As `Versioning.caller_fields`.
+    closed_fields: dict[str, tuple[str, ...]]
+
+
+def encode_code(version: int, codec: Codec, attributes: Mapping[str, Names] = {}) -> bytes:
+    """Return an encoded `Code`. ``attributes`` has those of each object, unless the process is a client."""
+    shapes = [shape for shape in codec.shapes.values() if not shape.can_carry and shape.name in codec.names]
+    names = codec.names | {OBJECT_PREFIX + path: each for path, each in attributes.items()}
+    code = Code(version, names, {shape.name: (*shape.stored_names,) for shape in shapes})
+    return b"" if code == decode_code(b"") else bytes(msgpack.packb(code))
+
+
+@functools.lru_cache(maxsize=64)
+def decode_code(data: bytes) -> Code:
+    """Decode a `Code`. A caller that states none has version 1. Raises ValueError if it is malformed."""
+    match unpack_untrusted(data, use_list=False) if data else (1, {}, {}):
+        case int(version), dict(names), dict(closed) if all(type(each) is dict for each in names.values()):
+            if all(type(each) is tuple for each in closed.values()):
+                groups = (names, closed, *names.values(), *closed.values())
+                if all(type(name) is str for group in groups for name in group):
+                    return Code(version, names, closed)
+    raise ValueError("invalid description of the code")
+
+
+class FailedUpgrade(NamedTuple):
+    """An attempt to upgrade an object, which has changed nothing."""
+
+    version: int
+    #: The `Definition.digest` of the code that has failed.
+    digest: str
+    error: str
+
+
+class Schema(NamedTuple):
+    """The stored description of a top-level object. Its dicts are never modified."""
+
+    #: The version of the data.
+    version: int
+    #: The paths of the attributes that the ``__init__`` of any code has assigned.
+    attributes: list[str]
+    #: By class: the fields and enum members that any code has had. An upgrade forgets those that are gone.
+    fields: dict[str, list[str]]
+    #: By class: the first default of each field. An instance that was stored without the field has this value.
+    defaults: dict[str, dict[str, bytes]]
+    #: Like `Code.names`, but with each variant that the members last ran. Other code must be compatible with all.
+    deployed: dict[str, list[Names]]
+    #: By member id: the version of its code, or None if it lacks the object or has not announced itself.
+    members: dict[str, int | None]
+    #: The revision of the last upgrade, or 0.
+    upgraded_at: int = 0
+    #: Kept until the data is upgraded, or the version of a member changes.
+    failure: FailedUpgrade | None = None
+
+
+NO_SCHEMA: Final = Schema(1, [], {}, {}, {}, {})
+
+
+def read_schema(spaces: Mapping[str, Space], name: str) -> Schema | None:
+    """Return the schema of a top-level object, or None if it is not stored."""
+    data = spaces.get(SCHEMAS, EMPTY).get(name.encode())
+    return None if data is None else _decode_schema(data)
+
+
+@functools.lru_cache(maxsize=64)
+def _decode_schema(data: bytes) -> Schema:
+    schema = Schema(*msgpack.unpackb(data))
+    return schema._replace(failure=schema.failure and FailedUpgrade(*schema.failure))
+
+
+def with_variant(deployed: dict[str, list[Names]], code: Code) -> dict[str, list[Names]]:
+    """Return a `Schema.deployed` that includes some code."""
+    new = {owner: names for owner, names in code.names.items() if names not in deployed.get(owner, ())}
+    return deployed | {owner: [*deployed.get(owner, ()), names] for owner, names in new.items()}
+
+
+def write_schema(writes: WriteSet, name: str, schema: Schema) -> None:
+    """Store the schema of a top-level object, if it has changed."""
+    if schema != read_schema(writes.spaces, name):
+        writes.put(SCHEMAS, name.encode(), msgpack.packb(schema))
+
+
+# --- the gate ---------------------------------------------------------------------------------------------------------
+
+
+def check_code(schema: Schema | None, name: str, code: bytes, who: str) -> None:
+    """Check that some code may access the top-level object ``name``. ``who`` describes its process.
+
+    Raises:
+        UpgradePendingError: The code is newer than the data, so a call should wait.
+        SchemaError: The code is older than the data or incompatible with it, or the upgrade to its version has failed.
+    """
+    version, names, _ = decode_code(code)
+    if schema is None or version == CLI_VERSION:
+        return
+    if version < schema.version:
+        raise SchemaError(
+            f"the data of {name} was upgraded to version {schema.version}, but {who} has version {version}; deploy the "
+            "new code there"
+        )
+    if version > schema.version:
+        if schema.failure is not None and schema.failure.version == version:
+            raise SchemaError(f"{schema.failure.error}. Deploy a fix, or roll back to version {schema.version}")
+        lagging = ", ".join(sorted(member for member, each in schema.members.items() if each != version))
+        raise UpgradePendingError(
+            f"{who} has version {version} of {name}, but the data has version {schema.version} until the upgrade has "
+            f"committed{lagging and f', which waits for the new code on {lagging}'}"
+        )
+    if conflict := next(conflicts(names, schema.deployed), None):
+        raise SchemaError(
+            f"the code of {who} is incompatible with the deployed code of {name}: {conflict}. Deploy such a change as "
+            "an upgrade, with a higher `version`. If this code is outdated, replace it"
+        )
+
+
+def conflicts(names: Mapping[str, Names], deployed: Mapping[str, list[Names]]) -> Iterator[str]:
+    """Describe each difference with which two versions of the code could misread each other's values."""
+    for owner, own in names.items():
+        for other in deployed.get(owner, ()):
+            if own == other:
+                continue
+            label = owner.lstrip(OBJECT_PREFIX + ENUM_PREFIX)
+            gained, lost = sorted(own.keys() - other.keys()), sorted(other.keys() - own.keys())
+            if gained and lost:
+                yield f"{label} gains {', '.join(gained)} and loses {', '.join(lost)}, which looks like a rename"
+            yield from (f"the new field {label}.{name} has no constant default" for name in gained if not own[name])
+            for name in (name for name in lost if not other[name]):
+                yield f"{label}.{name} can only be removed after a deploy has given it a constant default"
 
 
 @dataclass(eq=False)
@@ -34,13 +198,25 @@ class Definition:
     codec: Codec
     #: The state after ``__init__``.
     initial: dict[str, Space] = field(default_factory=dict)
+    #: The paths of the tables whose items are tuples of a value, the revision at which it last changed, and more.
+    revisioned: tuple[str, ...] = ()
+    #: Distinguishes the fix of a failed upgrade from the code that has failed.
+    digest: str = ""
     # The space of the schemas, and the results of `versioning` for it.
-    _cache: tuple[Space | None, dict[tuple[bytes, bool], Versioning]] = (None, {})
+    _cache: tuple[Space | None, dict[bytes | None, Versioning]] = (None, {})
 
     @property
-    def versions(self) -> dict[str, int]:
-        """The versions of the classes, by path."""
-        return {path: cls.version for path, cls in self.classes.items()}
+    def version(self) -> int:
+        """The version of this code."""
+        return self.classes[self.name].version
+
+    @functools.cached_property
+    def code(self) -> bytes:
+        """The encoded `Code`."""
+        keys = {path: self.initial.get(path, EMPTY).keys() for path in self.classes}
+        return encode_code(
+            self.version, self.codec, {path: {key.decode(): True for key in keys[path]} for path in keys}
+        )
 
     @property
     def attributes(self) -> list[str]:
@@ -52,136 +228,64 @@ class Definition:
         """Return the initial record of an attribute, or None if ``__init__`` does not assign it."""
         return self.initial.get(path, EMPTY).get(key)
 
+    @functools.cached_property
+    def volatile_attributes(self) -> set[str]:
+        """The paths of the plain attributes to which a second call of ``__init__`` assigns another value."""
+        volatile = set()
+        for path, cls in self.classes.items():
+            with suppress(Exception):  # Usually, the class needs arguments.
+                first, second = attributes_of(cls()), attributes_of(cls())
+                plain = [name for name in first if self.initial_record(path, name.encode()) not in MARKERS]
+                encode = self.codec.encode
+                volatile |= {f"{path}.{name}" for name in plain if encode(first[name]) != encode(second[name])}
+        return volatile
+
     def lacking_fields(self, schema: Schema) -> dict[str, set[str]]:
         """Return the classes of a schema that this code lacks, or lacks some fields or enum members of, and those."""
         own = self.codec.fields
         lacking = {name: {*names}.difference(own.get(name, ())) for name, names in schema.fields.items()}
         return {name: names for name, names in lacking.items() if names or name not in own}
 
-    def unfilled_fields(self, schema: Schema) -> dict[str, set[str]]:
-        """Return the fields that stored instances may lack, and that are required or have a volatile default."""
-        sources = (self.codec.defaults, schema.defaults, schema.filled_fields)
-        return {
-            name: unfilled
-            for name, shape in self.codec.shapes.items()
-            if (unfilled := {*shape.names}.difference(*[source.get(name, ()) for source in sources]))
-        }
+    def data_version(self, spaces: Mapping[str, Space]) -> int:
+        """Return the version of the data. An object that is not stored yet starts at that of this code."""
+        schema = read_schema(spaces, self.name)
+        return self.version if schema is None else schema.version
 
-    def is_outdated(self, spaces: Mapping[str, Space]) -> bool:
-        """Return whether the data has a higher version than this code."""
+    def may_access(self, spaces: Mapping[str, Space], caller: bytes | None = None) -> bool:
+        """Return whether this code passes the gate, and that of a caller, if any."""
         try:
-            self.versioning(spaces)
+            self.versioning(spaces, caller)
         except SchemaError:
-            return True
-        return False
+            return False
+        return True
 
-    def versioning(self, spaces: Mapping[str, Space], caller: bytes = b"", *, is_query: bool = False) -> Versioning:
-        """Return how this code, and that of a ``caller`` as `describe_caller` encodes it, relate to the schema.
-
-        Raises:
-            SchemaError: One of them is older than the data, so it could misread or miswrite any value.
-        """
+    def versioning(self, spaces: Mapping[str, Space], caller: bytes | None = None) -> Versioning:
+        """Pass `check_code`, and return how this code and the encoded `Code` of a caller relate to the data."""
         space, cache = self._cache
         if space is not spaces.get(SCHEMAS, EMPTY) or len(cache) > _CALLER_COUNT_MAX:
             self._cache = _, cache = spaces.get(SCHEMAS, EMPTY), {}
-        if (versioning := cache.get((caller, is_query))) is None:
-            schema, shapes = read_schema(spaces, self.name) or NO_SCHEMA, self.codec.shapes
-            versions, fields = decode_caller(caller)
-            check_versions(self.versions, schema.versions, "this process")
-            check_versions(versions, schema.versions, "the caller")
-            # Even code that lacks a member must find its keys by their plain values, instead of adding a second item.
-            enum_values.update([decode_key(data) for data in schema.key_members.values() if data])
+        if (versioning := cache.get(caller)) is None:
+            schema, shapes = (
+                read_schema(spaces, self.name) or NO_SCHEMA._replace(version=self.version),
+                self.codec.shapes,
+            )
+            if caller is not None:
+                check_code(schema, self.name, caller, "the caller")
+            check_code(schema, self.name, self.code, "this process")
+            fields = decode_code(caller or b"").closed_fields
             is_behind = not self.lacking_fields(schema).keys().isdisjoint(shapes)
             is_ahead = any(shapes[name].stored_names.keys() - fields[name] for name in fields.keys() & shapes.keys())
-            versioning = cache[caller, is_query] = Versioning(
-                schema.defaults,
-                schema.retired_fields,
-                schema.fields,
-                fields,
-                self._renumbered(schema),
-                is_mixed=is_behind or is_ahead,
-                is_caller_newer=any(each > schema.versions.get(path, each) for path, each in versions.items()),
-                is_query=is_query,
-            )
+            versioning = cache[caller] = Versioning(schema.defaults, fields, is_mixed=is_behind or is_ahead)
         return versioning
 
-    def _renumbered(self, schema: Schema) -> dict[str, str]:
-        first = {label.partition("=")[0]: label for label in reversed(schema.key_members)}
-        own = self.codec.key_members
-        moved = {new: old for new in own if (old := first.get(new.partition("=")[0], new)) != new}
-        # A new member that takes over one of their old values would find their items.
-        freed = {(type(own[new]), schema.key_members[old]): old for new, old in moved.items()}
-        slots = {new: (type(member), lookup_key(member)) for new, member in own.items()} if moved else {}
-        return {new: freed[slot] for new, slot in slots.items() if slot in freed} | moved
 
-
-class Schema(NamedTuple):
-    """The stored description of a top-level object. Its dicts are by the stored name of a class, and never modified."""
-
-    #: The versions of the data, by path.
-    versions: dict[str, int]
-    #: The paths of the attributes that the ``__init__`` of any code has assigned.
-    attributes: list[str]
-    #: The fields and enum members that any code has had. An upgrade forgets those that are gone from code and data.
-    fields: dict[str, list[str]]
-    #: The first default of each field. An instance that was stored without the field has this value forever.
-    defaults: dict[str, dict[str, bytes]]
-    #: The fields without such a default that every stored instance is known to have.
-    filled_fields: dict[str, list[str]]
-    #: The fields that upgrades have removed from the code.
-    retired_fields: dict[str, list[str]]
-    #: The revision of the last upgrade, or 0.
-    upgraded_at: int = 0
-    #: The `Codec.key_members` that any code has had, by label, each with the encoded str or int that it equals, if any.
-    #: Of several labels for one member, keys may only use the first. An upgrade moves those of its code to the front.
-    key_members: dict[str, bytes | None] = {}  # noqa: RUF012
-
-
-NO_SCHEMA: Final = Schema({}, [], {}, {}, {}, {})
-
-
-def read_schema(spaces: Mapping[str, Space], name: str) -> Schema | None:
-    """Return the schema of a top-level object, or None if it is not stored."""
-    data = spaces.get(SCHEMAS, EMPTY).get(name.encode())
-    return None if data is None else _decode_schema(data)
-
-
-@functools.lru_cache(maxsize=64)
-def _decode_schema(data: bytes) -> Schema:
-    return Schema(*msgpack.unpackb(data))
+# --- searching the data -----------------------------------------------------------------------------------------------
 
 
 def record_of(spaces: Mapping[str, Space], attribute: str) -> bytes | None:
     """Return the record of the attribute with a path, if any."""
     path, _, name = attribute.rpartition(".")
     return spaces.get(path, EMPTY).get(name.encode())
-
-
-def check_versions(code: Mapping[str, int], data: Mapping[str, int], who: str) -> None:
-    """Raise SchemaError if some code is older than the data. Both are versions by path."""
-    for path, version in code.items():
-        if version < data.get(path, version):
-            raise SchemaError(
-                f"the data of {path} was upgraded to version {data[path]}, but {who} has version {version}; deploy the "
-                "new code there"
-            )
-
-
-def describe_caller(versions: Mapping[str, int], codec: Codec) -> bytes:
-    """Encode what the leader must know about a caller's code: versions by path, and fields as in `Versioning`."""
-    shapes = [shape for shape in codec.shapes.values() if not (shape.can_carry or shape.name.startswith("zmqraft."))]
-    fields = {shape.name: [*shape.stored_names] for shape in shapes}
-    return bytes(msgpack.packb((versions, fields))) if versions or fields else b""
-
-
-@functools.lru_cache(maxsize=64)
-def decode_caller(caller: bytes) -> tuple[dict[str, int], dict[str, tuple[str, ...]]]:
-    """Decode the result of `describe_caller`. Raises ValueError if it is malformed."""
-    match unpack_untrusted(caller, use_list=False) if caller else ({}, {}):
-        case dict(versions), dict(fields) if all(type(each) is int for each in versions.values()):
-            if all(type(names) is tuple and {*map(type, names)} <= {str} for names in fields.values()):
-                return versions, fields
-    raise ValueError("invalid description of the caller")
 
 
 def scan_layouts(spaces: Mapping[str, Space], root: str, census: Census) -> Iterator[tuple[str, bytes, bytes]]:
@@ -199,24 +303,3 @@ def stored_layouts(spaces: Mapping[str, Space], root: str, names: Collection[str
     for _ in scan_layouts(spaces, root, census) if names else ():
         pass
     return census.found
-
-
-def stored_version(spaces: Mapping[str, Space], path: str) -> int | None:
-    """Return the version of an object's data, or None if it is not stored."""
-    schema = read_schema(spaces, path.partition(".")[0])
-    return None if schema is None else schema.versions.get(path)
-
-
-class Age(enum.Enum):
-    """How the version of some code relates to that of the data."""
-
-    OLDER = enum.auto()
-    SAME = enum.auto()
-    NEWER = enum.auto()
-
-
-def age_of(versions: Mapping[str, int], schema: Schema | None) -> Age:
-    """Compare the versions of some code with those of the data."""
-    stored = {} if schema is None else schema.versions
-    differences = [version - stored.get(path, version) for path, version in versions.items()]
-    return Age.OLDER if min(differences) < 0 else Age.NEWER if max(differences) > 0 else Age.SAME

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping
-from itertools import chain, islice
+from itertools import islice
 from typing import Final, NamedTuple
 
 import msgpack
@@ -205,11 +205,22 @@ def remove_timer(writes: WriteSet, timer_id: int) -> TimerRecord | None:
     return timer
 
 
+def timers_of(spaces: Mapping[str, Space], path: str) -> list[tuple[int, TimerRecord]]:
+    """Return the ids and records of the pending and failed timers of an object or a command."""
+    return [each for name in (TIMERS, FAILED) for each in list_timers(spaces, name) if within(each[1].name, path)]
+
+
 def remove_timers_of(writes: WriteSet, path: str) -> None:
     """Remove the pending and failed timers of an object."""
-    for timer_id, timer in chain(list_timers(writes.spaces, TIMERS), list_timers(writes.spaces, FAILED)):
-        if within(timer.name, path):
-            remove_timer(writes, timer_id)
+    for timer_id, _ in timers_of(writes.spaces, path):
+        remove_timer(writes, timer_id)
+
+
+def replace_arguments(writes: WriteSet, timer_id: int, arguments: bytes) -> None:
+    """Replace the arguments of a pending or failed timer."""
+    for name in (TIMERS, FAILED):
+        if (timer := read_timer(writes.space(name), timer_id)) is not None and timer.arguments != arguments:
+            writes.put(name, timer_id.to_bytes(_TIMER_ID_SIZE), msgpack.packb(timer._replace(arguments=arguments)))
 
 
 def set_back_us(spaces: Mapping[str, Space]) -> int:

@@ -10,29 +10,19 @@ import contextlib
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, cast
 
 import msgpack
 
 from zmqraft.errors import DecodeError, shown
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.codec import Versioning
-from zmqraft.replicated.store.collections import (
-    Queue,
-    Table,
-    as_result,
-    attach,
-    check_member,
-    check_numbering,
-    items_of,
-    keys_of,
-    members_of,
-)
+from zmqraft.replicated.store.collections import Queue, Table, as_result, attach, items_of, keys_of
 from zmqraft.replicated.store.kernel import SIZE_MAX, Items, TransactionBase
 from zmqraft.replicated.store.keys import decode_key
-from zmqraft.replicated.store.objects import Replicated, attributes_of, running
+from zmqraft.replicated.store.objects import BoundCommand, Replicated, attributes_of, running, source_of
 from zmqraft.replicated.store.records import EMPTY, MARKERS, NESTED, QUEUE, TABLE, Space, WriteSet, splice
-from zmqraft.replicated.store.schema import Definition, stored_version
+from zmqraft.replicated.store.schema import Definition
 
 COLLECTIONS: Final[dict[bytes, Any]] = {TABLE: Table, QUEUE: Queue}
 #: A timer id consists of the revision and a counter with this many bits.
@@ -85,6 +75,8 @@ class Transaction(TransactionBase, WriteSet):
     definition: Definition
     failure: str | None = None
     is_read_only = False
+    #: In an upgrade: the arguments that `timer_arguments` has returned, by timer id.
+    migrated_timers: dict[int, dict[str, Any]]
     _empty_queues: tuple[str, ...] = ()
     # The compiled base class cannot import these.
     _running, _table_class = running, Table
@@ -106,6 +98,23 @@ class Transaction(TransactionBase, WriteSet):
             if key is not None:
                 old, new = (each.get(name, EMPTY).get(key) for each in (self.spaces_before, self.spaces))
                 yield None if old in MARKERS else old, None if new in MARKERS else new
+
+    def stamp_revisions(self) -> None:
+        """After `run`, give this revision to the items of `Definition.revisioned` that were changed in place."""
+        tables = {path: value for path, _, value in self._loaded.values() if path in self.definition.revisioned}
+        for index, (path, key, data) in enumerate(self.writes if tables else ()):
+            if (
+                path in tables
+                and key
+                and data
+                and (row := items_of(tables[path]).touched.get(key))
+                and row[1] != self.revision
+            ):
+                data = self.scope.encode_again((row[0], self.revision, *row[2:]))
+                self.writes[index], self.spaces[path] = (
+                    (path, key, data),
+                    self.spaces[path].write(key, data, self.revision),
+                )
 
     def release(self) -> None:
         """Close the transaction, and free its values in small steps. Millions at once would hold the GIL too long."""
@@ -141,9 +150,6 @@ class Transaction(TransactionBase, WriteSet):
     def steady_time_us(self) -> int:
         return self.context.time_us + timers.set_back_us(self.spaces)
 
-    def version(self, path: str) -> int | None:
-        return stored_version(self.spaces, path)
-
     def names(self, path: str) -> Iterable[str]:
         return map(bytes.decode, self.space(path).keys())
 
@@ -159,6 +165,8 @@ class Transaction(TransactionBase, WriteSet):
         if (old := self.space(path).get(key)) is not None:
             if old not in MARKERS and (path, name) not in self._loaded:
                 self.scope.unread.append(old)
+            if old == NESTED:
+                timers.remove_timers_of(self, f"{path}.{name}")
             self.drop(f"{path}.{name}")
             self.put(path, key, None)
         elif name not in loaded:
@@ -267,10 +275,6 @@ class Transaction(TransactionBase, WriteSet):
         if marker == old and items.owner is self and items.path == full_path:
             self._write_changes(items)
         else:
-            # This transaction's own tables have checked each key when it was assigned.
-            for member in members_of(value).values() if marker == TABLE and items.owner is not self else ():
-                check_member(member, self.definition.codec.key_members)
-                check_numbering(self, member)
             loaded = self._loaded.get((path, name))
             read = items_of(loaded[2]).touched if loaded is not None and loaded[1] in COLLECTIONS else {}
             self.scope.unread.extend(data for key, data in self.space(full_path).items() if key not in read)
@@ -291,6 +295,38 @@ class Transaction(TransactionBase, WriteSet):
                 self.put(path, key, data)
         for stored_key in remaining:
             self.put(path, stored_key, None)
+
+
+def timer_arguments(command: BoundCommand[..., Any]) -> list[dict[str, Any]]:
+    """In ``upgrade()``, return the arguments of the timers of a command, which keeps them for the new version.
+
+    An upgrade fails if it leaves a pending or failed timer with arguments that it has not asked for, because their
+    meaning may have changed. If it has not, just call this function. Otherwise, modify the result::
+
+        for arguments in timer_arguments(self.refund):
+            arguments["cents"] = 100 * arguments.pop("dollars")
+
+    Args:
+        command: A command of the object or of a nested one, such as ``self.refund``.
+
+    Returns:
+        A dict for each timer, with its arguments by name. Changes to it are stored when the upgrade commits.
+
+    Raises:
+        RuntimeError: The caller is not ``upgrade()``.
+        TypeError: The argument is not such a command.
+    """
+    transaction = running.source
+    if not isinstance(transaction, Transaction) or not transaction.versioning.is_upgrade:
+        raise RuntimeError("timer_arguments() can only be called in upgrade()")
+    if not isinstance(cast(object, command), BoundCommand) or source_of(command.target) is not transaction:
+        raise TypeError(f"timer_arguments() needs a @command of self or of a nested object, not {shown(command)}")
+    migrated, found = transaction.migrated_timers, []
+    for timer_id, timer in timers.timers_of(transaction.spaces_before, command.name):
+        if timer_id not in migrated:
+            migrated[timer_id] = decode_at(transaction.scope.decode, timer.arguments, f"a timer for {timer.name}")
+        found.append(migrated[timer_id])
+    return found
 
 
 def initial_state(definition: Definition, instances: dict[str, Replicated]) -> dict[str, Space]:

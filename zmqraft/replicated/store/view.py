@@ -8,7 +8,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, NoReturn, Self, cast
 
-from zmqraft.errors import ClosedError, RequestTimeoutError
+from zmqraft.errors import ClosedError, RequestTimeoutError, SchemaError
 from zmqraft.replicated.store import codec, timers
 from zmqraft.replicated.store.catalog import Catalog, Target
 from zmqraft.replicated.store.codec import Scope, Versioning
@@ -16,7 +16,7 @@ from zmqraft.replicated.store.collections import Queue, Table, Unreadable, as_re
 from zmqraft.replicated.store.kernel import Items, read_record
 from zmqraft.replicated.store.objects import Replicated, attributes_of, bind, running
 from zmqraft.replicated.store.records import EMPTY, MARKERS, NESTED, TABLE, Space, Store, within
-from zmqraft.replicated.store.schema import SCHEMAS, Definition, stored_version
+from zmqraft.replicated.store.schema import SCHEMAS, Definition
 from zmqraft.replicated.store.transaction import COLLECTIONS, Transaction, decode_at, is_convertible, label_of
 
 #: A query that has read this many values checks and forgets them, so that a scan does not keep a table in memory.
@@ -46,8 +46,10 @@ class _Reader:
 class _QueryReader(_Reader):
     """Decodes private copies for one query. A read-only value would have a subclass of its type."""
 
-    def __init__(self, view: View, definition: Definition, spaces: dict[str, Space], caller: bytes = b"") -> None:
-        versioning = definition.versioning(spaces, caller, is_query=True)
+    def __init__(
+        self, view: View, definition: Definition, spaces: dict[str, Space], caller: bytes | None = None
+    ) -> None:
+        versioning = definition.versioning(spaces, caller)
         _Reader.__init__(self, view, definition, spaces, versioning)
         self.scope = Scope(definition.codec, versioning)
         #: False once the query has ended. It may have returned a collection, or an iterator.
@@ -127,7 +129,7 @@ class View:
         # By path: the attributes that each instance had before `adopt`, and the results of `detach` for them.
         self._originals: dict[str, tuple[dict[str, Any], list[Callable[[], None]]]] = {}
         self._latest = latest
-        self._definitions = catalog.definitions
+        self._definitions, self._nested = catalog.definitions, catalog.instances.keys()
         self._wall_seconds = wall_seconds
         self._instances: dict[str, Replicated] = {}
         self._readers: dict[str, _Reader] = {}
@@ -155,7 +157,7 @@ class View:
     def instance(self, path: str) -> Replicated:
         """Return the read-only instance of an object."""
         if path not in self._instances:
-            self._instances[path] = bind(object.__new__(self._definition(path).classes[path]), self, path)
+            self._instances[path] = bind(object.__new__(self.definition(path).classes[path]), self, path)
         return self._instances[path]
 
     def owns(self, table: Table[Any, Any]) -> bool:
@@ -178,7 +180,8 @@ class View:
             return self._latest()
         return pin.store if pin.view is self else self.pinned() or self._latest()
 
-    def _definition(self, path: str) -> Definition:
+    def definition(self, path: str) -> Definition:
+        """Return the definition of the top-level object that a path belongs to."""
         return self._definitions[path.partition(".")[0]]
 
     def reader(self, path: str, spaces: dict[str, Space]) -> Any:
@@ -219,9 +222,6 @@ class View:
     def revision(self) -> int:
         return self.current().revision
 
-    def version(self, path: str) -> int | None:
-        return stored_version(self.current().spaces, path)
-
     def names(self, path: str) -> Iterable[str]:
         store = self.current()
         definition = self.reader(path, store.spaces).definition
@@ -244,19 +244,19 @@ class View:
         raise RuntimeError(f"{label} is read-only outside a command; change it in a @command, with peer.apply()")
 
     def load(self, instance: Replicated, path: str, name: str) -> Any:
-        if self.is_starting:
-            # These need no state: naming a nested command for `apply`, and probes for names such as `__wrapped__`.
-            if f"{path}.{name}" in self._instances:
-                return self._instances[f"{path}.{name}"]
-            if name.startswith("__") and self._definition(path).initial_record(path, name.encode()) is None:
-                raise AttributeError(f"{type(instance).__name__!r} object has no attribute {name!r}")
-            if self._definition(path).initial_record(path, name.encode()) == TABLE:
-                try:
-                    self.current()
-                except (ClosedError, RequestTimeoutError) as error:
-                    # Naming a table for `watch` must not fail.
-                    error.add_note(f"{path}.{name} was read before the peer had caught up; read the attribute again")
-                    return attach(Table, cast(Items, Unreadable(f"{path}.{name}", self, error)))
+        # These read no data, so they neither wait nor pass the gate: naming a nested command for `apply`, and probes
+        # for names such as `__wrapped__`.
+        if (full_path := f"{path}.{name}") in self._nested:
+            return self.instance(full_path)
+        if name[:2] == "__" and self.definition(path).initial_record(path, name.encode()) is None:
+            raise AttributeError(f"{type(instance).__name__!r} object has no attribute {name!r}")
+        if self.is_starting and self.definition(path).initial_record(path, name.encode()) == TABLE:
+            try:
+                self.current()
+            except (ClosedError, RequestTimeoutError) as error:
+                # Naming a table for `watch` must not fail.
+                error.add_note(f"{full_path} was read before the peer had caught up; read the attribute again")
+                return attach(Table, cast(Items, Unreadable(full_path, self, error)))
         spaces: dict[str, Space] = self.current().spaces
         reader = self.reader(path, spaces)
         space, cached = spaces.get(path), reader.attributes.get((path, name))
@@ -267,14 +267,16 @@ class View:
         if (data := read_record(space or EMPTY, key)) is None:
             # The leader has not stored this attribute yet, perhaps because it runs older code.
             spaces, space, data = definition.initial, None, definition.initial_record(path, key)
+            if data not in (None, *MARKERS) and full_path in definition.volatile_attributes:
+                raise SchemaError(
+                    f"{full_path} has another initial value in each process, so it cannot be read until a leader with "
+                    "this code has stored one; assign None in __init__, and generate the value in a command"
+                )
         if cached is not None and cached[1] == data:
             reader.attributes[path, name] = (space, *cached[1:])
             return cached[2]
-        full_path = f"{path}.{name}"
-        if data is None or (data == NESTED and full_path not in definition.classes):
+        if data in (None, NESTED):
             raise AttributeError(f"{type(instance).__name__!r} object has no attribute {name!r}")
-        if data == NESTED:
-            return self.instance(full_path)
         if data in MARKERS:
             return attach(COLLECTIONS[data], Items(spaces.get(full_path, EMPTY), reader, full_path, is_private=False))
         value = reader.decode_item(full_path, None, data)
@@ -291,7 +293,7 @@ class View:
 
 
 class QueryView(View):
-    """Runs a series of remote queries of one object, on one store. ``caller`` is from `describe_caller`.
+    """Runs a series of remote queries of one object, on one store. ``caller`` is an encoded `Code`.
 
     The queries share an instance and its collections, which keep no values. They never share a mutable value.
     """
@@ -351,12 +353,7 @@ def unknown_fields(value: object) -> dict[str, Any]:
 
     Returns:
         A copy of each field's value, by name. A value whose class no longer exists is returned as plain dicts, lists
-        and strings. In a command or query, this includes the default of a field that the instance predates.
+        and strings. In a command, this includes the default of a field that the instance predates.
     """
-    pin = _pin.get()
-    if isinstance(source := running.source, (Transaction, QueryView)) and source.scope is not None:
-        scopes = [source.scope]
-    else:
-        scopes = [reader.scope for reader in pin.readers.values()] if pin is not None and pin.readers else []
-    implied = {name: each for scope in scopes for name, each in scope.implied_fields(value).items()}
-    return implied | codec.unknown_fields(value)
+    source = running.source
+    return (source.scope.implied_fields(value) if isinstance(source, Transaction) else {}) | codec.unknown_fields(value)

@@ -24,7 +24,7 @@ from weakref import WeakValueDictionary
 
 from zmqraft.errors import DecodeError, SchemaError, shown
 from zmqraft.replicated.store.codec import layout
-from zmqraft.replicated.store.codec.discovery import find_classes, key_labels
+from zmqraft.replicated.store.codec.discovery import find_classes
 from zmqraft.replicated.store.codec.encoded import (
     Census,
     canonical,
@@ -64,20 +64,12 @@ class Versioning:
 
     #: The defaults that the schema has recorded.
     defaults: Defaults = field(default_factory=dict)
-    #: The fields that upgrades have removed.
-    retired: Fields = field(default_factory=dict)
-    #: The fields that stored instances may have, which includes the retired ones that an upgrade has left behind.
-    stored: Fields = field(default_factory=dict)
     #: The fields that the caller has, for its classes that cannot carry other ones.
     caller_fields: Fields = field(default_factory=dict)
-    #: The `key_labels` of the enum members whose values this code has changed without an upgrade, and their old ones.
-    renumbered: Mapping[str, str] = field(default_factory=dict)
     #: Whether the schema has a field that this code lacks, or this code has one that is not in ``caller_fields``.
     is_mixed: bool = False
-    is_caller_newer: bool = False
     #: In an upgrade, missing required fields are left unset, defaults are written, and unknown fields can be dropped.
     is_upgrade: bool = False
-    is_query: bool = False
 
 
 class Codec:
@@ -90,7 +82,6 @@ class Codec:
     Attributes:
         shapes: The classes with fields, by stored name.
         fields: The field names of each class, and the member names of each enum, whose name has `layout.ENUM_PREFIX`.
-        key_members: The enum members that table keys can contain, by their `key_labels`.
 
     Raises:
         TypeError: One of ``types`` is not supported, or two classes have the same stored name.
@@ -104,11 +95,6 @@ class Codec:
         self.fields: Mapping[str, tuple[str, ...]] = {name: shape.names for name, shape in self.shapes.items()} | {
             enum.header: tuple(enum.cls.__members__) for enum in registry.enums.values()
         }
-        self.key_members: Mapping[str, Any] = {
-            label: enum.cls.__members__[name]
-            for enum in registry.enums.values()
-            for name, label in key_labels(enum.cls).items()
-        }
 
     @cached_property
     def defaults(self) -> Defaults:
@@ -120,6 +106,17 @@ class Codec:
                     with suppress(Exception):
                         defaults[shape.name] = defaults.get(shape.name, {}) | {name: self.encode(default.make({}))}
         return defaults
+
+    @cached_property
+    def names(self) -> dict[str, dict[str, bool]]:
+        """Like ``fields``, for the application's classes, and with whether other code may lack each name."""
+        names = {}
+        for cls, fields in self.fields.items():
+            if not cls.removeprefix(layout.ENUM_PREFIX).startswith("zmqraft."):
+                shape = self.shapes.get(cls)
+                names[cls] = {name: shape is None or name in self.defaults.get(cls, ()) for name in fields}
+                names[cls] |= shape.private_names if isinstance(shape, ModelShape) else {}
+        return names
 
     @cached_property
     def _other_layouts(self) -> Any:
@@ -202,7 +199,6 @@ class Codec:
         decode: Callable[[bytes], Any],
         *,
         is_frozen: bool = False,
-        may_generate: bool = False,
         is_upgrade: bool = False,
     ) -> tuple[Any, UnknownFields | None, dict[str, bytes]]:
         """Build an instance from the fields of another version of its class. Those that it lacks are still encoded.
@@ -212,6 +208,11 @@ class Codec:
         """
         state, is_model = stored.pop(MODEL_STATE, None), isinstance(shape, ModelShape)
         unknown = {name: data for name, data in stored.items() if name not in shape.defaults}
+        if is_upgrade:
+            # An instance that relies on the default of a removed field must be migrated like any other.
+            unknown = {
+                key: data for key, data in defaults.get(shape.name, {}).items() if key not in shape.defaults
+            } | unknown
         fields = {name: stored[name] for name in shape.names if name in stored}
         if state is not None and not is_model:
             state = decode(state)
@@ -229,7 +230,7 @@ class Codec:
             if name in fields:
                 continue
             data = defaults.get(shape.name, {}).get(name, self.defaults.get(shape.name, {}).get(name))
-            if data is None and default is not None and (may_generate or name not in shape.volatile_names):
+            if data is None and default is not None and (is_upgrade or name not in shape.volatile_names):
                 data = self.encode(default.make(fields))
             if data:
                 fields[name], filled[name] = decode(data), data
@@ -257,12 +258,7 @@ def _merge(first: Mapping[str, bytes], second: Mapping[str, bytes]) -> dict[str,
 def _explain_missing(shape: Shape, name: str, default: bytes | None) -> str:
     if default is not None:
         return f"a {shape.name} comes from older code, which has left out the field {name}"
-    if name in shape.volatile_names:
-        return (
-            f"a {shape.name} has no value for its new field {name} until a leader with this code has stored one, "
-            "because each call of its default factory may return another"
-        )
-    return f"a stored {shape.name} has no field {name}; give it a default, or set it in upgrade()"
+    return f"a stored {shape.name} has no field {name}; give it a constant default, or set it in upgrade()"
 
 
 class _Mixed:
@@ -273,8 +269,6 @@ class _Mixed:
         self.carriers: list[tuple[Shape, Any, UnknownFields]] = []
         #: By class and field: the encoded values that were filled into arguments, because the caller lacks that field.
         self.filled: defaultdict[_Field, set[bytes]] = defaultdict(set)
-        self.has_volatile = False
-        self.migrated: set[str] = set()
 
 
 class Scope(ScopeBase):
@@ -282,10 +276,14 @@ class Scope(ScopeBase):
 
     __slots__ = ()
 
+    def encode_again(self, value: object) -> bytes:
+        """Encode a value whose parts this scope has already encoded."""
+        return self._codec.encode(value, self._unknown)  # type: ignore[no-any-return]
+
     def encode_timer(self, arguments: dict[str, Any]) -> bytes:
         """Encode the arguments of a timer. Raises the errors of `Codec.encode`."""
         self._changed.append(arguments)
-        data: bytes = self._codec.encode(arguments, self._unknown)
+        data = self.encode_again(arguments)
         if self._mixed is None or not self._mixed.filled:
             return data
         # What the caller has left out stays out, so that the timer cannot overwrite that field either.
@@ -346,17 +344,9 @@ class Scope(ScopeBase):
         shape, defaults = self._registry.by_class.get(type(value)), self._versioning.defaults
         if not isinstance(shape, Shape):
             return {}
-        if self._versioning.is_upgrade:
-            self._mixed = self._mixed or _Mixed()
-            self._mixed.migrated.add(shape.name)
         decode = partial(self._codec.decode, defaults=defaults)
         recorded = defaults.get(shape.name, {})
         return {name: _readable(decode, recorded[name]) for name in recorded if name not in shape.defaults}
-
-    @property
-    def migrated_classes(self) -> set[str]:
-        """The classes of which an upgrade has passed an instance to `implied_fields`."""
-        return set() if self._mixed is None else self._mixed.migrated
 
     @property
     def has_unknown_fields(self) -> bool:
@@ -454,10 +444,10 @@ class Scope(ScopeBase):
         """Return the encoded value of a field, or None if the instance neither has nor carries it."""
         if name == MODEL_STATE and isinstance(shape, ModelShape):
             attributes = shape.state(value)[1:]
-            return self._codec.encode(((), *attributes), self._unknown) if any(attributes) else b""
+            return self.encode_again(((), *attributes)) if any(attributes) else b""
         if name in shape.defaults:
             with suppress(AttributeError, TypeError, ValueError):
-                return self._codec.encode(getattr(value, name), self._unknown)  # type: ignore[no-any-return]
+                return self.encode_again(getattr(value, name))
         return None if (unknown := self._carried(shape, value)) is None else unknown.fields.get(name)
 
     def _carried(self, shape: Shape, value: Any) -> UnknownFields | None:
@@ -481,36 +471,15 @@ class Scope(ScopeBase):
 
     def _adapt(self, shape: Shape, names: list[str], parts: list[Any], is_frozen: bool) -> Any:
         versioning, stored = self._versioning, dict(zip(names, parts, strict=True))
-        retired = stored.keys() & versioning.retired.get(shape.name, ()) if self._is_argument else set()
-        # A complete instance may be a copy of one that the upgrade has left as it was.
-        if retired and (retired.difference(versioning.stored.get(shape.name, ())) or shape.defaults.keys() - stored):
-            raise SchemaError(
-                f"an argument has the field {shape.name}.{min(retired)}, so it is from before the upgrade; read the "
-                "value again with the new code, or for a timer, add the field again until it has run"
-            )
-        if self._is_argument and versioning.is_caller_newer and (new := stored.keys() - shape.names - {MODEL_STATE}):
-            raise SchemaError(
-                f"an argument has the field {shape.name}.{min(new)}, which needs the upgraded data; retry when all "
-                "members have the new code"
-            )
-        may_generate = self._is_argument or not versioning.is_query
         value, unknown, filled = self._codec._rebuild(
-            shape,
-            stored,
-            versioning.defaults,
-            self._decode_default,
-            may_generate=may_generate,
-            is_upgrade=versioning.is_upgrade,
+            shape, stored, versioning.defaults, self._decode_default, is_upgrade=versioning.is_upgrade
         )
         mixed = self._mixed = self._mixed or _Mixed()
         if unknown is not None:
             mixed.carriers.append((shape, value, unknown))
             if not shape.can_carry:
                 self._unknown[id(value)] = _uncarried[id(value)] = unknown
-        if not self._is_argument:
-            recorded = versioning.defaults.get(shape.name, ())
-            mixed.has_volatile |= any(name in shape.volatile_names and name not in recorded for name in filled)
-        else:
+        if self._is_argument:
             if MODEL_STATE in shape.stored_names and MODEL_STATE not in names:
                 filled[MODEL_STATE] = self._field(shape, value, MODEL_STATE)
             for name, data in filled.items():
@@ -521,8 +490,6 @@ class Scope(ScopeBase):
         return unpack(data, self._registry, self._adapt, False, None if self._is_argument else self._reads)
 
     def _raise_decode_error(self, error: Exception) -> NoReturn:
-        if isinstance(error, SchemaError):
-            raise error from None
         raise _decode_error(error) from error
 
     def _raise_encode_error(self, error: Exception, value: object) -> NoReturn:
@@ -536,7 +503,7 @@ class Scope(ScopeBase):
             return False
         scope = Scope(self._codec, self._versioning)
         try:
-            return scope.encode(scope.decode(old)) == new and not (scope._mixed and scope._mixed.has_volatile)
+            return scope.encode(scope.decode(old)) == new
         except (DecodeError, TypeError, ValueError):
             return False
 

@@ -85,7 +85,7 @@ class ScopeBase:
             self._raise_decode_error(error)
 
     def decode_arguments(self, data: bytes) -> Any:
-        """Decode the arguments of a call. Raises `DecodeError` or `SchemaError`."""
+        """Decode the arguments of a call. Raises `DecodeError`."""
         self._is_argument = True
         try:
             return unpack(data, self._registry, self._adapt, False, None)
@@ -97,7 +97,7 @@ class ScopeBase:
     def encode(self, value: object, old: bytes | None = None) -> bytes:
         """Return the record for a value, which is ``old`` itself if the value is unchanged.
 
-        The default of a new field is a change only if it is volatile, or in an upgrade.
+        The default of a new field is a change only in an upgrade.
 
         Raises:
             TypeError: As for `Codec.encode`.

@@ -8,8 +8,7 @@ import sys
 import typing
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from enum import Enum, Flag
-from functools import lru_cache
+from enum import Enum
 from typing import Any
 
 from zmqraft.replicated.store.codec.shapes import shape_of
@@ -27,24 +26,6 @@ def stored_name(cls: type) -> str:
     if type(name) is not str or not name[:1].isidentifier() or not name.isprintable():
         raise TypeError(f"{cls.__qualname__}.__zmqraft_name__ must be a name such as 'orders.Status', not {name!r}")
     return name
-
-
-@lru_cache(maxsize=1024)
-def key_labels(cls: type[Enum]) -> dict[str, str]:
-    """Return what identifies the members of an enum in table keys, by name. It is empty if they cannot be keys.
-
-    A label is ``Status.OPEN``, or ``Level.LOW=1`` for a member that equals its value, and is therefore sorted by it.
-    """
-    labels = {}
-    for member in () if issubclass(cls, Flag) else cls:
-        label = f"{stored_name(cls)}.{member._name_}"
-        if isinstance(member, str):
-            labels[member._name_] = f"{label}={str.__str__(member)!a}"
-        elif isinstance(member, int):
-            labels[member._name_] = f"{label}={int.__repr__(member)}"
-        elif cls._member_type_ is object:  # type: ignore[attr-defined]
-            labels[member._name_] = label
-    return labels
 
 
 def name_clash(name: str, classes: Iterable[type]) -> str:

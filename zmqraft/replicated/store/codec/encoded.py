@@ -59,7 +59,7 @@ def _render_object(header: str, parts: list[Any], show_secrets: bool) -> Any:
     if _CONTENT.get(header, len(items)) < len(items):
         return items[_CONTENT[header]]
     if header.startswith(layout.ENUM_PREFIX) and not any(isinstance(item, list | dict) for item in items):
-        return f"{header[1:]}.{'|'.join(str(item) for item in items if item) or 0}"
+        return f"{header[1:]}.{'|'.join(map(str, items)) or 0}"
     name, *names = header.split(layout.SEPARATOR)
     if len(names) != len(items):
         return {"__class__": name, "parts": items}
@@ -147,8 +147,8 @@ def unexpected_layouts(names: Iterable[str], headers: Iterable[str], members: It
     """
     known = [_number(1 + each.count(layout.SEPARATOR)) + _string(each) for each in headers]
     for parts in members:
-        if all(type(part) is str or part == 0 for part in parts):
-            known.append(_number(len(parts)) + b"".join([_string(part) if part != 0 else b"\0" for part in parts]))
+        if all(type(part) is str for part in parts):
+            known.append(_number(len(parts)) + b"".join(map(_string, parts)))
     skipped, wanted = (b"|".join(map(re.escape, each)) or b"(?!)" for each in (known, [*map(str.encode, names)]))
     number = rb"[\x80-\xff]{0,3}[\x00-\x7f]"
     return re.compile(rb"\xac(?!%b)%b(?:[\x80-\x9f]|\xa5%b)(?:%b)" % (skipped, number, number, wanted))

@@ -137,8 +137,8 @@ class TextKind(Kind):
 class EnumKind(Kind):
     """Stores members by name, so that their values may change.
 
-    A flag is stored as the names of its members, and any bits without a name. An alias such as ``ALL``, which only
-    combines other members, is never stored, because it may grow later.
+    A flag is stored as the names of its members. An alias such as ``ALL``, which only combines other members, is never
+    stored, because it may grow later. Bits without a name are refused, because a later member could take them.
     """
 
     cls: type[Enum]
@@ -161,17 +161,18 @@ class EnumKind(Kind):
             if member._value_ & value._value_ == member._value_:
                 names.append(name)
                 rest &= ~member._value_
-        if not 0 <= rest < 2**64:
-            raise RefusedError(ValueError, value, f"the unnamed bits of a {self.name} must fit in 64 bits")
-        return (*names, rest)
+        if rest:
+            reason = f"{shown(value)} has bits that no member of {self.name} names; add a member, or store an int"
+            raise RefusedError(ValueError, value, reason)
+        return names
 
     def join(self, parts: list[Any]) -> Any:
-        if len(parts) == 1 and type(parts[0]) is str:
+        if len(parts) == 1:
             return self._member(parts[0])
-        *names, bits = parts
-        if not issubclass(self.cls, Flag) or type(bits) is not int or not 0 <= bits < 2**64:
+        if not issubclass(self.cls, Flag):
             raise ValueError(f"malformed {self.name}")
-        for name in names:
+        bits = 0
+        for name in parts:
             bits |= self._member(name)._value_
         cached = self.cls._value2member_map_
         is_new, value = bits not in cached, self.cls(bits)

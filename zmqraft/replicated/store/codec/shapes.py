@@ -174,6 +174,12 @@ class ModelShape(Shape):
         # With both options, an assignment would turn the unknown fields into an extra.
         self.can_carry = not (self._allows_extra and cls.model_config.get("validate_assignment"))
 
+    @property
+    def private_names(self) -> dict[str, bool]:
+        """The private attributes, and whether each has a constant default."""
+        defaults = {name: _model_default(each) for name, each in self.cls.__private_attributes__.items()}
+        return {name: each is not None and _is_constant(each.factory) for name, each in defaults.items()}
+
     def state(self, value: Any) -> tuple[Any, ...]:
         """Return the last part in its explicit form."""
         return tuple(sorted(value.__pydantic_fields_set__)), value.__pydantic_extra__, value.__pydantic_private__

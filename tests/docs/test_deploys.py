@@ -1,0 +1,175 @@
+"""The examples of docs/deploys.md, deployed to three processes under load."""
+
+from __future__ import annotations
+
+import json
+import re
+import urllib.error
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from support.applications import KeyValueCluster
+from support.command import WAIT_TIMEOUT_S, free_url
+from support.local_cluster import wait_for
+from support.process import NEW_CLUSTER_WARNING, PYTHON, run_process
+
+PAGE = (Path(__file__).parents[2] / "docs/deploys.md").read_text(encoding="utf-8")
+PROGRAM, UPGRADE, EXPAND, SWITCH, CONTRACT = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
+BROKEN = UPGRADE.replace("self.charges.migrate(convert)", "pass")
+
+#: Sells, reads and works in threads. Each line of ``events`` is one outcome. Item "a5" always costs 5 dollars.
+LOAD = f"""
+import itertools, time
+objects, stop, events = [shop := Shop()], threading.Event(), open(os.environ["EVENTS"], "a", buffering=1)
+options["timeout"] = {WAIT_TIMEOUT_S}
+
+def note(*event):
+    events.write(json.dumps([node, *event]) + "\\n")
+
+def sell():
+    for dollars in itertools.count(int(time.monotonic() * 1000) * 1000):
+        try:
+            peer.options(timeout=TIMEOUT).apply(shop.sell, f"{{node}}{{dollars}}", dollars)
+            note("sold", 100 * dollars)
+            note("read", 100 * dollars, shop.cents(f"{{node}}{{dollars}}"))
+            note("read", 1200, shop.cents("tea"))
+        except Exception as error:
+            note("error", type(error).__name__, str(error))
+        if stop.wait(0.02):
+            return
+
+def work():
+    for job in shop.charges.consume(peer.options(timeout=TIMEOUT), stop=stop, ttl=2):
+        with job:
+            note("charged", job.payload.in_cents())
+
+def begin():
+    peer.refresh()
+    try:
+        note("read", 1200, shop.cents("tea"))
+    except SchemaError as error:
+        note("error", "SchemaError", str(error))
+    threads.extend(threading.Thread(target=each, daemon=True) for each in (sell, work))
+    return [thread.start() for thread in threads]
+
+def end():
+    return stop.set(), [thread.join() for thread in threads]
+
+threads = []
+"""
+
+
+def application(*changes: str) -> str:
+    """Return the first program with later blocks, each of which replaces `Price`, and may add members to `Shop`."""
+    head, _, members = PROGRAM.partition("\nshop = ")[0].partition("class Shop(Replicated):\n")
+    for change in changes:
+        top, _, added = change.partition("class Shop(Replicated):\n")
+        head, members = head + top, members + added
+    return f"{head}class Shop(Replicated):\n{members}"
+
+
+class Hosts(KeyValueCluster):
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
+        self.monitors = {node: free_url().replace("tcp", "http") for node in "abc"}
+        self.call_timeout: float = WAIT_TIMEOUT_S
+        (directory / "events").touch()
+
+    def deploy(self, nodes: str, *changes: str) -> None:
+        """Restart some hosts together, and wait until each has run its startup code."""
+        for node in [each for each in nodes if each in self.running]:
+            self.evaluate(node, "end()")
+        for node in [each for each in nodes if each in self.running]:
+            self.kill(node)
+        source = application(*changes) + LOAD.replace('os.environ["EVENTS"]', repr(str(self.directory / "events")))
+        for node in nodes:
+            self.launch(node, code=f"TIMEOUT = {self.call_timeout}\n{source}", www=self.monitors[node])
+        if not self.events("read"):
+            self.evaluate("a", "peer.apply(shop.sell, 'tea', 12)")
+            # A job that is pending during every deploy.
+            self.evaluate("a", "peer.apply(shop.charges.put, Price(7), delay=3600)")
+        for node in nodes:
+            self.evaluate(node, "begin()")
+
+    def events(self, kind: str, node: str = "") -> list[list[object]]:
+        lines = (self.directory / "events").read_text(encoding="utf-8").split("\n")[:-1]
+        return [rest for each, name, *rest in map(json.loads, lines) if name == kind and node in ("", each)]
+
+    def wait_for_more(self, kind: str, nodes: str) -> None:
+        for node, count in [(node, len(self.events(kind, node))) for node in nodes]:
+            wait_for(lambda: len(self.events(kind, node)) > count + 2, f"{kind} on {node}")  # noqa: B023
+
+    def is_ready(self, node: str) -> bool:
+        try:
+            with urllib.request.urlopen(f"{self.monitors[node]}/readyz", timeout=WAIT_TIMEOUT_S):
+                return True
+        except urllib.error.HTTPError as error:
+            error.close()
+            return False
+
+    def check(self) -> None:
+        """Check that all hosts serve, that no value was wrong, and that every sale was charged its amount."""
+        self.wait_for_more("read", "abc")
+        sold = {cents for (cents,) in self.events("sold")}
+        wait_for(lambda: sold <= {cents for (cents,) in self.events("charged")}, "all jobs")
+        charged = {cents for (cents,) in self.events("charged")}
+        self.evaluate("a", "peer.refresh()")
+        assert charged <= {*self.evaluate("a", "[100 * int(item[1:]) for item in shop.prices if item != 'tea']"), 1200}
+        assert [each for each in self.events("read") if each[0] != each[1]] == []
+        assert 700 in self.evaluate("a", "[each.in_cents() for each in shop.charges._payloads.values()]")
+
+
+@pytest.fixture
+def hosts(tmp_path: Path) -> Iterator[Hosts]:
+    with Hosts(tmp_path) as hosts:
+        yield hosts
+
+
+def test_first_program(tmp_path: Path) -> None:
+    result = run_process(*PYTHON, "-W", "error", "-c", PROGRAM, cwd=tmp_path)
+    assert (result.stdout, NEW_CLUSTER_WARNING.sub("", result.stderr)) == ("1200\n", "")
+    assert len(PAGE.split()) <= 1500
+
+
+@pytest.mark.slow
+def test_expand_and_contract_serves_every_call(hosts: Hosts) -> None:
+    hosts.deploy("abc")
+    for changes in ([EXPAND], [EXPAND, SWITCH], [CONTRACT]):
+        for node in "abc":
+            hosts.deploy(node, *changes)
+            hosts.wait_for_more("read", "abc")
+        if changes == [EXPAND]:
+            hosts.evaluate("a", "peer.apply(shop.fill)")
+    hosts.check()
+    assert hosts.events("error") == []
+
+
+@pytest.mark.parametrize("groups", [["abc"], pytest.param(["a", "b", "c"], marks=pytest.mark.slow)], ids="+".join)
+def test_upgrade(hosts: Hosts, groups: list[str]) -> None:
+    hosts.call_timeout = 2
+    hosts.deploy("abc")
+    for number, nodes in enumerate(groups):
+        hosts.wait_for_more("read", "".join(groups[number:]))
+        hosts.deploy(nodes, UPGRADE)
+        wait_for(lambda: all(map(hosts.is_ready, nodes)), "readiness")  # noqa: B023
+    hosts.check()
+    assert {name for name, _ in hosts.events("error")} <= {"SchemaError", "RequestTimeoutError", "OutcomeUnknownError"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("remedy", [[], [UPGRADE]], ids=["rollback", "fix"])
+def test_failed_upgrade(hosts: Hosts, remedy: list[str]) -> None:
+    hosts.call_timeout = 2
+    hosts.deploy("abc")
+    hosts.wait_for_more("read", "abc")
+    hosts.deploy("abc", BROKEN)
+    wait_for(lambda: not any(map(hosts.is_ready, "abc")), "the failure")
+    for node in "abc":
+        assert "Shop.upgrade failed" in hosts.evaluate(node, "error_of(peer.apply, shop.sell, 'tea', 1)")
+    for node in "abc":
+        hosts.deploy(node, *remedy)
+        wait_for(lambda: hosts.is_ready(node), "readiness, without which a rolling deploy stops")  # noqa: B023
+    hosts.check()
