@@ -140,9 +140,11 @@ def catalog_of(objects: Objects, types: Iterable[type] = ()) -> Catalog:
     if LOCKS in (by_name := named(objects)):
         raise ValueError(f"the name {LOCKS} is reserved for leases and locks; give the object another name")
     catalog = Catalog(by_name | {LOCKS: Locks()}, value_types(types))
-    for name, definition in catalog.definitions.items():
-        if definition.version > 1:
-            definition.digest = f"{definition.version}:{code_digest(definition.classes[name])}"
+    # The upgrades of all objects succeed or fail together, so a fix in any of them counts.
+    upgradable = [each for each in catalog.definitions.values() if each.version > 1]
+    digest = "".join([code_digest(each.classes[each.name])[:16] for each in upgradable])
+    for definition in upgradable:
+        definition.digest = digest
     return catalog
 
 

@@ -56,7 +56,7 @@ def config(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
             REQUIRED,
             [],
             1,
-            "error: the code of this process is incompatible with the deployed code of Office",
+            "error: the code of this process is incompatible with the code of Office",
         ),
         (REQUIRED + UPGRADE % "get", [], 0, "ok: the code fits the data"),
         (REQUIRED + UPGRADE % "pop", [], 1, "error: Office.upgrade failed, and changed nothing: KeyError"),

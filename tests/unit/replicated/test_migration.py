@@ -194,9 +194,43 @@ def test_old_code_never_drops_new_field() -> None:
 def test_editing_a_default_changes_no_stored_value() -> None:
     store = stored(first := hold("user"), seats=Table({1: first("ada")}))
     store = Leader(app(seats=Table()), store, types=[hold("user", ("paid", bool, False))]).store
-    for last in (hold("user", ("paid", bool, True)), hold("user", "paid")):
-        leader = Leader(code := app(run=lambda self: self.seats[1].paid, seats=Table()), store, types=[last])
-        assert (code.seats[1].paid, leader.apply(code.run)) == (False, False)
+    last = hold("user", ("paid", bool, True))
+    leader = Leader(code := app(run=lambda self: self.seats[1].paid, seats=Table()), store, types=[last])
+    assert (code.seats[1].paid, leader.apply(code.run)) == (False, False)
+
+
+@pytest.mark.parametrize("place", ["seat", "timer", "result"])
+def test_required_field_never_reads_as_a_default(place: str) -> None:
+    def run(self: Any, value: Any = None) -> Any:
+        if place == "timer":
+            self.call_later(60, self.run, old(12))
+        self.seat = old(12) if place == "seat" else None
+        return old(12)
+
+    old, expanded, switched = hold("dollars"), hold("dollars", ("cents", int, 0)), hold("cents", ("dollars", int, 0))
+    (leader := Leader(code := app(run=run, seat=None), types=[old])).apply(code.run, key="k")
+    store = Leader(app(run=run, seat=None), leader.store, types=[expanded]).store
+    if place == "result":
+        with pytest.raises(DecodeError, match="has succeeded"):
+            call(Leader(app(run=run, seat=None), store, types=[switched]), app(run=run), switched, key="k")
+    else:
+        with pytest.raises(SchemaError, match=f"{place}.* has no value for cents"):
+            report(app(seat=None), store, switched).verify()
+
+
+def test_removed_field_can_be_dropped_and_is_never_required_again() -> None:
+    steps = [hold("cents", "dollars"), hold("cents", ("dollars", int, 0)), hold("cents")]
+    store = stored(steps[0], seat=steps[0](1200, 12))
+    for cls in (steps[1], steps[0], steps[1], steps[2]):
+        report(app(seat=None), store, cls).verify()
+        leader = Leader(
+            code := app(run=lambda self: setattr(self, "seat", steps[2](1500)), seat=None), store, types=[cls]
+        )
+        store = leader.store
+    store = Leader(app(seat=None), store, types=[steps[1]]).store
+    with pytest.raises(SchemaError, match=r"Hold\.dollars is required, but its values are stale"):
+        report(app(seat=None), store, steps[0]).verify()
+    leader.apply(code.run)
 
 
 #: In a list, because a class in this module would clash with its other versions.
@@ -369,6 +403,7 @@ def test_incompatible_class_is_refused_at_startup_and_in_each_access(old: type, 
     [
         (lambda: app(cents=0, inner=app(size=1)), "App gains cents and loses dollars"),
         (lambda: app(dollars=0, inner=app(length=1)), "App.inner gains length and loses size"),
+        (lambda: app(inner=app(size=1, dollars=0)), "dollars moves from App to App.inner"),
         (lambda: {"Shop": app(dollars=0, inner=app(size=1))}, "adds the object Shop and lacks App"),
     ],
 )
@@ -518,7 +553,7 @@ def test_finished_upgrade_leaves_nothing_to_search_for(monkeypatch: pytest.Monke
     searched: list[object] = []
     monkeypatch.setattr(schema.tree, "leaves", lambda records: searched.append(records) or ())
     assert report(app(2, seats=Table()), store, new) == ([], [], [])
-    assert not Leader(app(2, seats=Table()), store, types=[new]).proposals
+    assert not Leader(app(2, upgrade, seats=Table()), store, types=[new]).proposals
     assert store.space("App.seats").records not in searched
 
 
@@ -532,8 +567,8 @@ def test_upgrade_runs_without_garbage_collector_and_in_parts(fails: bool) -> Non
         assert not fails
 
     states: list[bool] = []
-    leader = Leader(app(2, upgrade), stored(rows=Table(dict.fromkeys(range(70_000), 0))))
-    view_of(code := app(1 if fails else 2), leader.store)
+    leader = Leader(app(2, upgrade, rows=Table()), stored(rows=Table(dict.fromkeys(range(70_000), 0))))
+    view_of(code := app(1 if fails else 2, rows=Table()), leader.store)
     assert (states, gc.isenabled(), sum(code.rows.values())) == ([False], True, 0 if fails else 35_000)
     assert [len(each.writes) for each in leader.transactions()] == ([] if fails else [5001, 10_000, 10_000, 10_000])
 
@@ -641,7 +676,7 @@ def test_upgrade_fails_if_it_forgets_a_rename(forgotten: str, is_implied: bool) 
     if forgotten == "nothing":
         assert (after.seat, after.prices.items(), after.prices.ttl("tea")) == (new(1200), {"tea": new(1200)}, 4.99999)
     else:
-        assert "renamed" in leader.executor.failures["App"]
+        assert "which this code lacks" in leader.executor.failures["App"]
 
 
 def test_reports_stored_classes_and_members_that_code_lacks() -> None:
@@ -650,6 +685,32 @@ def test_reports_stored_classes_and_members_that_code_lacks() -> None:
     new: Any = enum.Enum("Color", "BLUE")  # type: ignore[misc]
     store = stored(gone, unused, old, data=[gone(), old.DARK_RED])
     assert sorted(orphans(app(data=[]), store, new)) == ["class Gone in App", "field Color.DARK_RED in App"]
+
+
+@pytest.mark.parametrize("orphan", ["attribute", "nested object", "field"])
+def test_upgrade_leaves_no_data_of_rolled_back_code(orphan: str) -> None:
+    old, extended = hold("user"), hold("user", ("dollars", int, 0))
+    extra = {"attribute": {"refund": 12}, "nested object": {"refunds": JobQueue()}, "field": {}}[orphan]
+    store = stored(extended, seat=extended("ada", 12)) if orphan == "field" else stored(old, seat=None, **extra)
+    store = Leader(app(seat=None), store, types=[old]).store
+    assert "which this code lacks" in Leader(app(2, seat=None), store, types=[old]).executor.failures["App"]
+
+
+@pytest.mark.parametrize("broken", "AB")
+def test_objects_are_upgraded_together(broken: str) -> None:
+    def code(version: int) -> dict[str, Any]:
+        return {name: app(version, lambda self, _, name=name: 1 / (name != broken), total=1) for name in "AB"}
+
+    leader = Leader(code(2), Leader(code(1)).store)
+    assert leader.executor.failures.keys() == {"A", "B"}
+    Leader(old := code(1), leader.store)
+    assert [each.total for each in old.values()] == [1, 1]
+
+
+def test_fix_of_a_failed_upgrade_waits_for_its_turn() -> None:
+    view_of(fixed := app(2, lambda *_: None, total=0), Leader(app(2, lambda *_: 1 / 0, total=0), stored(total=1)).store)
+    with pytest.raises(schema.UpgradePendingError, match="waits for this fix on the leader"):
+        _ = fixed.total
 
 
 def test_upgrade_changes_kinds_of_attributes() -> None:

@@ -7,7 +7,6 @@ search finds a record for each way in which they are stored. So code that equals
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from itertools import chain
 from typing import Final, NamedTuple
 
 from zmqraft.errors import DecodeError, SchemaError
@@ -19,12 +18,10 @@ from zmqraft.replicated.store.codec.layout import ENUM_PREFIX
 from zmqraft.replicated.store.records import EMPTY, MARKERS, NESTED, QUEUE, TABLE, Space, Store
 from zmqraft.replicated.store.schema import (
     NO_SCHEMA,
-    OBJECT_PREFIX,
     SCHEMAS,
     Definition,
     Schema,
     check_code,
-    decode_code,
     read_schema,
     record_of,
     scan_layouts,
@@ -76,6 +73,7 @@ def check(catalog: Catalog, store: Store, *, expects_all_objects: bool) -> Repor
         if definition.version > schema.version:
             report.errors.extend(_hidden_attributes(definition, spaces))
         elif definition.version == schema.version:
+            report.errors.extend(_unfilled(definition, schema, spaces))
             report.errors.extend(_changed_kinds(definition, spaces))
             report.errors.extend(_renamed_classes(definition, schema, spaces))
             report.orphans.extend(_orphans(definition, schema, spaces))
@@ -83,33 +81,48 @@ def check(catalog: Catalog, store: Store, *, expects_all_objects: bool) -> Repor
 
 
 def leftovers(definition: Definition, schema: Schema, spaces: Mapping[str, Space]) -> Iterator[str]:
-    """Describe the data that an upgrade has failed to convert. ``schema`` is still that of the old version."""
-    codec, renames = definition.codec, {}
-    for owner, names in decode_code(definition.code).names.items():
-        old = {name for variant in schema.deployed.get(owner, ()) for name in variant}
-        if (lost := old - names.keys()) and (gained := names.keys() - old):
-            renames[owner] = lost, gained
-    for path in definition.classes:
-        for name in sorted(renames.get(OBJECT_PREFIX + path, ((), ()))[0]):
-            if record_of(spaces, f"{path}.{name}") is not None:
-                yield f"it would leave the attribute {path}.{name}, which seems renamed; move its data, and `del` it"
-    census = Census(schema.fields, schema.defaults, codec.fields)
-    found = scan_layouts(_reachable(definition, schema, spaces), definition.name, census)
-    records = ((label_of(*_place(definition, name, key)), data) for name, key, data in found)
-    pending = timers.timers_of(spaces, definition.name)
-    arguments = ((f"a timer for {timer.name}", timer.arguments) for _, timer in pending if census.add(timer.arguments))
-    for label, data in chain(records, arguments):
+    """Describe the data that an upgrade has failed to convert. ``schema`` is still that of the old version.
+
+    Data that this code lacks must not be kept, because later code would take it for data of the new version.
+    """
+    codec = definition.codec
+    for path in _orphaned_attributes(definition, schema):
+        if (record := record_of(spaces, path)) is not None:
+            remedy = "keep it in __init__ to convert it" if record == NESTED else "move its data"
+            yield f"it would leave the attribute {path}, which this code lacks; `del` it, or first {remedy}"
+    lacking, census = definition.lacking_fields(schema), Census(schema.fields, schema.defaults, codec.fields)
+    for label, data in _samples(definition, spaces, census):
         try:
             decode_at(codec.scope(Versioning(schema.defaults)).decode, data, label)
         except DecodeError as error:
             yield f"it would leave data that this code {error}"
-        for cls in sorted(renames.keys() & codec.shapes.keys()):
-            lost, gained = renames[cls]
-            if any(layout & lost or (gained & {*codec.fields[cls]}) - layout for layout in census.found.get(cls, ())):
+        # An instance that lacks a removed field has its default, which may have to be converted, too.
+        for cls in sorted(lacking.keys() & codec.shapes.keys()):
+            if census.found.get(cls, set()) - {frozenset(codec.fields[cls])}:
                 yield (
-                    f"it would leave a {cls} in {label} with the field {min(lost)}, which seems to be renamed; pass "
-                    "each instance to unknown_fields(), including those in a JobQueue or KeyValue, with its migrate()"
+                    f"it would leave a {cls} in {label} with the field {min(lacking[cls])}, which this code lacks; "
+                    "pass each instance to unknown_fields(), and use migrate() for those in a JobQueue or KeyValue"
                 )
+
+
+def _samples(definition: Definition, spaces: Mapping[str, Space], census: Census) -> Iterator[tuple[str, bytes]]:
+    """Add an object's records and timers to a census. Yield the place and value of each that shows something new."""
+    for name, key, data in scan_layouts(spaces, definition.name, census):
+        yield label_of(*_place(definition, name, key)), data
+    for _, timer in timers.timers_of(spaces, definition.name):
+        if census.pattern.search(timer.arguments) and census.add(timer.arguments):
+            yield f"a timer for {timer.name}", timer.arguments
+
+
+def _unfilled(definition: Definition, schema: Schema, spaces: Mapping[str, Space]) -> Iterator[str]:
+    """Find the instances that rely on a default which this code removes, like SQL's ``SET NOT NULL``."""
+    for cls, shape in definition.codec.shapes.items():
+        optional = {name for other in schema.deployed.get(cls, ()) for name in other if other[name]}
+        if required := {name for name in shape.names if shape.defaults[name] is None} & optional:
+            for label, _ in _samples(definition, spaces, census := Census([cls], schema.defaults)):
+                if missing := [name for layout in census.found.get(cls, ()) for name in required - layout]:
+                    yield f"a {cls} in {label} has no value for {min(missing)}; store one before you remove its default"
+                    break
 
 
 def _changed_kinds(definition: Definition, spaces: Mapping[str, Space]) -> Iterator[str]:

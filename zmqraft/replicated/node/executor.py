@@ -668,24 +668,41 @@ class Executor:
         if self._migrations and self.shortage() is not None:
             self._resume_at = services.now() + _SHORTAGE_PAUSE
             return
-        for name, (steps, step) in sorted(self._migrations.items()):
-            definition, schema = definitions[name], read_schema(self._spaces, name) or NO_SCHEMA
-            transaction = self._begin(definition, _CLUSTER, Versioning(schema.defaults, is_upgrade=step.is_upgrade))
+        upgrades = [name for name, (_, step) in sorted(self._migrations.items()) if step.is_upgrade]
+        others = [[name] for name in sorted(self._migrations) if name not in upgrades]
+        # If only some objects were upgraded, neither this release nor the previous one could serve them all.
+        for names in [upgrades, *others] if upgrades else others:
+            is_ok = yield from self._run_steps(names)
+            for name in names:
+                self._advance(name, self._migrations[name][0], is_ok)
+
+    def _run_steps(self, names: list[str]) -> Steps[bool]:
+        """Run the next steps of some migrations, all or nothing, and return whether they have succeeded."""
+        services, definitions = self._services, self._services.catalog.definitions
+        before = self._spaces, self._revision, [*self._records], self._size
+        for name in names:
+            step, schema = self._migrations[name][1], read_schema(self._spaces, name) or NO_SCHEMA
+            versioning = Versioning(schema.defaults, is_upgrade=step.is_upgrade)
+            transaction = self._begin(definitions[name], _CLUSTER, versioning)
             outcome = yield from services.invoker.transact(step.name, transaction, step.function, is_bulk=True)
-            if outcome.error is None:
-                self._commit(transaction, outcome.record)
-                self._update_schemas()
-            else:
-                self.failures[name] = f"{step.name} failed, and changed nothing: {outcome.error}"
-                self.failure_summaries[name] = f"{step.name} failed, and changed nothing: {outcome.summary}"
-                logger.error("%s: %s", services.peer_id, self.failures[name])
-                if step.is_upgrade:
-                    failure = FailedUpgrade(
-                        definition.version, definition.digest, self.failures[name][:_ERROR_LENGTH_MAX]
-                    )
-                    write_schema(writes := WriteSet(self._spaces), name, schema._replace(failure=failure))
-                    self._keep(writes)
-            self._advance(name, steps, outcome.error is None)
+            if outcome.error is not None:
+                break
+            self._commit(transaction, outcome.record)
+        else:
+            self._update_schemas()
+            return True
+        self._spaces, self._revision, self._records, self._size = before
+        writes, text = WriteSet(self._spaces), f"{step.name} failed, and changed nothing"
+        logger.error("%s: %s: %s", services.peer_id, text, outcome.error)
+        for name in names:
+            self.failures[name], self.failure_summaries[name] = f"{text}: {outcome.error}", f"{text}: {outcome.summary}"
+            if step.is_upgrade and (stored := read_schema(self._spaces, name)) is not None:
+                definition, error = definitions[name], self.failures[name][:_ERROR_LENGTH_MAX]
+                write_schema(
+                    writes, name, stored._replace(failure=FailedUpgrade(definition.version, definition.digest, error))
+                )
+        self._keep(writes)
+        return False
 
     def _update_schemas(self) -> None:
         manifests.update_schemas(writes := WriteSet(self._spaces), self.members)

@@ -25,7 +25,7 @@ from zmqraft.replicated.store.schema import (
     conflicts,
     decode_code,
     read_schema,
-    with_variant,
+    with_code,
     write_schema,
 )
 
@@ -98,17 +98,17 @@ def update_schemas(writes: WriteSet, members: Collection[str]) -> None:
         schema = read_schema(writes.spaces, name)
         assert schema is not None
         codes = {member_id: code_of(writes.spaces, member_id, name) for member_id in sorted(members)}
-        known, running, is_settled = schema.deployed, NO_SCHEMA.deployed, True
+        updated, running, is_settled = schema, NO_SCHEMA, True
         for code in (code for code in codes.values() if code is not None and code.version == schema.version):
-            if any(conflicts(code.names, known)):
+            if any(conflicts(code.names, updated.deployed, updated.required)):
                 # Refused code must not displace what its member ran before, or its second start would pass.
                 is_settled = False
             else:
-                known, running = with_variant(known, code), with_variant(running, code)
-        deployed = known | running if is_settled else known
+                updated, running = with_code(updated, code), with_code(running, code)
+        deployed = updated.deployed | running.deployed if is_settled else updated.deployed
         versions = {member_id: code and code.version for member_id, code in codes.items()}
         failure = schema.failure if versions == schema.members else None
-        write_schema(writes, name, schema._replace(deployed=deployed, members=versions, failure=failure))
+        write_schema(writes, name, updated._replace(deployed=deployed, members=versions, failure=failure))
 
 
 def record(writes: WriteSet, member_id: str, manifest: bytes, members: Collection[str], now_us: int) -> None:

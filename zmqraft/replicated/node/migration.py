@@ -25,9 +25,8 @@ from zmqraft.replicated.store.schema import (
     Schema,
     decode_code,
     read_schema,
-    record_of,
     stored_layouts,
-    with_variant,
+    with_code,
     write_schema,
 )
 from zmqraft.replicated.store.transaction import COLLECTIONS, Transaction, decode_at, is_convertible
@@ -76,7 +75,7 @@ def lagging_members(schema: Schema, version: int, alive: Collection[str]) -> lis
 def _merged(definition: Definition, schema: Schema | None) -> Schema:
     """Return a schema with the additions of this code."""
     if schema is None:
-        schema = NO_SCHEMA._replace(version=definition.version, deployed=with_variant({}, decode_code(definition.code)))
+        schema = with_code(NO_SCHEMA._replace(version=definition.version), decode_code(definition.code))
     codec = definition.codec
     fields = {name: sorted({*schema.fields.get(name, ()), *names}) for name, names in codec.fields.items()}
     defaults = {name: {**own, **schema.defaults.get(name, {})} for name, own in codec.defaults.items()}
@@ -85,31 +84,14 @@ def _merged(definition: Definition, schema: Schema | None) -> Schema:
 
 
 def _upgraded(definition: Definition, schema: Schema, transaction: Transaction) -> Schema:
-    """Return the schema after an upgrade. It forgets the names and defaults that no record needs any longer."""
-    spaces, codec = transaction.spaces, definition.codec
-    layouts = stored_layouts(spaces, definition.name, schema.fields)
-    fields = {
-        name: sorted({*codec.fields.get(name, ())}.union(*layouts.get(name, ())))
-        for name in schema.fields
-        if name in codec.fields or name in layouts
-    }
-    defaults = {name: dict(own) for name, own in codec.defaults.items()}
-    for name in sorted(fields.keys() & schema.defaults.keys()):
-        for field, data in schema.defaults[name].items():
-            is_needed = field not in codec.fields.get(name, ()) or any(
-                field not in each for each in layouts.get(name, ())
-            )
-            if field in fields[name] and is_needed:
-                defaults.setdefault(name, {})[field] = data
-    return Schema(
-        definition.version,
-        [path for path in schema.attributes if record_of(spaces, path) is not None],
-        fields,
-        defaults,
-        schema.deployed | with_variant({}, decode_code(definition.code)),
-        schema.members,
-        transaction.revision,
-    )
+    """Return the schema after an upgrade: that of a new object, but with the defaults that records still rely on."""
+    upgraded = _merged(definition, None)
+    layouts = stored_layouts(transaction.spaces, definition.name, schema.defaults)
+    for name in sorted(layouts.keys() & schema.defaults.keys() & upgraded.fields.keys()):
+        missing = {field for layout in layouts[name] for field in upgraded.fields[name] if field not in layout}
+        if kept := {field: data for field, data in schema.defaults[name].items() if field in missing}:
+            upgraded.defaults[name] = upgraded.defaults.get(name, {}) | kept
+    return upgraded._replace(members=schema.members, upgraded_at=transaction.revision)
 
 
 def _introduce(definition: Definition, transaction: Transaction) -> None:

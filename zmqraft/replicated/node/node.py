@@ -204,7 +204,9 @@ class Node:
             each: (read_schema(spaces, name) or NO_SCHEMA).failure for name, each in self.catalog.definitions.items()
         }
         return [
-            each.name for each, failure in failures.items() if failure is not None and failure.digest == each.digest
+            each.name
+            for each, failure in failures.items()
+            if failure and (failure.version, failure.digest) == (each.version, each.digest)
         ]
 
     @property

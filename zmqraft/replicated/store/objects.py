@@ -275,8 +275,8 @@ class Replicated(_HasDict):
         attributes already have their initial values, and removed ones can still be read and deleted. `unknown_fields`
         returns the old fields of a value, and `timer_arguments` the arguments of timers.
 
-        Nothing changes if this raises, or if it leaves a renamed attribute or field, a value that this code cannot
-        read, or a timer whose arguments it has not asked for.
+        Nothing changes if this raises, or if it leaves an attribute or field that this code lacks, a value that it
+        cannot read, or a timer whose arguments it has not asked for. Objects that are upgraded together fail together.
 
         Args:
             old_version: The version of the stored data.

@@ -61,25 +61,27 @@ class Code(NamedTuple):
     names: dict[str, Names]
     #: As `Versioning.caller_fields`.
     closed_fields: dict[str, tuple[str, ...]]
+    #: Distinguishes the fix of a failed upgrade from the code that has failed. A client has none.
+    digest: str = ""
 
 
-def encode_code(version: int, codec: Codec, attributes: Mapping[str, Names] = {}) -> bytes:
+def encode_code(version: int, codec: Codec, attributes: Mapping[str, Names] = {}, digest: str = "") -> bytes:
     """Return an encoded `Code`. ``attributes`` has those of each object, unless the process is a client."""
     shapes = [shape for shape in codec.shapes.values() if not shape.can_carry and shape.name in codec.names]
     names = codec.names | {OBJECT_PREFIX + path: each for path, each in attributes.items()}
-    code = Code(version, names, {shape.name: (*shape.stored_names,) for shape in shapes})
+    code = Code(version, names, {shape.name: (*shape.stored_names,) for shape in shapes}, digest)
     return b"" if code == decode_code(b"") else bytes(msgpack.packb(code))
 
 
 @functools.lru_cache(maxsize=64)
 def decode_code(data: bytes) -> Code:
     """Decode a `Code`. A caller that states none has version 1. Raises ValueError if it is malformed."""
-    match unpack_untrusted(data, use_list=False) if data else (1, {}, {}):
-        case int(version), dict(names), dict(closed) if all(type(each) is dict for each in names.values()):
+    match unpack_untrusted(data, use_list=False) if data else (1, {}, {}, ""):
+        case int(version), dict(names), dict(closed), str(digest) if all(type(each) is dict for each in names.values()):
             if all(type(each) is tuple for each in closed.values()):
                 groups = (names, closed, *names.values(), *closed.values())
                 if all(type(name) is str for group in groups for name in group):
-                    return Code(version, names, closed)
+                    return Code(version, names, closed, digest)
     raise ValueError("invalid description of the code")
 
 
@@ -87,7 +89,7 @@ class FailedUpgrade(NamedTuple):
     """An attempt to upgrade an object, which has changed nothing."""
 
     version: int
-    #: The `Definition.digest` of the code that has failed.
+    #: The `Code.digest` of the code that has failed.
     digest: str
     error: str
 
@@ -105,6 +107,9 @@ class Schema(NamedTuple):
     defaults: dict[str, dict[str, bytes]]
     #: Like `Code.names`, but with each variant that the members last ran. Other code must be compatible with all.
     deployed: dict[str, list[Names]]
+    #: By class: the fields that some member has required at this version, and whether all have had them since. If not,
+    #: their stored values may be stale.
+    required: dict[str, dict[str, bool]]
     #: By member id: the version of its code, or None if it lacks the object or has not announced itself.
     members: dict[str, int | None]
     #: The revision of the last upgrade, or 0.
@@ -113,7 +118,7 @@ class Schema(NamedTuple):
     failure: FailedUpgrade | None = None
 
 
-NO_SCHEMA: Final = Schema(1, [], {}, {}, {}, {})
+NO_SCHEMA: Final = Schema(1, [], {}, {}, {}, {}, {})
 
 
 def read_schema(spaces: Mapping[str, Space], name: str) -> Schema | None:
@@ -128,10 +133,16 @@ def _decode_schema(data: bytes) -> Schema:
     return schema._replace(failure=schema.failure and FailedUpgrade(*schema.failure))
 
 
-def with_variant(deployed: dict[str, list[Names]], code: Code) -> dict[str, list[Names]]:
-    """Return a `Schema.deployed` that includes some code."""
-    new = {owner: names for owner, names in code.names.items() if names not in deployed.get(owner, ())}
-    return deployed | {owner: [*deployed.get(owner, ()), names] for owner, names in new.items()}
+def with_code(schema: Schema, code: Code) -> Schema:
+    """Return a schema which records that a member runs some code."""
+    deployed, required = schema.deployed.copy(), schema.required.copy()
+    for owner, names in code.names.items():
+        if names not in deployed.setdefault(owner, []):
+            deployed[owner] = [*deployed[owner], names]
+        fields = {name: True for name, is_optional in names.items() if not is_optional} | required.get(owner, {})
+        if fields:
+            required[owner] = {name: is_current and name in names for name, is_current in fields.items()}
+    return schema._replace(deployed=deployed, required=required)
 
 
 def write_schema(writes: WriteSet, name: str, schema: Schema) -> None:
@@ -150,7 +161,7 @@ def check_code(schema: Schema | None, name: str, code: bytes, who: str) -> None:
         UpgradePendingError: The code is newer than the data, so a call should wait.
         SchemaError: The code is older than the data or incompatible with it, or the upgrade to its version has failed.
     """
-    version, names, _ = decode_code(code)
+    version, names, _, digest = decode_code(code)
     if schema is None or version == CLI_VERSION:
         return
     if version < schema.version:
@@ -159,33 +170,47 @@ def check_code(schema: Schema | None, name: str, code: bytes, who: str) -> None:
             "new code there"
         )
     if version > schema.version:
-        if schema.failure is not None and schema.failure.version == version:
-            raise SchemaError(f"{schema.failure.error}. Deploy a fix, or roll back to version {schema.version}")
+        failure = schema.failure if schema.failure is not None and schema.failure.version == version else None
+        if failure is not None and digest in ("", failure.digest):
+            raise SchemaError(f"{failure.error}. Deploy a fix to all members, or roll back to version {schema.version}")
         lagging = ", ".join(sorted(member for member, each in schema.members.items() if each != version))
+        awaited = f"the new code on {lagging}" if lagging else failure and "this fix on the leader"
         raise UpgradePendingError(
             f"{who} has version {version} of {name}, but the data has version {schema.version} until the upgrade has "
-            f"committed{lagging and f', which waits for the new code on {lagging}'}"
+            f"committed{f', which waits for {awaited}' if awaited else ''}"
         )
-    if conflict := next(conflicts(names, schema.deployed), None):
+    if conflict := next(conflicts(names, schema.deployed, schema.required), None):
         raise SchemaError(
-            f"the code of {who} is incompatible with the deployed code of {name}: {conflict}. Deploy such a change as "
-            "an upgrade, with a higher `version`. If this code is outdated, replace it"
+            f"the code of {who} is incompatible with the code of {name} that a member last ran, perhaps one that is "
+            f"down: {conflict}. Deploy such a change as an upgrade, with a higher `version`. If this code is outdated, "
+            "replace it"
         )
 
 
-def conflicts(names: Mapping[str, Names], deployed: Mapping[str, list[Names]]) -> Iterator[str]:
-    """Describe each difference with which two versions of the code could misread each other's values."""
+def conflicts(
+    names: Mapping[str, Names], deployed: Mapping[str, list[Names]], required: Mapping[str, dict[str, bool]] = {}
+) -> Iterator[str]:
+    """Describe each difference with which some code could misread the values of the deployed code, or vice versa."""
+    # By name: an owner that gains it, and one that loses it.
+    gains: dict[str, str] = {}
+    losses: dict[str, str] = {}
     for owner, own in names.items():
-        for other in deployed.get(owner, ()):
-            if own == other:
-                continue
-            label = owner.lstrip(OBJECT_PREFIX + ENUM_PREFIX)
+        label = owner.lstrip(OBJECT_PREFIX + ENUM_PREFIX)
+        for other in (each for each in deployed.get(owner, ()) if each != own):
             gained, lost = sorted(own.keys() - other.keys()), sorted(other.keys() - own.keys())
             if gained and lost:
                 yield f"{label} gains {', '.join(gained)} and loses {', '.join(lost)}, which looks like a rename"
             yield from (f"the new field {label}.{name} has no constant default" for name in gained if not own[name])
             for name in (name for name in lost if not other[name]):
                 yield f"{label}.{name} can only be removed after a deploy has given it a constant default"
+            if not owner.startswith(ENUM_PREFIX):
+                gains, losses = gains | dict.fromkeys(gained, label), losses | dict.fromkeys(lost, label)
+        for name, is_current in required.get(owner, {}).items():
+            if not is_current and not own.get(name, True):
+                yield f"{label}.{name} is required, but its values are stale, because code without it has run"
+    for name in sorted(gains.keys() & losses.keys()):
+        if gains[name] != losses[name]:
+            yield f"{name} moves from {losses[name]} to {gains[name]}, which is a rename"
 
 
 @dataclass(eq=False)
@@ -200,7 +225,7 @@ class Definition:
     initial: dict[str, Space] = field(default_factory=dict)
     #: The paths of the tables whose items are tuples of a value, the revision at which it last changed, and more.
     revisioned: tuple[str, ...] = ()
-    #: Distinguishes the fix of a failed upgrade from the code that has failed.
+    #: As `Code.digest`.
     digest: str = ""
     # The space of the schemas, and the results of `versioning` for it.
     _cache: tuple[Space | None, dict[bytes | None, Versioning]] = (None, {})
@@ -214,9 +239,8 @@ class Definition:
     def code(self) -> bytes:
         """The encoded `Code`."""
         keys = {path: self.initial.get(path, EMPTY).keys() for path in self.classes}
-        return encode_code(
-            self.version, self.codec, {path: {key.decode(): True for key in keys[path]} for path in keys}
-        )
+        attributes = {path: {key.decode(): True for key in keys[path]} for path in keys}
+        return encode_code(self.version, self.codec, attributes, self.digest)
 
     @property
     def attributes(self) -> list[str]:
@@ -275,7 +299,9 @@ class Definition:
             fields = decode_code(caller or b"").closed_fields
             is_behind = not self.lacking_fields(schema).keys().isdisjoint(shapes)
             is_ahead = any(shapes[name].stored_names.keys() - fields[name] for name in fields.keys() & shapes.keys())
-            versioning = cache[caller] = Versioning(schema.defaults, fields, is_mixed=is_behind or is_ahead)
+            versioning = cache[caller] = Versioning(
+                schema.defaults, fields, schema.required, is_mixed=is_behind or is_ahead
+            )
         return versioning
 
 

@@ -3,7 +3,7 @@
 A value comes back equal and with the same type, or encoding refuses it. Decoding treats its input as untrusted: it
 imports nothing, and runs none of the application's constructors or validators. It does not check annotations.
 
-A value may come from another version of its class. A field that it lacks gets the default that the schema has recorded.
+A value may come from another version of its class. An optional field that it lacks gets its recorded default.
 A field that the class lacks travels with the instance, and a `Scope` refuses a transaction that would lose one.
 
 `layout` describes the format, and `packing` has the loops. `kinds` and `shapes` split values into parts, `discovery`
@@ -66,6 +66,8 @@ class Versioning:
     defaults: Defaults = field(default_factory=dict)
     #: The fields that the caller has, for its classes that cannot carry other ones.
     caller_fields: Fields = field(default_factory=dict)
+    #: As `Schema.required`. A field whose values are stale may be dropped.
+    required: Mapping[str, Mapping[str, bool]] = field(default_factory=dict)
     #: Whether the schema has a field that this code lacks, or this code has one that is not in ``caller_fields``.
     is_mixed: bool = False
     #: In an upgrade, missing required fields are left unset, defaults are written, and unknown fields can be dropped.
@@ -230,7 +232,9 @@ class Codec:
             if name in fields:
                 continue
             data = defaults.get(shape.name, {}).get(name, self.defaults.get(shape.name, {}).get(name))
-            if data is None and default is not None and (is_upgrade or name not in shape.volatile_names):
+            if default is None and not is_upgrade:
+                data = None  # The class may have had a default, but now declares that every instance has a value.
+            elif data is None and default is not None and (is_upgrade or name not in shape.volatile_names):
                 data = self.encode(default.make(fields))
             if data:
                 fields[name], filled[name] = decode(data), data
@@ -438,7 +442,8 @@ class Scope(ScopeBase):
         return found
 
     def _is_default(self, shape: Shape, name: str, data: bytes | None) -> bool:
-        return not data or data == self._versioning.defaults.get(shape.name, {}).get(name)
+        is_stale = not self._versioning.required.get(shape.name, {}).get(name, True)
+        return not data or is_stale or data == self._versioning.defaults.get(shape.name, {}).get(name)
 
     def _field(self, shape: Shape, value: Any, name: str) -> bytes | None:
         """Return the encoded value of a field, or None if the instance neither has nor carries it."""
