@@ -19,7 +19,7 @@ The rules:
 An iteration has these steps:
 
     step       follower                             leader
-    receive    check appends and commit notices     count acknowledgments; take updates and calls
+    receive    check appends and commit notices     count acknowledgments; take updates, calls and reads
     begin      write the entries                    release replies; propose a batch, and send it
     persist    sync                                 write and sync
     conclude   acknowledge; submit entries          release replies; submit entries; send the rest
@@ -29,7 +29,7 @@ cimport cython
 from libc.math cimport INFINITY, ceil, fabs
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport free, realloc
-from libc.string cimport memcpy
+from libc.string cimport memcpy, memmove
 
 from zmqraft._speedups.checksums cimport entry_checksum
 from zmqraft._speedups.frames cimport (
@@ -56,7 +56,10 @@ from zmqraft._speedups.queues cimport (
     Call,
     CommandQueue,
     Proposal,
+    Read,
+    ReadQueue,
     free_call,
+    free_read,
 )
 from zmqraft._speedups.request_index cimport RequestIndex
 from zmqraft._speedups.router cimport IDENTITY_SIZE_MAX, Acknowledgement, ReplyQueue, RequestReader, pack_index
@@ -68,16 +71,20 @@ cdef enum:
     EVENTS_MAX = 1024
     EVENTS_PER_ITERATION = 4
     ACKNOWLEDGMENTS_MAX = 64
+    INDEX_READS_MAX = 64
     TAIL_SIZE_MAX = 8 * 1024 * 1024
     # The loop does not start if it would have to copy more bytes of entries than this.
     LOADED_SIZE_MAX = 2 * 1024 * 1024
     # The number of updates that an iteration reads, so that a flood cannot delay heartbeats.
     UPDATES_PER_ITERATION = 4096
+    # The pending reads of one key from which its further ones go to the engine, which enforces the key's budget.
+    KEY_READS_MAX = 64
     # The number of requests in flight to a follower; see remote_peer.py.
     WINDOW = 2
     MESSAGE_ID_SIZE_MAX = 3
     # `EntryType.STATE`, `KeyRole`, and the marks in checksum_segment.py.
     STATE = 0
+    ROLE_READER = 1
     ROLE_WRITER = 2
     ROLE_PEER = 4
     MARK_NONE = 0
@@ -119,10 +126,13 @@ cdef tuple FRAMES = (
     constants.OBJECT_CALL,
     b"\x01",
     b"\0",
+    constants.OBJECT_QUERY,
+    constants.READ_INDEX,
 )
 cdef Span APPEND = span_of(FRAMES[0]), PACKED_APPEND = span_of(FRAMES[1]), NOTICE = span_of(FRAMES[2])
 cdef Span UPDATE = span_of(FRAMES[3]), UPDATES = span_of(FRAMES[4]), CALL = span_of(FRAMES[5])
 cdef Span SUCCESS = span_of(FRAMES[6]), NOTICE_ID = span_of(FRAMES[7])
+cdef Span QUERY = span_of(FRAMES[8]), READ_INDEX = span_of(FRAMES[9])
 
 
 # --- state ------------------------------------------------------------------------------------------------------------
@@ -185,10 +195,24 @@ cdef struct Batch:
     double deadline
     int64_t last_index
 
-# An integer as a frame.
+# An integer as a frame, or another frame of up to 8 bytes.
 cdef struct Number:
     uint8_t data[8]
     Py_ssize_t size
+
+# A ReadIndex request that waits for a quorum: an item of `ClientRequests._reads`.
+cdef struct IndexRead:
+    Number identity, message_id
+    int64_t number, index
+
+
+cdef inline void store(Number *number, Span frame) noexcept nogil:
+    memcpy(number.data, frame.start, frame.size)
+    number.size = frame.size
+
+
+cdef inline Span stored(Number *number) noexcept nogil:
+    return Span(&number.data[0], number.size)
 
 
 cdef inline Span encode(Number *number, uint64_t value) noexcept nogil:
@@ -285,8 +309,11 @@ cdef class CommitLoop:
     cdef RequestReader _reader
     cdef ReplyQueue _replies
     cdef CommandQueue _commands
+    cdef ReadQueue _reads
+    cdef IndexRead _index_reads[INDEX_READS_MAX]
+    cdef int _index_read_count
     cdef bint _may_reply, _has_sent_append
-    cdef int64_t _newest_read, _oldest_read, _recorded_index
+    cdef int64_t _newest_read, _oldest_read, _read_count, _recorded_index
     cdef double _quorum_until, _stalled_at
     cdef Batch _batches[2 * EVENTS_MAX]
     cdef int _batch_start, _batch_end
@@ -377,6 +404,8 @@ cdef class CommitLoop:
             return self._write()
         for position in range(self._follower_count):
             self._followers[position].was_sent_to = False
+        if self._reads is not None and self._reads.needs_stamp():
+            self._reads.stamp_reads(self._begin_read(), self.commit_index)
         return self._release_replies() and self._accept_proposals() and self._check_quorum(now) and self._propose(now)
 
     cdef bint _finish(self) except -1 nogil:
@@ -405,6 +434,7 @@ cdef class CommitLoop:
             if not self._release_replies():
                 return False
         self._send_acknowledgments()
+        self._serve_index_reads()
         if not self._submit():
             return False
         self._send_acknowledgments()
@@ -467,7 +497,7 @@ cdef class CommitLoop:
         for position in range(message.count):
             size += message.frames[position].size + ENTRY_HEADER_SIZE + 1
         return (
-            message.count > SECRET + 1
+            message.count > SECRET
             and size <= self._config.message_size_max
             and 0 < message.frames[MESSAGE_ID].size <= ECHOED_ID_SIZE_MAX
             and is_secret(self._secret, message.frames[SECRET])
@@ -482,6 +512,7 @@ cdef class CommitLoop:
         if not (
             message.count > NOTICE_COMMIT_INDEX
             and message.role >= ROLE_PEER
+            and message.is_reported
             and is_equal(frames[IDENTITY], self._leader_identity)
             and frames[MESSAGE_ID].size <= MESSAGE_ID_SIZE_MAX
             and is_equal(frames[LEADER_ID], self._leader_id)
@@ -509,7 +540,7 @@ cdef class CommitLoop:
         if (
             decode(frames[PREV_INDEX]) != self._last_index
             or not is_equal(frames[PREV_TERM], self._term_frame)
-            or is_equal(message_id, Span(&self._last_message_id.data[0], self._last_message_id.size))
+            or is_equal(message_id, stored(&self._last_message_id))
             or self._acknowledgment_count == ACKNOWLEDGMENTS_MAX
         ):
             return False
@@ -522,8 +553,7 @@ cdef class CommitLoop:
             self._tail.count = count
             return False
         self._verified_index = self._last_index = self._tail_index + self._tail.count - 1
-        memcpy(self._last_message_id.data, message_id.start, message_id.size)
-        self._last_message_id.size = message_id.size
+        store(&self._last_message_id, message_id)
         self._acknowledgments[self._acknowledgment_count] = self._last_message_id
         self._acknowledgment_count += 1
         return True
@@ -551,7 +581,11 @@ cdef class CommitLoop:
     cdef bint _on_client_request(self, Message *message, double now) except -1 nogil:
         cdef Span *frames = message.frames
         cdef Span call[CALL_FRAMES]
-        if not message.is_from_known_client or message.role < ROLE_WRITER:
+        if not message.is_from_known_client:
+            return False
+        if is_equal(frames[TYPE], QUERY) or is_equal(frames[TYPE], READ_INDEX):
+            return self._on_read(message, now)
+        if message.role < ROLE_WRITER:
             return False
         if self._is_exclusive:
             if not (is_equal(frames[TYPE], CALL) and message.count == PAYLOAD + 2 and self._may_reply):
@@ -568,6 +602,39 @@ cdef class CommitLoop:
             and message.count == PAYLOAD + 1
             and self._reader.offer_one(frames[IDENTITY], frames[MESSAGE_ID], frames[SECRET], frames[PAYLOAD])
         )
+
+    cdef bint _on_read(self, Message *message, double now) except -1 nogil:
+        """Begin a query, a refresh, or a ReadIndex request; see `Engine.queue_read` and `ClientRequests._add_read`."""
+        cdef Span *frames = message.frames
+        cdef Span read[CALL_FRAMES]
+        cdef IndexRead *item = &self._index_reads[self._index_read_count]
+        cdef Py_ssize_t count_max = KEY_READS_MAX if message.key.size else INTEGER_MAX
+        if message.role < ROLE_READER or self._io.has_waiting_reads or not self._may_reply:
+            return False
+        if is_equal(frames[TYPE], QUERY):
+            if message.count != PAYLOAD + 2 or self._reads is None or not self._reads.is_query(frames[PAYLOAD]):
+                return False
+            read[:] = [frames[IDENTITY], frames[MESSAGE_ID], message.key, frames[PAYLOAD], frames[PAYLOAD + 1]]
+            # If the queue declines, the engine begins the same read number.
+            return self._reads.add_read(read, self._begin_read(), self.commit_index, now, count_max) == CALL_ADDED
+        if (
+            message.count != PAYLOAD
+            or self._oldest_read
+            or self._index_read_count == INDEX_READS_MAX
+            or max(frames[IDENTITY].size, frames[MESSAGE_ID].size) > <Py_ssize_t> sizeof(item.identity.data)
+        ):
+            return False
+        store(&item.identity, frames[IDENTITY])
+        store(&item.message_id, frames[MESSAGE_ID])
+        item.number, item.index = self._begin_read(), self.commit_index
+        self._index_read_count += 1
+        return True
+
+    cdef int64_t _begin_read(self) noexcept nogil:
+        """`Raft.begin_read`."""
+        self._newest_read += self._has_sent_append
+        self._has_sent_append = False
+        return self._newest_read
 
     cdef void _limit_updates(self) noexcept nogil:
         """Let the reader take the updates that `ClientRequests` would accept, judging by the local clock alone."""
@@ -630,10 +697,49 @@ cdef class CommitLoop:
             if result > 0:
                 frames[:] = [call.frames.spans[CALL_IDENTITY], call.frames.spans[CALL_MESSAGE_ID], call.reply.spans[0]]
                 try:
-                    self._io.send(ROUTER, frames, 3, True)
+                    if frames[0].size:
+                        self._io.send(ROUTER, frames, 3, True)
                 finally:
                     free_call(&call)
+        if result >= 0 and self._reads is not None:
+            self._release_reads()
         return result >= 0
+
+    cdef int _release_reads(self) except -1 nogil:
+        """`Engine.take_confirmed_reads`. Only Python code can track a large reply, or deliver a local one."""
+        cdef Span frames[3]
+        cdef Read *item = self._reads.release_reads(self._confirmed_read())
+        try:
+            while item is not NULL:
+                frames[0], frames[1] = item.call.frames.spans[CALL_IDENTITY], item.call.frames.spans[CALL_MESSAGE_ID]
+                frames[2] = item.call.reply.spans[0]
+                self._read_count += 1
+                if frames[0].size and frames[2].size < self._config.reply_size_max and self._may_reply:
+                    self._io.send(ROUTER, frames, 3, True)
+                else:
+                    self._io.touch_router()
+                    with gil:
+                        self._host.reply_to_read([bytes_of(frames[0]), bytes_of(frames[1]), bytes_of(frames[2])])
+                        self._may_reply = self._engine.unread.is_low
+                item = free_read(item)
+        finally:
+            while item is not NULL:
+                item = free_read(item)
+        return 0
+
+    cdef int _serve_index_reads(self) except -1 nogil:
+        """`ClientRequests.serve_reads`."""
+        cdef IndexRead *item = &self._index_reads[0]
+        cdef Number index
+        cdef Span frames[3]
+        cdef int64_t confirmed = self._confirmed_read() if self._index_read_count else 0
+        while self._index_read_count and item.number <= confirmed:
+            frames[:] = [stored(&item.identity), stored(&item.message_id), encode(&index, item.index)]
+            self._io.send(ROUTER, frames, 3, True)
+            self._read_count += 1
+            self._index_read_count -= 1
+            memmove(item, item + 1, self._index_read_count * sizeof(IndexRead))
+        return 0
 
     cdef double _accept_deadline(self) noexcept nogil:
         while self._batch_start < self._batch_end:
@@ -873,12 +979,16 @@ cdef class CommitLoop:
 
     cdef bint _has_confirmed_read(self) noexcept nogil:
         """Return whether a majority has confirmed the oldest read, which the engine then serves (thesis §6.4)."""
+        return 0 < self._oldest_read <= self._confirmed_read()
+
+    cdef int64_t _confirmed_read(self) noexcept nogil:
+        """`Raft.confirmed_read`."""
         cdef double reads[LINKS_MAX + 1]
         cdef int position
         for position in range(self._follower_count):
             reads[position] = self._followers[position].read_acknowledged
         reads[self._follower_count] = self._newest_read
-        return 0 < self._oldest_read <= quorum_value(reads, self._follower_count + 1)
+        return <int64_t> quorum_value(reads, self._follower_count + 1)
 
     cdef bint _check_quorum(self, double now) noexcept nogil:
         """Renew the CheckQuorum deadline. Return False if it has passed, so that the engine steps down."""
@@ -1029,7 +1139,7 @@ cdef class CommitLoop:
         self._acknowledgment_count = 0
         for position in range(count):
             message_id = &self._acknowledgments[position]
-            frames[:] = [self._leader_identity, Span(&message_id.data[0], message_id.size), self._term_frame, SUCCESS]
+            frames[:] = [self._leader_identity, stored(message_id), self._term_frame, SUCCESS]
             self._io.send(ROUTER, frames, 4, True)
         count, self._replies.count = self._replies.count, 0
         for position in range(count):
@@ -1060,7 +1170,7 @@ cdef class CommitLoop:
         self._term_frame = span_of(self._owners[2])
         self._reader, self._replies = engine.clients.reader, engine.clients.replies
         self._engine_deadline = min(host.timer_deadline, engine.timer_deadline)
-        self._follower_count, self._peers, self._commands = 0, [], None
+        self._follower_count, self._peers, self._commands, self._reads = 0, [], None, None
         self._sync_index = self._unsynced_size = self._batch_start = self._batch_end = 0
         if self._reader.index is None or self._reader.waiting.other_count:
             return False
@@ -1107,7 +1217,8 @@ cdef class CommitLoop:
             self._batch_end += 1
         clients.open_reader()
         self._commands, self._may_reply = engine.open_commands, engine.unread.is_low
-        self._newest_read, self._oldest_read, self._has_sent_append = raft._newest_read, clients.oldest_read, False
+        self._reads, self._has_sent_append = engine.open_reads, raft._append_sent_since_read
+        self._newest_read, self._oldest_read = raft._newest_read, clients.oldest_read
         self._quorum_until, self._stalled_at = raft._quorum_until, raft._stalled_at
         self._sync_index = 0 if writer.running_sync is None else writer.running_sync.last_index
         self._sync_deadline, self._unsynced_size = writer.sync_deadline, writer.unsynced_size
@@ -1162,6 +1273,7 @@ cdef class CommitLoop:
     def leave(self):
         """Return the state to the engine, together with the unfinished part of the iteration. Idempotent."""
         cdef Number *message_id
+        cdef IndexRead *item
         if not self.is_active:
             return
         self.publish()
@@ -1171,10 +1283,14 @@ cdef class CommitLoop:
             self._engine.writer.adopt_unwritten(self._batch(self._written_index + 1, self._last_index))
         for position in range(self._acknowledgment_count):
             message_id = &self._acknowledgments[position]
-            route = [bytes_of(self._leader_identity), bytes_of(Span(&message_id.data[0], message_id.size))]
+            route = [bytes_of(self._leader_identity), bytes_of(stored(message_id))]
             self._replies.append([*route, bytes_of(self._term_frame), bytes_of(SUCCESS)])
-        self._acknowledgment_count = 0
-        self._reader.unindexed = self._tail = self._commands = self._io.file = None
+        for position in range(self._index_read_count):
+            item = &self._index_reads[position]
+            route = [bytes_of(stored(&item.identity)), bytes_of(stored(&item.message_id))]
+            self._engine.clients.adopt_read(*route, item.number, item.index)
+        self._acknowledgment_count = self._index_read_count = 0
+        self._reader.unindexed = self._tail = self._commands = self._reads = self._io.file = None
 
     def publish(self):
         """Bring the engine's state up to date, while the loop keeps running."""
@@ -1198,7 +1314,7 @@ cdef class CommitLoop:
         else:
             raft._verified_index, raft._election_at = self._verified_index, self._election_at
             raft.leader_contact_at = self._leader_contact_at
-            engine.inbound.adopt(bytes_of(Span(&self._last_message_id.data[0], self._last_message_id.size)))
+            engine.inbound.adopt(bytes_of(stored(&self._last_message_id)))
 
     cdef int _publish_events(self) except -1:
         cdef Event event
@@ -1221,8 +1337,9 @@ cdef class CommitLoop:
         cdef int position
         engine, raft = self._engine, self._raft
         raft._quorum_until, engine.writer.unsynced_size = self._quorum_until, self._unsynced_size
-        if self._has_sent_append:
-            raft._append_sent_since_read = True
+        raft._newest_read, raft._append_sent_since_read = self._newest_read, self._has_sent_append
+        engine.clients.read_count += self._read_count
+        self._read_count = 0
         engine.outbound.adopt([peer.id for k, peer in enumerate(self._peers) if self._followers[k].was_sent_to])
         for position, peer in enumerate(self._peers):
             if self._followers[position].has_changed:

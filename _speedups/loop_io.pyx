@@ -121,6 +121,9 @@ cdef class LoopIo:
     cdef int send(self, int target, const Span *frames, int count, bint keep) except -1 nogil:
         return 0
 
+    cdef void touch_router(self) noexcept nogil:
+        pass
+
     cdef int write(self, Span data, int64_t offset) except -1 nogil:
         cdef Py_ssize_t written
         if self.descriptor < 0:
@@ -230,6 +233,7 @@ cdef class SocketIo(LoopIo):
             self._descriptor_count += 1
         self._request_count_max, self._deadline = owner.request_count_max, owner.link_deadline
         self._copy_roles(owner.roles)
+        self.has_waiting_reads = owner.has_waiting_reads
         self.is_interrupted = self.has_left = False
         return True
 
@@ -334,6 +338,7 @@ cdef class SocketIo(LoopIo):
         if self._reader.held_count == 0:
             return False
         message.is_from_known_client = self._reader.is_known(message.frames[0])
+        message.is_reported = self._reader.is_reported(message.frames[0])
         if self._keys is NULL:
             message.key, message.role = Span(NULL, 0), INT_MAX
         else:
@@ -348,6 +353,9 @@ cdef class SocketIo(LoopIo):
         else:
             self._close_reply()
         return 0
+
+    cdef void touch_router(self) noexcept nogil:
+        self._sockets[self._socket_count - 1].was_used = True
 
     cdef void _close_reply(self) noexcept nogil:
         while self._reply_count:
@@ -445,7 +453,7 @@ cdef class SimulatedIo(LoopIo):
             message.count = len(frames) if len(frames) <= HELD_FRAMES_MAX and (is_link or not peer_id) else 0
             for position in range(message.count):
                 message.frames[position] = span_of(frames[position])
-            message.key, message.role = Span(NULL, 0), INT_MAX
+            message.key, message.role, message.is_reported = Span(NULL, 0), INT_MAX, True
             # The routing ids of peers begin with this byte.
             message.is_from_known_client = message.count > 0 and frames[0][:1] not in (b"", b"\xff")
             return True

@@ -36,6 +36,7 @@ cdef enum:
     HEADER_WEIGHT = 100
     HEADER_SIZE_MAX = 512 * 1024
     SMALL_SIZE = 32 * 1024
+    LOCAL_COUNT_MAX = 1024
 
 cdef double TIMEOUT_MAX = 1e9
 # A MessagePack uint64, which `release_call` fills in.
@@ -336,6 +337,24 @@ cdef bint has_route(Call *call, const Span *frames, uint64_t route_hash) noexcep
     )
 
 
+cdef Py_ssize_t weight_of(const Span *frames) noexcept nogil:
+    cdef Py_ssize_t header_size = frames[CALL_HEADER].size
+    cdef Py_ssize_t size = frames[CALL_MESSAGE_ID].size + header_size + frames[CALL_BODY].size
+    return size + min(HEADER_WEIGHT * header_size, <Py_ssize_t> HEADER_SIZE_MAX)
+
+
+cdef inline Py_ssize_t limit_for(Py_ssize_t size, Py_ssize_t size_max) noexcept nogil:
+    return size_max - (size_max // 4 if size > SMALL_SIZE else 0)
+
+
+cdef void store_index(Frames *reply, int64_t index) noexcept nogil:
+    """Fill in the `INDEX_PLACEHOLDER` at the end of a reply."""
+    cdef uint8_t *end = <uint8_t *> reply.spans[0].start + reply.spans[0].size
+    cdef int position
+    for position in range(8):
+        end[-1 - position] = <uint8_t> (index >> (8 * position))
+
+
 cdef tuple route_of(Call *call):
     return bytes_of(call.frames.spans[CALL_IDENTITY]), bytes_of(call.frames.spans[CALL_MESSAGE_ID])
 
@@ -353,8 +372,8 @@ cdef class CommandQueue:
 
     def __cinit__(self, int64_t term, Wakeup peer not None, Py_ssize_t count_max, Py_ssize_t size_max):
         self.term, self._peer, self._count_max, self._size_max = term, peer, max(count_max, 1), size_max
-        self._lock = new_lock()
-        self._calls = <Call *> calloc(self._count_max, sizeof(Call))
+        self._lock, self._capacity = new_lock(), self._count_max + LOCAL_COUNT_MAX
+        self._calls = <Call *> calloc(self._capacity, sizeof(Call))
         if self._calls is NULL:
             raise MemoryError()
 
@@ -369,7 +388,7 @@ cdef class CommandQueue:
             PyThread_free_lock(self._lock)
 
     cdef Call *_slot(self, uint64_t number) noexcept nogil:
-        return &self._calls[number % self._count_max]
+        return &self._calls[number % self._capacity]
 
     cdef void _remove(self, Call *slot, Call *call) noexcept nogil:
         """Move a request out of the ring, and advance the head past the empty slots."""
@@ -395,15 +414,15 @@ cdef class CommandQueue:
         return DROP_REASONS[self.add_call(frames, now)]
 
     cdef int add_call(self, const Span *frames, double now) except -1 nogil:
-        cdef Py_ssize_t header_size = frames[CALL_HEADER].size
-        cdef Py_ssize_t size = frames[CALL_MESSAGE_ID].size + header_size + frames[CALL_BODY].size
-        size += min(HEADER_WEIGHT * header_size, <Py_ssize_t> HEADER_SIZE_MAX)
-        cdef Py_ssize_t size_max = self._size_max - (self._size_max // 4 if size > SMALL_SIZE else 0)
+        cdef bint is_local = frames[CALL_IDENTITY].size == 0
+        cdef Py_ssize_t size = 0 if is_local else weight_of(frames)
         cdef Call call = Call(copy_frames(frames, CALL_FRAMES), route_hash_of(frames), size, now, NULL, 0, 0)
         cdef int result = CALL_ADDED
         cdef uint64_t number
         lock(self._lock)
-        if self._tail - self._head >= self._count_max or self._size >= size_max:
+        if self._tail - self._head >= (self._capacity if is_local else self._count_max):
+            result = CALL_OVER_LIMIT
+        elif not is_local and self._size >= limit_for(size, self._size_max):
             result = CALL_OVER_LIMIT
         # Few requests are pending, and even a full ring takes less time to scan than one request takes to run.
         for number in range(self._head, self._tail):
@@ -419,6 +438,16 @@ cdef class CommandQueue:
         elif self.executor is not None:
             self.executor.notify()
         return result
+
+    def add_local(self, bytes message_id, double now):
+        """Add a request of this process, and return whether there was room. Any thread may call this.
+
+        Its body is the message id, and its reply is never released.
+        """
+        cdef Span frames[CALL_FRAMES]
+        cdef Span empty = span_of(b"")
+        frames[:] = [empty, span_of(message_id), empty, empty, span_of(message_id)]
+        return self.add_call(frames, now) == CALL_ADDED
 
     def next_proposal(self):
         """Return the payloads and member ids of the oldest proposal, or None. Then call `accept` or `refuse`."""
@@ -478,25 +507,23 @@ cdef class CommandQueue:
         cdef list replies = []
         while self.release_call(commit_index, <Py_ssize_t> 1 << 62, &call):
             try:
-                replies.append([*route_of(&call), bytes_of(call.reply.spans[0])])
+                if call.frames.spans[CALL_IDENTITY].size:
+                    replies.append([*route_of(&call), bytes_of(call.reply.spans[0])])
             finally:
                 free_call(&call)
         return replies
 
     cdef int release_call(self, int64_t commit_index, Py_ssize_t size_max, Call *call) noexcept nogil:
-        cdef int result = 0, position
-        cdef uint8_t *end
+        cdef int result = 0
         lock(self._lock)
         cdef Call *slot = self._slot(self._head)
         if self._head < self._accepted and slot.index <= commit_index:
-            result = 1 if slot.reply.spans[0].size < size_max else -1
+            result = 1 if slot.reply.spans[0].size < size_max or not slot.frames.spans[CALL_IDENTITY].size else -1
         if result == 1:
             self._remove(slot, call)
         unlock(self._lock)
         if result == 1:
-            end = <uint8_t *> call.reply.spans[0].start + call.reply.spans[0].size
-            for position in range(8):
-                end[-1 - position] = <uint8_t> (call.index >> (8 * position))
+            store_index(call.reply, call.index)
         return result
 
     def withdraw(self, *, bint keeps_accepted):
@@ -505,9 +532,9 @@ cdef class CommandQueue:
         cdef uint64_t number
         cdef Call call
         lock(self._lock)
-        cdef uint64_t first = self._accepted if keeps_accepted else self._head
+        cdef uint64_t first = self._accepted if keeps_accepted else self._head, end = self._tail
         unlock(self._lock)
-        for number in range(first, self._tail):
+        for number in range(first, end):
             lock(self._lock)
             self._remove(self._slot(number), &call)
             unlock(self._lock)
@@ -526,6 +553,7 @@ cdef class CommandQueue:
         cdef uint64_t number
         cdef Call call
         cdef Frames *copy
+        cdef bint is_local
         while True:
             lock(self._lock)
             if generation != self.generation or self._taken == self._tail:
@@ -535,13 +563,15 @@ cdef class CommandQueue:
             self._taken += 1
             # The ring keeps the original, in case the request has to run again.
             copy = NULL if call.frames is NULL else try_copy_frames(call.frames.spans + CALL_KEY, 3)
+            is_local = copy is not NULL and call.frames.spans[CALL_IDENTITY].size == 0
             unlock(self._lock)
             if call.frames is NULL:
                 continue
             if copy is NULL:
                 raise MemoryError()
             try:
-                requests.append((number, *list_of(copy), call.received_at))
+                key, header, body = list_of(copy)
+                requests.append((number, None if is_local else key, header, body, call.received_at))
             finally:
                 free(copy)
 
@@ -611,3 +641,286 @@ cdef class CommandQueue:
             return [indexes[position] for position in range(count)]
         finally:
             free(indexes)
+
+
+cdef Read *free_read(Read *item) noexcept nogil:
+    cdef Read *following = item.next
+    free_call(&item.call)
+    free(item)
+    return following
+
+
+cdef list replies_of(Read *item):
+    """Free a list of reads, and return the identity and message id of each, followed by its reply if it has one."""
+    cdef list replies = []
+    try:
+        while item is not NULL:
+            replies.append([*route_of(&item.call), *(() if item.call.reply is NULL else list_of(item.call.reply))])
+            item = free_read(item)
+    finally:
+        while item is not NULL:
+            item = free_read(item)
+    return replies
+
+
+@cython.final
+cdef class ReadQueue:
+    """The linearizable reads of an exclusive state machine during one term, from their arrival until their replies.
+
+    Args:
+        term: The leader's term. One of its entries must be committed.
+        peer: Set when there is a new reply, or a read to stamp.
+        headers: The start of the header of every query, and the whole header of a refresh.
+        limits: For each key, the number of reads and their bytes. Then the bytes of replies at which `is_full` is set.
+            All keys together may have twice as much as one.
+    """
+
+    def __cinit__(self, int64_t term, Wakeup peer not None, headers, limits):
+        self.term, self._peer = term, peer
+        self._count_max, self._size_max, self._unsent_size_max = limits
+        self._lock = new_lock()
+        start, refresh = headers
+        self._headers = frames_of([start, refresh])
+
+    def __dealloc__(self):
+        while self._first is not NULL:
+            self._first = free_read(self._first)
+        free(self._headers)
+        free(self._refresh_reply)
+        if self._lock is not NULL:
+            PyThread_free_lock(self._lock)
+
+    cdef Read *_unlink(self, Read *previous, Read *item) noexcept nogil:
+        """Remove a read from the list, and return the next one."""
+        cdef Read *following = item.next
+        if previous is NULL:
+            self._first = following
+        else:
+            previous.next = following
+        if following is NULL:
+            self._last = previous
+        if item.call.reply is not NULL:
+            self._answered_count -= 1
+            self._unsent_size -= item.call.reply.spans[0].size
+        item.next = NULL
+        return following
+
+    # --- the peer's thread ------------------------------------------------------------------------------------------
+
+    def answer_refreshes(self, bytes reply not None):
+        """From now on, answer each refresh without the worker: with this reply, followed by the read index."""
+        cdef Frames *frames = frames_of([reply + INDEX_PLACEHOLDER])
+        lock(self._lock)
+        frames, self._refresh_reply = self._refresh_reply, frames
+        unlock(self._lock)
+        free(frames)
+
+    def accepts(self, bytes header not None):
+        """Return whether a request with this header belongs here."""
+        return self.is_query(span_of(header))
+
+    cdef bint is_query(self, Span header) noexcept nogil:
+        cdef Span start = self._headers.spans[0]
+        return header.size >= start.size and is_equal(Span(header.start, start.size), start)
+
+    def add(self, request, int64_t number, int64_t index, double now):
+        """Add a read with its read number and index, or return why it must be dropped.
+
+        ``request`` has the identity, message id, key, header and body.
+        """
+        cdef Span frames[CALL_FRAMES]
+        cdef tuple owners = tuple(request)
+        for position in range(CALL_FRAMES):
+            frames[position] = span_of(owners[position])
+        return DROP_REASONS[self.add_read(frames, number, index, now, self._count_max)]
+
+    def add_local(self, bytes message_id, bytes header, bytes body, double now):
+        """Add a read of this process, which the peer's thread then stamps. Any thread may call this."""
+        self.add((b"", message_id, b"", header, body), 0, 0, now)
+
+    cdef int add_read(
+        self, const Span *frames, int64_t number, int64_t index, double now, Py_ssize_t count_max
+    ) except -1 nogil:
+        cdef bint is_local = frames[CALL_IDENTITY].size == 0, is_refresh
+        cdef Call call = Call(copy_frames(frames, CALL_FRAMES), route_hash_of(frames), weight_of(frames), now, NULL, 0, 0)
+        cdef Read *item = <Read *> malloc(sizeof(Read))
+        cdef Read *other
+        cdef Py_ssize_t count = 0, size = 0, key_count = 0, key_size = 0
+        cdef int result = CALL_ADDED
+        if item is NULL:
+            free_call(&call)
+            with gil:
+                raise MemoryError()
+        lock(self._lock)
+        other = NULL if is_local else self._first
+        while other is not NULL:
+            count, size = count + 1, size + other.call.size
+            if is_equal(other.call.frames.spans[CALL_KEY], frames[CALL_KEY]):
+                key_count, key_size = key_count + 1, key_size + other.call.size
+                if has_route(&other.call, frames, call.route_hash):
+                    result = CALL_RETRANSMITTED
+            other = other.next
+        if result == CALL_ADDED and (
+            key_count >= min(count_max, self._count_max)
+            or count // 2 >= self._count_max
+            or max(key_size, size // 2) >= limit_for(call.size, self._size_max)
+        ):
+            result = CALL_OVER_LIMIT
+        if result == CALL_ADDED and self._refresh_reply is not NULL:
+            if is_equal(frames[CALL_HEADER], self._headers.spans[1]) and not frames[CALL_BODY].size:
+                # Without memory for the copy, the worker answers.
+                call.reply = try_copy_frames(self._refresh_reply.spans, 1)
+        is_refresh = call.reply is not NULL
+        if is_refresh:
+            store_index(call.reply, index)
+            self._answered_count += 1
+            self._unsent_size += call.reply.spans[0].size
+        self._serial += 1
+        item[0] = Read(NULL, call, self._serial, number, index)
+        if result == CALL_ADDED:
+            if self._last is NULL:
+                self._first = item
+            else:
+                self._last.next = item
+            self._last = item
+            self._has_unstamped |= is_local
+        unlock(self._lock)
+        if result != CALL_ADDED:
+            free_read(item)
+        elif is_local:
+            self._peer.notify()
+        elif not is_refresh and self.worker is not None:
+            self.worker.notify()
+        return result
+
+    @property
+    def has_unstamped(self):
+        """Whether `stamp` is due."""
+        return self.needs_stamp()
+
+    cdef bint needs_stamp(self) noexcept nogil:
+        lock(self._lock)
+        cdef bint result = self._has_unstamped
+        unlock(self._lock)
+        return result
+
+    def stamp(self, int64_t number, int64_t index):
+        """Give the new local reads their read number and index."""
+        self.stamp_reads(number, index)
+
+    cdef int stamp_reads(self, int64_t number, int64_t index) except -1 nogil:
+        cdef bint has_query = False
+        lock(self._lock)
+        cdef Read *item = self._first
+        while item is not NULL:
+            if not item.number:
+                item.number, item.index = number, index
+                if item.call.reply is NULL:
+                    has_query = True
+                else:
+                    store_index(item.call.reply, index)
+            item = item.next
+        self._has_unstamped = False
+        unlock(self._lock)
+        if has_query and self.worker is not None:
+            self.worker.notify()
+        return 0
+
+    def release(self, int64_t confirmed):
+        """Remove the answered reads up to a read number that a quorum has confirmed, and return their replies."""
+        return replies_of(self.release_reads(confirmed))
+
+    cdef Read *release_reads(self, int64_t confirmed) except? NULL nogil:
+        cdef Read *released = NULL
+        cdef Read **end = &released
+        cdef Read *previous = NULL
+        lock(self._lock)
+        cdef bint was_full = self._unsent_size >= self._unsent_size_max
+        cdef Py_ssize_t remaining = self._answered_count
+        cdef Read *item = self._first
+        while remaining:
+            remaining -= item.call.reply is not NULL
+            if item.call.reply is not NULL and 0 < item.number <= confirmed:
+                end[0], end = item, &item.next
+                item = self._unlink(previous, item)
+            else:
+                previous, item = item, item.next
+        unlock(self._lock)
+        if was_full and released is not NULL and self.worker is not None:
+            self.worker.notify()
+        return released
+
+    def withdraw(self):
+        """Remove all reads without replying, and return their identities and message ids."""
+        lock(self._lock)
+        cdef Read *first = self._first
+        self._first = self._last = NULL
+        self._answered_count = self._unsent_size = 0
+        unlock(self._lock)
+        return [tuple(reply[:2]) for reply in replies_of(first)]
+
+    # --- the worker ---------------------------------------------------------------------------------------------------
+
+    @property
+    def is_full(self):
+        """Whether the worker must wait until replies are released."""
+        lock(self._lock)
+        cdef bint result = self._unsent_size >= self._unsent_size_max
+        unlock(self._lock)
+        return result
+
+    def take(self):
+        """Return the new queries as (serial number, read index, key, header, body, time of arrival)."""
+        cdef Read *copies = NULL
+        cdef Read **end = &copies
+        cdef Read *copy
+        cdef Frames *frames
+        cdef list queries = []
+        lock(self._lock)
+        cdef Read *item = self._first if self._taken < self._serial else NULL
+        while item is not NULL and (item.number or item.call.reply is not NULL):
+            if item.serial > self._taken and item.call.reply is NULL:
+                copy, frames = <Read *> malloc(sizeof(Read)), try_copy_frames(item.call.frames.spans, CALL_FRAMES)
+                if copy is NULL or frames is NULL:
+                    free(copy)
+                    free(frames)
+                    break
+                copy[0] = item[0]
+                copy.next, copy.call.frames = NULL, frames
+                end[0], end = copy, &copy.next
+            self._taken, item = max(self._taken, item.serial), item.next
+        unlock(self._lock)
+        try:
+            while copies is not NULL:
+                identity, _, key, header, body = list_of(copies.call.frames)
+                queries.append(
+                    (copies.serial, copies.index, key if identity else None, header, body, copies.call.received_at)
+                )
+                copies = free_read(copies)
+        finally:
+            while copies is not NULL:
+                copies = free_read(copies)
+        return queries
+
+    def answer(self, uint64_t serial, bytes reply):
+        """Give a taken query its reply, or with None, remove it."""
+        cdef Frames *frames = NULL if reply is None else frames_of([reply])
+        cdef Read *previous = NULL
+        lock(self._lock)
+        cdef Read *item = self._first
+        while item is not NULL and item.serial != serial:
+            previous, item = item, item.next
+        cdef bint is_pending = item is not NULL and item.call.reply is NULL
+        if is_pending and frames is NULL:
+            self._unlink(previous, item)
+        elif is_pending:
+            item.call.reply = frames
+            self._answered_count += 1
+            self._unsent_size += frames.spans[0].size
+        unlock(self._lock)
+        if not is_pending:
+            free(frames)
+        elif frames is NULL:
+            free_read(item)
+        else:
+            self._peer.notify()

@@ -248,7 +248,8 @@ def test_leader_bounds_its_backlog_and_still_admits_small_requests() -> None:
     caller = Caller("", "", KeyRole.WRITER)
 
     def is_admitted(number: int, count: int) -> bool:
-        before, batch = dropped["too many pending calls"], Commands(b"", 1, None, [("", None, b"", b"")] * count)
+        before = dropped["too many pending calls"]
+        batch = Commands(b"", 1, None, [("KeyValue.put", None, b"", b"")] * count)
         member.on_request((b"client", number.to_bytes(4)), *encode_request(batch), caller)
         return dropped["too many pending calls"] == before
 

@@ -32,6 +32,7 @@ MAKE: dict[str, Callable[[Any], Any]] = {
     "Wakeup": lambda module: module.Wakeup(),
     "ApplyQueue": lambda module: module.ApplyQueue(0, module.Wakeup(), module.Wakeup()),
     "CommandQueue": lambda module: module.CommandQueue(1, module.Wakeup(), 10, 1000),
+    "ReadQueue": lambda module: module.ReadQueue(1, module.Wakeup(), (b"q", b"q0"), (10, 1000, 1000)),
 }
 FUNCTIONS = [(module, name) for module in MODULES for name in public_names(module) if not name[0].isupper()]
 CLASSES = [(module, name) for module in MODULES for name in public_names(module) if name[0].isupper()]

@@ -1,12 +1,12 @@
-"""The direct path, on which sequential commands bypass the `CallSession` and its thread.
+"""The direct path, on which sequential commands and queries bypass the `CallSession` and its thread.
 
 The session's queues, timers and thread handoffs cost more than all the rest of a call, and a caller that waits for each
 result gains nothing from batching. So the session lends such a caller a client session and, unless the leader is this
 process, a connection that it has verified. The rules:
 
-1. The path carries one small command at a time, and only handles its result. After any other response, or none within
+1. The path carries one small call at a time, and only handles its result. After any other response, or none within
    `DIRECT_TIMEOUT`, the path closes and the session adopts the batch. A retry has the same session id and number, so
-   the command runs at most once.
+   a command runs at most once. A query may run twice, so one that has timed out never takes the path again.
 2. The session never waits for the path, and a caller on the path touches none of its requests. So a signal handler
    that interrupts the caller can raise, block, or use the client, without harm to other calls or to leases.
 """
@@ -31,27 +31,28 @@ from zmqraft.client.io.sockets import ZmqSocketBase
 from zmqraft.constants import CLIENT_MESSAGE_ID_MAX, DENIED
 from zmqraft.errors import RemoteProtocolError
 from zmqraft.protocol.frames import decode_uint, encode_uint
-from zmqraft.replicated.node.call_queue import COMMAND, Call
+from zmqraft.replicated.node.call_queue import COMMAND, QUERY, Call
 from zmqraft.replicated.node.member import Route
 from zmqraft.replicated.node.messages import (
     POSTPONED,
     Commands,
     Position,
+    Queries,
     Response,
     Status,
     decode_response,
     encode_request,
 )
-from zmqraft.replicated.node.requests import CallSession, Routine, SessionState, Task
+from zmqraft.replicated.node.requests import CallSession, Routine, SessionState, Task, queries_for
 
 #: Seconds for which a call on the path waits for its response, and then for the local replica.
 DIRECT_TIMEOUT: Final = 0.1
-#: The path opens after this many sequential commands, each within this many seconds of the previous one. That keeps
-#: slow commands from being sent twice, and occasional writers from holding a second connection.
+#: The path opens after this many sequential calls, each within this many seconds of the previous one. That keeps
+#: slow calls from being sent twice, and occasional callers from holding a second connection.
 _STREAK_LENGTH, _STREAK_INTERVAL = 8, DIRECT_TIMEOUT / 2
 #: Seconds without a call after which the path closes.
 _IDLE_TIMEOUT: Final = 10.0
-#: The maximum size of a command's arguments, in bytes.
+#: The maximum size of a call's arguments, in bytes.
 _SIZE_MAX: Final = 16 * 1024
 #: Stands for the response to an attempt that has certainly not run.
 NOT_RUN: Final = Response(Status.NOT_LEADER)
@@ -60,7 +61,7 @@ NOT_RUN: Final = Response(Status.NOT_LEADER)
 class DirectPath(ABC):
     """What the blocking and the asyncio path share. Whoever uses the connection must hold the claim."""
 
-    _batch: Commands
+    _batch: Commands | Queries
 
     def __init__(self, driver: Driver, session: CallSession) -> None:
         self.is_open = False
@@ -71,13 +72,14 @@ class DirectPath(ABC):
         self._state: SessionState | None = None
         # An open path has one of these.
         self._connection: ZmqSocketBase | None = None
-        self._submit: Callable[[Commands, Callable[[bytes], None]], None] | None = None
+        self._submit: Callable[[Commands | Queries, Callable[[bytes], None]], None] | None = None
         # The session's link and route when the path was opened.
         self._link = 0
         self._route: Route | None = None
         self._message_number, self._message_id = 0, b""
         self._streak, self._called_at = 0, -math.inf
         self._idle_timer: Task | None = None
+        self._slow_queries: set[str] = set()
 
     @abstractmethod
     def watch(self, socket: zmq.Socket[bytes], monitor_fd: int, /) -> None:
@@ -94,9 +96,10 @@ class DirectPath(ABC):
 
     def _admit(self, call: Call, now: float) -> bool:
         """Claim the path for a call if it is suitable, or else count the call toward opening the path."""
-        if call.kind is not COMMAND or len(call.arguments) > _SIZE_MAX or call.deadline < now + DIRECT_TIMEOUT:
+        is_eligible = call.kind is COMMAND or (call.kind is QUERY and call.name not in self._slow_queries)
+        if not is_eligible or len(call.arguments) > _SIZE_MAX or call.deadline < now + DIRECT_TIMEOUT:
             return False
-        if not self._session.is_sequential():
+        if not self._session.is_sequential(call.kind):
             self._streak = 0
             return False
         called_at, self._called_at = self._called_at, now
@@ -108,7 +111,8 @@ class DirectPath(ABC):
             return False
         if not self._claim(call):
             return False
-        if self._is_usable():
+        # A path that queries have opened may have no client session. The next one will.
+        if self._is_usable() and (self._state is not None or call.kind is QUERY):
             return True
         self.is_open = False
         self._release(call)
@@ -117,7 +121,7 @@ class DirectPath(ABC):
     def _is_usable(self) -> bool:
         """Return whether the path is still open, and the session has seen no sign of another leader."""
         # A slow `_release` can free the path after it was opened again.
-        is_ready = self.is_open and self._state is not None
+        is_ready = self.is_open and (self._connection is not None or self._submit is not None)
         return is_ready and self._session.link == self._link and self._session.route is self._route
 
     def _claim(self, holder: object) -> bool:
@@ -132,7 +136,7 @@ class DirectPath(ABC):
             del self._claims[None]
 
     def _free(self) -> None:
-        state, self._state = self._state, None
+        state, self._state, self._submit = self._state, None, None
         if state is not None:
             self._driver.post(partial(self._session.return_session, state))
         if self._connection is not None:
@@ -150,9 +154,9 @@ class DirectPath(ABC):
         self._submit = None if self._route is None else self._route.submit
         # Late replies to the session's requests may still arrive, so continue its sequence of ids.
         self._message_number = decode_uint(session.new_id())
-        if self._state is not None and self._submit is None:
+        if self._submit is None:
             self._connection = self._driver.take_dealer(self)
-        if self._state is not None and (self._submit is not None or self._connection is not None):
+        if self._submit is not None or self._connection is not None:
             self._link, self.is_open = session.link, True
             session.on_close[self.close] = None
             if self._idle_timer is None or self._idle_timer.done():
@@ -168,8 +172,11 @@ class DirectPath(ABC):
 
     def _send(self, call: Call, now: float, on_local_response: Callable[[bytes], None]) -> bool:
         """Send a call, and return whether that has worked."""
-        assert self._state is not None
-        self._batch = self._session.next_batch(self._state, [call], now)
+        if call.kind is QUERY:
+            self._batch = queries_for([call], now)
+        else:
+            assert self._state is not None
+            self._batch = self._session.next_batch(self._state, [call], now)
         if self._submit is not None:
             self._submit(self._batch, on_local_response)
             return True
@@ -192,13 +199,16 @@ class DirectPath(ABC):
 
     def _hand_over(self, call: Call, response: Response | None) -> Command:
         """Close the path, and return the command with which the session continues a call that has no result."""
-        state, self._state, self.is_open = self._state, None, False
-        assert state is not None
+        state, self.is_open = None, False
+        if call.kind is COMMAND:
+            state, self._state = self._state, None
+        elif response is None and call.name:
+            self._slow_queries.add(call.name)
         return partial(self._session.adopt, call, state, self._batch, response)
 
 
 def result_of(response: Response | None) -> bytes | None:
-    """Return the result of a command that was sent alone, or None unless it has run."""
+    """Return the result of a call that was sent alone, or None unless it has run."""
     if response is not None and response.status is Status.OK:
         match response.value:
             case (bytes() as result,) if result < POSTPONED:

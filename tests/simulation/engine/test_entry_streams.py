@@ -16,7 +16,7 @@ from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.server.engine.clients import entry_streams
 from zmqraft.server.engine.clients.backpressure import CLIENT_SIZE_MAX, TOTAL_SIZE_MAX, UnreadReplies
 from zmqraft.server.engine.clients.entry_streams import ITERATION_SIZE_MAX, STREAMS_PER_CONNECTION_MAX, EntryStreams
-from zmqraft.server.transport.read_queue import ReadQueue
+from zmqraft.server.transport.read_scheduler import ReadScheduler
 from zmqraft.storage import MemoryLog, MemorySnapshot
 
 ROUTE = (b"client", b"\1")
@@ -230,7 +230,7 @@ def test_deferred_replies_count_toward_the_read_budget() -> None:
     def handle(frames: Sequence[bytes], _now: float, _caller: Caller) -> None:
         replies.extend(frames[1] for _ in server.raw(0, None, None, (frames[0], frames[1])))
 
-    queue = ReadQueue(engine, lambda key: Caller(key, key, KeyRole.READER), handle, lambda: server.now)
+    queue = ReadScheduler(engine, lambda key: Caller(key, key, KeyRole.READER), handle, lambda: server.now)
     for number in range(1000):
         queue.add("reader", [b"%d" % (number % 64), b"%d" % number, REQUEST_ENTRIES])
     for step in range(500):

@@ -28,8 +28,10 @@ from zmqraft.replicated.node.messages import (
     Status,
     Wait,
     decode_response,
+    encode_request,
 )
 from zmqraft.replicated.node.replica import State
+from zmqraft.replicated.node.worker import Steps
 from zmqraft.replicated.store.keys import encode_key
 from zmqraft.replicated.store.records import WriteSet
 from zmqraft.server.engine.queues import Wakeup
@@ -51,6 +53,10 @@ class Harness:
         self.engine.log.term_at.return_value, self.engine.log.read.return_value = TERM, EntryBatch.from_entries([ENTRY])
         self.replica = Mock(state=State(Position(inline.store.origin, TERM, 1), inline.store))
         self.leader = Leader(inline.services, self.peer, self.start_worker, self.replica)
+
+    def steps(self, name: str) -> Steps[None]:
+        """Return what the worker with this name would run."""
+        return next(call.args[1] for call in self.start_worker.call_args_list if call.args[0] == name)  # type: ignore[no-any-return]
 
     def apply(self, index: int) -> None:
         position, store = self.replica.state
@@ -82,8 +88,7 @@ def test_drops_queued_command_of_downgraded_key(monkeypatch: pytest.MonkeyPatch)
     harness = Harness()
     harness.engine.commands.add(b"client", b"1", b"", b"header", b"", 0.0)
     harness.peer.identify.return_value = executors.WRITER._replace(role=KeyRole.READER)
-    _, steps = harness.start_worker.call_args.args
-    next(steps)
+    next(harness.steps("commands"))
     assert harness.engine.dropped == {"not allowed": 1}
 
 
@@ -95,8 +100,7 @@ def test_drops_a_command_after_any_decoding_error(monkeypatch: pytest.MonkeyPatc
     harness.peer.identify.return_value = executors.WRITER
     for message_id in (b"hostile", b"valid"):
         harness.engine.commands.add(b"client", message_id, b"", b"header", b"", 0.0)
-    _, steps = harness.start_worker.call_args.args
-    next(steps)
+    next(harness.steps("commands"))
     assert harness.engine.dropped == {"malformed message": 1}
     assert harness.engine.commands.next_proposal() is not None
 
@@ -145,7 +149,7 @@ def test_keys_take_turns_on_the_worker_and_one_in_debt_waits() -> None:
     for number, key in enumerate("caaab"):
         reply = partial(lambda key, _: served.append(key), key)
         harness.leader.receive(remote(ReadTable("KeyValue._items", b"", None), key, number, reply))
-    _, steps = harness.start_worker.call_args.args
+    steps = harness.steps("queries")
     assert now < next(steps) < math.inf
     assert served == [*"abaa"]
 
@@ -156,7 +160,7 @@ def test_worker_waits_until_its_responses_are_taken(monkeypatch: pytest.MonkeyPa
     harness.engine.begin_read, harness.peer.call_soon = lambda confirm: confirm(1), Mock()
     for number in range(3):
         harness.leader.receive(remote(ReadTable("KeyValue._items", b"", None), "a", number, Mock()))
-    _, steps = harness.start_worker.call_args.args
+    steps = harness.steps("queries")
     for count in (1, 2, 3):
         next(steps)
         assert harness.peer.call_soon.call_count == count
@@ -174,14 +178,15 @@ def test_command_counts_as_a_write_of_its_key(monkeypatch: pytest.MonkeyPatch) -
 
 def test_values_of_a_query_are_freed_without_garbage_collection() -> None:
     """Otherwise, one collection would free those of many queries, and hold the GIL until the followers time out."""
-    harness, frames = Harness(), list[bytes]()
+    harness = Harness()
     position, store = harness.replica.state
     writes, codec = WriteSet(store.spaces), harness.leader._services.catalog.definitions["KeyValue"].codec
     writes.put("KeyValue._items", encode_key("key"), codec.encode((["unique marker"], 1)))
     harness.replica.state = State(position, store._replace(spaces=writes.spaces))
-    harness.engine.begin_read = lambda confirm: confirm(1)
-    harness.leader.receive(remote(Queries([("KeyValue.items", None, codec.encode({}), b"")]), "a", 0, frames.append))
-    _, steps = harness.start_worker.call_args.args
+    _, query = encode_request(Queries([("KeyValue.items", None, codec.encode({}), b"")]))
+    harness.peer.identify.return_value = executors.WRITER
+    harness.engine.reads.add([b"client", b"1", b"", *query], 1, 1, harness.leader._services.now())
+    steps = harness.steps("queries")
     gc.collect()
     gc.disable()
     try:
@@ -189,5 +194,5 @@ def test_values_of_a_query_are_freed_without_garbage_collection() -> None:
         leftovers = [each for each in gc.get_objects(0) if type(each) is list and repr(each[:1]) == "['unique marker']"]
     finally:
         gc.enable()
-    assert b"unique marker" in frames[0]
+    assert b"unique marker" in harness.engine.reads.release(1)[0][2]
     assert not leftovers

@@ -105,9 +105,9 @@ def test_calls_are_sequential_after_a_batch_of_one(caller: Caller) -> None:
         for name in calls:
             caller.call(name)
         batch = caller.batch()
-        assert not caller.session.is_sequential()
+        assert not caller.session.is_sequential(Kind.COMMAND)
         caller.respond(batch, Status.OK, [RETURNED] * len(calls))
-        assert caller.session.is_sequential() is (len(calls) == 1)
+        assert caller.session.is_sequential(Kind.COMMAND) is (len(calls) == 1)
 
 
 @pytest.mark.parametrize(

@@ -12,13 +12,13 @@ from zmqraft.protocol.keys import ANONYMOUS, Caller, KeyRole
 from zmqraft.server.engine.clients.backpressure import TOTAL_SIZE_MAX, UnreadReplies
 from zmqraft.server.engine.clients.read_budget import SHARE
 from zmqraft.server.transport import tracking
-from zmqraft.server.transport.read_queue import ReadQueue
+from zmqraft.server.transport.read_scheduler import ReadScheduler
 
 READ_SECONDS = 0.004
 
 
 class Peer:
-    """A `ReadQueue` whose reads each take `READ_SECONDS`."""
+    """A `ReadScheduler` whose reads each take `READ_SECONDS`."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -26,7 +26,7 @@ class Peer:
         self.callers = {key: Caller(key, key, KeyRole.READER) for key in "ab"} | {"m": ANONYMOUS._replace(key="m")}
         self.engine = Mock(written_at={}, dropped=Counter(), malformed=Counter(), unread=UnreadReplies())
         self.engine.log.last_index = 0
-        self.queue = ReadQueue(self.engine, self.callers.get, self._handle, lambda: self.now)
+        self.queue = ReadScheduler(self.engine, self.callers.get, self._handle, lambda: self.now)
 
     def _handle(self, _frames: Sequence[bytes], _now: float, caller: Caller) -> None:
         self.now += READ_SECONDS

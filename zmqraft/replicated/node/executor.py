@@ -137,7 +137,7 @@ class Request:
     size: int
     #: The monotonic time after which a batch is skipped instead of run.
     expires_at: float = math.inf
-    #: For a request from the `CommandQueue`, which sends the reply: its number there.
+    #: Its number in the `CommandQueue`.
     number: int | None = None
 
 

@@ -1,13 +1,13 @@
 """Serves the requests for replicated objects during one term. Runs in the peer's thread, except where noted.
 
-Commands bypass that thread's Python code: the executor takes them from a `CommandQueue` or from a local caller, and
-puts its proposals into that queue, together with their replies. Reads are confirmed with ReadIndex, and then run on a
-second worker against the committed state, within the `ReadBudget` of their key.
+Commands and queries bypass that thread's Python code. All commands enter a `CommandQueue`, from which the executor
+takes them, and into which it puts its proposals and replies. All queries enter a `ReadQueue`. A second worker runs them
+on the committed state, within the `ReadBudget` of their key, and the queue holds each reply until a quorum confirms it.
 """
 
 from __future__ import annotations
 
-import contextlib
+import itertools
 import math
 import threading
 from collections import defaultdict, deque
@@ -15,13 +15,13 @@ from collections.abc import Callable
 from functools import partial
 from itertools import groupby
 from operator import itemgetter
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from zmqraft.constants import OBJECT_CALL
-from zmqraft.errors import AccessDeniedError, DiskFullError
-from zmqraft.protocol.keys import ANONYMOUS, KeyRole
+from zmqraft.constants import OBJECT_ANNOUNCE, OBJECT_CALL, OBJECT_QUERY
+from zmqraft.errors import AccessDeniedError, CommandError, DiskFullError
+from zmqraft.protocol.keys import ANONYMOUS, Caller, KeyRole
 from zmqraft.protocol.packing import pack
 from zmqraft.replicated.node import manifests
 from zmqraft.replicated.node.clock import LeaderClock
@@ -29,6 +29,7 @@ from zmqraft.replicated.node.executor import Executor, Proposal, Request, Servic
 from zmqraft.replicated.node.invoker import Series
 from zmqraft.replicated.node.messages import (
     BATCH_SIZE,
+    REFRESH,
     RETURNED,
     SKIPPED,
     Announce,
@@ -44,6 +45,7 @@ from zmqraft.replicated.node.messages import (
     Wait,
     Watch,
     decode_request,
+    encode_request,
     refusal,
 )
 from zmqraft.replicated.node.replica import Replica, State
@@ -53,19 +55,16 @@ from zmqraft.replicated.node.worker import Steps, Worker
 from zmqraft.replicated.store.records import Store
 from zmqraft.replicated.store.view import QueryView
 from zmqraft.server.engine.clients.read_budget import ReadBudget, transfer_seconds
-from zmqraft.server.engine.queues import CommandQueue
+from zmqraft.server.engine.queues import CommandQueue, ReadQueue
 from zmqraft.server.runtime.host import Host
 
 #: Seconds for which a request for entries waits for new ones. Clients retransmit after 0.5 s.
 POLL_TIMEOUT: Final = 0.4
 
-#: The limits for the pending requests of one key and their bytes, for reads, writes and waits each. All keys together
-#: may have twice as much. Further requests are dropped and retried.
+#: The limits for pending commands and their bytes. They also apply to each key's queries, other reads, and waits. All
+#: keys together may have twice as much of those. Further requests are dropped and retried.
 _PENDING_COUNT_MAX: Final = 8192
 _PENDING_SIZE_MAX: Final = 64 * 1024 * 1024
-#: The part of those bytes that is reserved for small requests, so that a bulk load does not starve lease renewals.
-_RESERVED_SIZE: Final = 16 * 1024 * 1024
-_SMALL_SIZE: Final = 16 * 1024
 #: Seconds before a new executor starts after the log has refused a proposal.
 _RESTART_DELAY: Final = 0.02
 #: Seconds after which the rest of a batch of queries must let others go first.
@@ -91,12 +90,32 @@ _REVOKED: Final = Response(
     Status.REFUSED, refusal(AccessDeniedError("the key of this client was removed from the authorized keys"))
 )
 
+_OVERLOADED: Final = Response(Status.REFUSED, refusal(CommandError("the call was not run: too many are pending")))
+
+#: The header of `REFRESH`, and how those of all queries and of all announcements begin.
+_REFRESH_HEADER: Final = encode_request(REFRESH)[1][0]
+_QUERIES_START: Final = _REFRESH_HEADER[:1] + msgpack.packb("Queries")
+_ANNOUNCE_START: Final = msgpack.packb(("Announce", "", 0))[:-2]
+
+#: The caller of the queries of this process.
+_SELF: Final = Caller("#self", "", KeyRole.PEER)
+#: The route of a remote write. Only the `CommandQueue` needs the real one.
+_IN_QUEUE: Final = (b"", b"")
+
 StartWorker = Callable[[str, Steps[None]], Worker]
-_ReadJob = tuple[Request, Callable[[], Steps[Response]]]
+
+
+class _ReadJob(NamedTuple):
+    """Work for the query worker. It takes the state only when it starts, because an old one keeps replaced records."""
+
+    caller: Caller
+    #: Returns the encoded response, or None to drop the request.
+    run: Callable[[], Steps[bytes | None]]
+    finish: Callable[[bytes | None], None]
 
 
 class _Pending:
-    """A bounded table of the requests that await a response."""
+    """A bounded table of the watches, waits and transfers that await a response."""
 
     def __init__(self) -> None:
         self.requests: dict[object, Request] = {}
@@ -110,9 +129,8 @@ class _Pending:
         if request.route is not None:
             if request.route in self.requests:
                 return "retransmitted call"
-            size_max = _PENDING_SIZE_MAX - (_RESERVED_SIZE if request.size > _SMALL_SIZE else 0)
             count, size = max(self._counts[key], len(self.requests) // 2), max(self._sizes[key], self._size // 2)
-            if count >= _PENDING_COUNT_MAX or size >= size_max:
+            if count >= _PENDING_COUNT_MAX or size >= _PENDING_SIZE_MAX:
                 return "too many pending calls"
         self.requests[request.route or request] = request
         self._size += request.size
@@ -146,7 +164,7 @@ class Leader:
             state.store, services.now(), is_frozen=services.is_time_frozen, is_local=peer.settings.local
         )
         self._members = tuple(peer.engine.raft.configuration.urls)
-        self._writes, self._reads, self._waits = _Pending(), _Pending(), _Pending()
+        self._reads, self._waits = _Pending(), _Pending()
         self._waiters = Waiters(
             self.term, lambda request, value: self._respond(request, Response(Status.OK, value, self._state.position))
         )
@@ -155,14 +173,15 @@ class Leader:
         self._commands = peer.engine.commands = CommandQueue(
             self.term, peer.wakeup, _PENDING_COUNT_MAX, _PENDING_SIZE_MAX
         )
-        # Guards the writes outside of the queue, the executor, and the next three. Application threads never take it.
+        # Protects _proposed, _appended and _speculative. Application threads never take it.
         self._lock = threading.Lock()
         # The proposals whose indexes are not known yet, and then by index until they are applied. Also their stores.
         self._proposed: deque[tuple[Executor, Proposal]] = deque()
         self._appended: dict[int, tuple[Executor, Proposal]] = {}
         self._speculative: dict[tuple[int, int], Store] = {}
-        # The requests of this process that the executor has not taken yet.
-        self._local: deque[Request] = deque()
+        # The pending commands and queries of this process, by message id. Whoever removes one must reply to it.
+        self._local: dict[bytes, Request] = {}
+        self._local_ids = map(b"%d".__mod__, itertools.count())
         self._executor: tuple[Executor, Worker] | None = None
         self._restart_at = math.inf
         # Confirmed reads that wait for their index to be applied.
@@ -172,13 +191,18 @@ class Leader:
         # By index: the states that replicas are copying, and when each expires.
         self._transfers: dict[int, tuple[State, float]] = {}
         self._budget = ReadBudget(peer.engine.written_at)
-        # The reads for the worker: the new ones, and those that it has sorted by key. Each takes the state only when it
-        # starts, because an old state keeps replaced records in memory.
+        # The jobs of the query worker: the queries that wait for their read index to be applied, the jobs that are
+        # ready, and those that it has sorted by key.
+        self._unapplied: deque[tuple[int, _ReadJob]] = deque()
         self._new_jobs: deque[_ReadJob] = deque()
         self._jobs: dict[str, deque[_ReadJob]] = {}
         # The total bytes of the responses that the worker has built, and that the peer's thread has taken.
         self._built_size = self._taken_size = 0
-        self._reader: Worker | None = None
+        limits = _PENDING_COUNT_MAX, _PENDING_SIZE_MAX, _UNSENT_SIZE_MAX
+        self._queries = peer.engine.reads = ReadQueue(self.term, peer.wakeup, (_QUERIES_START, _REFRESH_HEADER), limits)
+        self._reader = start_worker("queries", self._run_read_jobs())
+        self._queries.worker, self._queries.on_local_reply = self._reader.wakeup, self._reply_locally
+        self._answer_refreshes()
         self._watches = Watches(
             self._engine.log, state, self._budget, services.now, peer.call_soon, self._respond, start_worker
         )
@@ -206,30 +230,30 @@ class Leader:
 
     def close(self) -> list[Request]:
         """Stop, and return the requests without a response."""
-        self._is_closed, self._engine.commands = True, None
+        self._is_closed, self._engine.commands, self._engine.reads = True, None, None
         self._commands.refuse()
         self._stop_executor()
         self._watches.close()
-        if self._reader is not None:
-            self._reader.stop()
-        with self._lock:
-            requests = [each for table in (self._writes, self._reads, self._waits) for each in table.requests.values()]
-            self._writes, self._reads, self._waits = _Pending(), _Pending(), _Pending()
-            requests += self._take_local()
-        return [*self._withdraw(keeps_accepted=False), *requests]
-
-    def _take_local(self) -> list[Request]:
-        requests = []
-        # After `close`, a caller may take its request back at any time.
-        with contextlib.suppress(IndexError):
-            while self._local:
-                requests.append(self._local.popleft())
+        self._reader.stop()
+        routes = [*self._commands.withdraw(keeps_accepted=False), *self._queries.withdraw()]
+        requests = self._requests_at([*routes, *((b"", message_id) for message_id in self._local.copy())])
+        requests += [*self._reads.requests.values(), *self._waits.requests.values()]
+        self._reads, self._waits = _Pending(), _Pending()
         return requests
 
-    def _withdraw(self, *, keeps_accepted: bool) -> list[Request]:
-        """Remove requests from the queue, so that they can be rejected. Their operations do not matter for that."""
-        routes = self._commands.withdraw(keeps_accepted=keeps_accepted)
-        return [Request(OpenSession(), ANONYMOUS, route, partial(self._send, route), 0) for route in routes]
+    def _requests_at(self, routes: list[tuple[bytes, bytes]]) -> list[Request]:
+        """Return the requests that a queue has given up, so that they can be rejected. That needs no operation."""
+        requests = (
+            Request(OpenSession(), ANONYMOUS, route, partial(self._send, route), 0)
+            if route[0]
+            else self._local.pop(route[1], None)
+            for route in routes
+        )
+        return [request for request in requests if request is not None]
+
+    def _reply_locally(self, message_id: bytes, frame: bytes) -> None:
+        if (request := self._local.pop(message_id, None)) is not None:
+            request.reply(frame)
 
     def _send(self, route: tuple[bytes, bytes], frame: bytes) -> None:
         self._peer.send(route, [frame])
@@ -239,23 +263,13 @@ class Leader:
     def receive(self, request: Request) -> None:
         """Handle a request."""
         operation = request.operation
-        if isinstance(operation, (Commands, Queries)):
-            request.expires_at = self._services.now() + operation.wait_max
-        is_write = isinstance(operation, (Commands, OpenSession, Announce))
         self.refresh()
         if isinstance(operation, Announce) and self._is_announced(request, operation):
             return
-        with self._lock:
-            reason = (self._writes if is_write else self._table_of(request)).add(request)
-        if reason is not None:
+        if isinstance(operation, (Commands, Queries, OpenSession, Announce)):
+            self._enqueue(request)
+        elif (reason := self._table_of(request).add(request)) is not None:
             self._engine.dropped[reason] += 1
-        elif is_write:
-            self._peer.hurry()
-            if self._executor is not None:
-                self._executor[0].inbox.append(request)
-                self._executor[1].wake()
-        elif isinstance(operation, Queries):
-            self._read(request, partial(self._query, request, operation))
         elif isinstance(operation, ReadState):
             self._read(request, partial(self._send_state, request, operation))
         elif isinstance(operation, ReadTable):
@@ -268,7 +282,7 @@ class Leader:
                 self._read(request, watch)
             else:
                 watch()
-        elif isinstance(operation, ReadEntries) and operation.log_index > self._state.position.log_index:
+        elif operation.log_index > self._state.position.log_index:
             # Either this leader is deposed, or the cluster was recovered and has lost those entries.
             self._read(request, partial(self._poll, request))
         else:
@@ -276,23 +290,31 @@ class Leader:
         # An entry that was applied meanwhile may not have seen that this request waits.
         self.refresh()
 
-    def submit(self, request: Request, commands: Commands) -> bool:
-        """Pass commands from this process directly to the executor. Return False if this leader is closed.
+    def _enqueue(self, request: Request) -> None:
+        """Put a request that the engine could not recognize, or has received before this term, into its queue."""
+        if request.route is None:
+            self.submit(request)
+        else:
+            add = self._engine.queue_read if isinstance(request.operation, Queries) else self._engine.queue_call
+            add(request.route, *encode_request(request.operation), request.caller, self._services.now())
+            self._engine.needs_iteration = True
+
+    def submit(self, request: Request) -> bool:
+        """Put a request from this process into its queue. Return False if this leader is closed.
 
         This runs in any thread, and takes no lock, because a signal may interrupt it anywhere.
         """
-        request.expires_at = self._services.now() + commands.wait_max
+        operation, now = request.operation, self._services.now()
+        self._local[message_id := next(self._local_ids)] = request
         self._peer.hurry()
-        self._local.append(request)
-        if (running := self._executor) is not None:
-            running[1].wakeup.set()
-        if not self._is_closed:
+        if isinstance(operation, Queries):
+            header, body = (_REFRESH_HEADER, b"") if operation is REFRESH else encode_request(operation)[1]
+            self._queries.add_local(message_id, header, body, now)
+        elif not self._commands.add_local(message_id, now):
+            self._reply_locally(message_id, _OVERLOADED.encode())
             return True
-        try:
-            self._local.remove(request)
-        except ValueError:
-            return True  # `close` has returned it.
-        return False
+        # If the request is gone, `close` has returned it.
+        return not self._is_closed or self._local.pop(message_id, None) is None
 
     def on_members(self) -> None:
         """Handle a possible change of the configuration."""
@@ -310,7 +332,9 @@ class Leader:
         return self._speculative
 
     def on_applied(self, state: State) -> bool:
-        """Respond to the writes in ``state`` that the queue does not have. Runs in any thread.
+        """Reply to the local writes in ``state``. The `CommandQueue` replies to the others at commit.
+
+        Runs in any thread.
 
         Returns:
             Whether `refresh` is due.
@@ -324,11 +348,12 @@ class Leader:
                 executor, proposal = self._appended.pop(index)
                 del self._speculative[self.term, index]
                 executor.committed_cost += proposal.cost
+                position = Position(proposal.store.origin, self.term, index)
                 for request, status, value in proposal.responses:
-                    if request.number is None and request in self._writes:
-                        self._writes.remove(request)
-                        position = Position(proposal.store.origin, self.term, index)
+                    if request.route is None:
                         responses.append((request, Response(status, value, position)))
+        if self._unapplied:
+            self._reader.wake()
         if running is not None and running[0].is_paused:
             running[1].wake()
         for request, response in responses:
@@ -343,9 +368,11 @@ class Leader:
         state = self._replica.state
         if state.position.term != self.term or state is self._state or self._is_closed:
             return
-        self._state, applied = state, state.position.log_index
+        before, self._state, applied = self._state, state, state.position.log_index
         self._refresh_at = self._services.now() + _REFRESH_INTERVAL
         self._watches.on_applied(state)
+        if not before.store.origin:
+            self._answer_refreshes()
         while self._confirmed and self._confirmed[0][0] <= applied and state.store.origin:
             self._confirmed.popleft()[1]()
         self._waiters.serve(state.store, self._services.now())
@@ -398,19 +425,17 @@ class Leader:
     # --- writes -------------------------------------------------------------------------------------------------------
 
     def _start_executor(self) -> None:
-        """Start an executor after the last entry in the log, with the requests that no such entry answers."""
+        """Start an executor after the last entry in the log. It takes the requests that no such entry answers."""
         self.speculative()
         with self._lock:
             proposals = [proposal for _, proposal in self._appended.values()]
             store = proposals[-1].store if proposals else self._replica.state.store
-            requests = self._unproposed()
         generation = self._commands.generation
         executor = Executor(
             self._services, self.term, store, self._clock, lambda each: self._propose(generation, executor, each)
         )
         executor.members, executor.refill = self._members, partial(self._refill, generation, executor.inbox)
         executor.shortage = partial(getattr, self._engine.clients, "rejection_reason")
-        executor.inbox.extend(requests)
         worker = self._start_worker("commands", executor.steps())
         self._executor, self._commands.executor, self._restart_at = (executor, worker), worker.wakeup, math.inf
         worker.wake()
@@ -420,33 +445,36 @@ class Leader:
             self._executor[1].stop()
             self._executor = self._commands.executor = None
 
-    def _unproposed(self) -> list[Request]:
-        answered = {each[0] for _, proposal in self._appended.values() for each in proposal.responses}
-        return [request for request in self._writes.requests.values() if request not in answered]
-
     def _refill(self, generation: int, inbox: deque[Request]) -> bool:
         """Move the new requests into the inbox, and return whether there were any. Runs in the executor's thread."""
-        if self._local:
-            with self._lock:
-                if generation == self._commands.generation:
-                    for request in self._take_local():
-                        self._writes.add(request)
-                        inbox.append(request)
-                        self._budget.written_at[request.caller.key] = self._services.now()
         for number, key, header, body, received_at in self._commands.take(generation):
-            try:
-                operation = decode_request(OBJECT_CALL, (header, body))
-            # Any client with the secret could otherwise stop each leader in turn.
-            except Exception:
-                self._drop(number, "malformed message")
-                continue
-            if (caller := self._peer.identify(key.decode())) is None or caller.role < KeyRole.WRITER:
-                self._drop(number, "not allowed")
+            if key is not None:
+                request = self._decode_write(number, key, header, body)
+            elif (local := self._local.get(body)) is not None:
+                request = Request(local.operation, local.caller, None, partial(self._reply_locally, body), 0)
             else:
-                self._budget.written_at[caller.key] = self._services.now()
-                expires_at = received_at + operation.wait_max if isinstance(operation, Commands) else math.inf
-                inbox.append(Request(operation, caller, None, lambda _: None, 0, expires_at, number))
+                self._commands.discard(number)
+                continue
+            if request is not None:
+                request.number, self._budget.written_at[request.caller.key] = number, self._services.now()
+                if isinstance(request.operation, Commands):
+                    request.expires_at = received_at + request.operation.wait_max
+                inbox.append(request)
         return bool(inbox)
+
+    def _decode_write(self, number: int, key: bytes, header: bytes, body: bytes) -> Request | None:
+        """Return a remote request, or drop it."""
+        caller, is_announce = self._peer.identify(key.decode()), header.startswith(_ANNOUNCE_START)
+        if caller is None or caller.role < (KeyRole.PEER if is_announce else KeyRole.WRITER):
+            self._drop(number, "not allowed")
+            return None
+        try:
+            operation = decode_request(OBJECT_ANNOUNCE if is_announce else OBJECT_CALL, (header, body))
+        # Any client with the secret could otherwise stop each leader in turn.
+        except Exception:
+            self._drop(number, "malformed message")
+            return None
+        return Request(operation, caller, _IN_QUEUE, lambda _: None, 0)
 
     def _drop(self, number: int, reason: str) -> None:
         self._commands.discard(number)
@@ -456,11 +484,10 @@ class Leader:
         """Queue a proposal for the log. Runs in the executor's thread."""
         replies, member_ids = [], []
         for request, status, value in proposal.responses:
-            if request.number is not None:
-                # A `Response`, without the last byte, which stands for the index.
-                replies.append(
-                    (request.number, msgpack.packb((status, value, proposal.store.origin, self.term, 0))[:-1])
-                )
+            assert request.number is not None
+            # A `Response`, without the last byte, which stands for the index.
+            start = request.route and msgpack.packb((status, value, proposal.store.origin, self.term, 0))[:-1]
+            replies.append((request.number, start or b""))
             if isinstance(request.operation, Commands) and request.operation.member_id is not None:
                 member_ids.append(request.operation.member_id.encode())
         with self._lock:
@@ -497,15 +524,11 @@ class Leader:
         self._stop_executor()
         self._restart_at = self._services.now() + _RESTART_DELAY
         self.speculative()
-        reason, requests = self._engine.append_refusal, []
         with self._lock:
             self._proposed.clear()
-            if reason is not None:
-                for request in (requests := self._unproposed()):
-                    self._writes.remove(request)
-        if reason is not None:
+        if (reason := self._engine.append_refusal) is not None:
             response = Response(Status.REFUSED, refusal(DiskFullError(f"the leader refused the call: {reason}")))
-            for request in (*self._withdraw(keeps_accepted=True), *requests):
+            for request in self._requests_at(self._commands.withdraw(keeps_accepted=True)):
                 request.reply(response.encode())
 
     # --- reads --------------------------------------------------------------------------------------------------------
@@ -543,46 +566,81 @@ class Leader:
             self._when_applied(index, lambda: self._waiters.add(request, wait, self._state.store, now()))
 
     def _in_background(self, request: Request, start: Callable[[], Steps[Response]]) -> None:
-        self._new_jobs.append((request, start))
-        self._reader = self._reader or self._start_worker("queries", self._run_read_jobs())
+        def run() -> Steps[bytes]:
+            return (_REVOKED if self._is_revoked(request) else (yield from start())).encode()
+
+        def finish(frame: bytes | None) -> None:
+            assert frame is not None
+            self._built_size += len(frame)
+            self._peer.call_soon(partial(self._send_built, request, frame))
+
+        self._new_jobs.append(_ReadJob(request.caller, run, finish))
         self._reader.wake()
+
+    def _send_built(self, request: Request, frame: bytes) -> None:
+        self._respond(request, frame)
+        self._taken_size += len(frame)
+        if self._jobs:
+            self._reader.wake()
+
+    def _answer_refreshes(self) -> None:
+        """Let the queue answer each `REFRESH`. That needs the origin, which a new cluster gets with an entry."""
+        if origin := self._state.store.origin:
+            self._queries.answer_refreshes(msgpack.packb((Status.OK, [RETURNED], origin, self.term, 0))[:-1])
 
     def _run_read_jobs(self) -> Steps[None]:
         """Run one job of each key in turn, as far as the keys have budget."""
         jobs, budget, now = self._jobs, self._budget, self._services.now
         while True:
+            self._take_queries()
             while self._new_jobs:
                 job = self._new_jobs.popleft()
-                jobs.setdefault(job[0].caller.key, deque()).append(job)
+                jobs.setdefault(job.caller.key, deque()).append(job)
             started_at = now()
-            if self._built_size - self._taken_size >= _UNSENT_SIZE_MAX:
+            if not jobs or self._built_size - self._taken_size >= _UNSENT_SIZE_MAX or self._queries.is_full:
                 yield math.inf
             elif (key := next((each for each in jobs if budget.ready_at(each) <= started_at), None)) is None:
-                yield min(map(budget.ready_at, jobs), default=math.inf)
+                yield min(map(budget.ready_at, jobs))
             else:
-                request, start = (queue := jobs.pop(key)).popleft()
+                job = (queue := jobs.pop(key)).popleft()
                 if queue:
                     jobs[key] = queue
-                frame = (_REVOKED if self._is_revoked(request) else (yield from start())).encode()
+                job.finish((yield from job.run()))
                 ended_at = now()
-                budget.charge(request.caller, ended_at - started_at, ended_at)
-                self._built_size += len(frame)
-                self._peer.call_soon(partial(self._finish_job, request, frame))
-                del request, start, frame
+                budget.charge(job.caller, ended_at - started_at, ended_at)
+                del job
                 while ended_at >= started_at + _LONG_JOB_SECONDS and now() < ended_at + _JOB_PAUSE:
                     yield ended_at + _JOB_PAUSE
 
-    def _finish_job(self, request: Request, frame: bytes) -> None:
-        self._respond(request, frame)
-        self._taken_size += len(frame)
-        if self._reader is not None and self._jobs:
-            self._reader.wake()
+    def _take_queries(self) -> None:
+        """Turn the new queries into jobs, once their read index is applied. Runs in the worker's thread."""
+        for serial, index, key, header, body, received_at in self._queries.take():
+            if (caller := _SELF if key is None else self._peer.identify(key.decode())) is None:
+                self._queries.answer(serial, _REVOKED.encode())
+            else:
+                run = partial(self._serve_queries, caller, (header, body), received_at)
+                self._unapplied.append((index, _ReadJob(caller, run, partial(self._queries.answer, serial))))
+        # Only after the append, so that `on_applied` either wakes this worker, or its state is seen here.
+        position = self._replica.state.position
+        while self._unapplied and self._unapplied[0][0] <= position.log_index and position.origin:
+            self._new_jobs.append(self._unapplied.popleft()[1])
+        if self._unapplied:
+            self._peer.hurry()
 
-    def _query(self, request: Request, queries: Queries) -> None:
-        if any(name for name, *_ in queries.calls):
-            self._in_background(request, lambda: self._run_queries(queries, self._state, request.expires_at))
-        else:
-            self._respond(request, Response(Status.OK, [RETURNED] * len(queries.calls), self._state.position))
+    def _serve_queries(self, caller: Caller, frames: tuple[bytes, bytes], received_at: float) -> Steps[bytes | None]:
+        try:
+            queries = decode_request(OBJECT_QUERY, frames)
+        # Any client with the secret could otherwise stop each leader in turn.
+        except Exception:
+            self._peer.call_soon(partial(self._engine.dropped.update, ["malformed message"]))
+            return None
+        assert isinstance(queries, Queries)
+        response = _REVOKED
+        if caller is _SELF or self._peer.identify(caller.key) is not None:
+            response = yield from self._run_queries(queries, self._replica.state, received_at + queries.wait_max)
+        frame = response.encode()
+        self._budget.charge(caller, _CONFIRMATION_SECONDS + transfer_seconds(len(frame)), self._services.now())
+        return frame if caller is _SELF or self._peer.identify(caller.key) is not None else _REVOKED.encode()
 
     def _run_queries(self, queries: Queries, state: State, expires_at: float) -> Steps[Response]:
         services, size, now = self._services, 0, self._services.now()
@@ -611,7 +669,7 @@ class Leader:
                 results += new
                 size += sum(map(len, new))
                 calls = calls[len(new) :]
-        return Response(Status.OK, results, state.position)
+        return Response(Status.OK, results or [RETURNED], state.position)
 
     def _send_page(self, request: Request, operation: ReadTable) -> None:
         self._in_background(request, lambda: read_table(self._state, operation, self._read_time()))

@@ -157,7 +157,7 @@ class Member(HostedMachine):
     def submit(self, operation: Operation, reply: Callable[[bytes], None]) -> None:
         """Handle a request from this process. Thread-safe."""
         request, leader = Request(operation, self._own_caller, None, reply, 0), self._leader
-        if leader is None or not isinstance(operation, Commands) or not leader.submit(request, operation):
+        if leader is None or not isinstance(operation, (Commands, Queries)) or not leader.submit(request):
             self._peer.call_soon(partial(self._dispatch, request))
 
     def fail(self, error: BaseException) -> None:

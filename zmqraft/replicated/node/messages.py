@@ -93,6 +93,10 @@ class Queries(NamedTuple):
     wait_max: float = math.inf
 
 
+#: Only obtains the position. The value is one empty result. The leader's commit loop answers this by itself.
+REFRESH: Final = Queries([])
+
+
 class Announce(NamedTuple):
     """Report a member's wall clock and what its code defines. There is no value."""
 

@@ -38,7 +38,7 @@ from zmqraft.replicated.node import compatibility
 from zmqraft.replicated.node.call_queue import Call
 from zmqraft.replicated.node.clock import REPORT_INTERVAL
 from zmqraft.replicated.node.member import Member, Route, Threads
-from zmqraft.replicated.node.messages import Announce, Operation, Position, Queries, ReadEntries, ReadState, Response
+from zmqraft.replicated.node.messages import REFRESH, Announce, Operation, Position, ReadEntries, ReadState, Response
 from zmqraft.replicated.node.replica import Replica, State
 from zmqraft.replicated.node.requests import CallSession, Routine, Task
 from zmqraft.replicated.store.catalog import Catalog
@@ -404,7 +404,7 @@ class Node:
             try:
                 # Ask again while the origins differ, since the cluster may have been bootstrapped again.
                 if position is None or replica.state.position.origin not in (b"", position.origin):
-                    position = (yield from self._request(partial(Queries, []))).position
+                    position = (yield from self._request(lambda: REFRESH)).position
                     continue
             except (AccessDeniedError, ReplicaFailedError) as error:
                 self._stop(Phase.FAILED, error)

@@ -22,6 +22,7 @@ from zmqraft.replicated.node.call_queue import COMMAND, QUERY, REPLICA_LAG, Call
 from zmqraft.replicated.node.member import Route
 from zmqraft.replicated.node.messages import (
     POSTPONED,
+    REFRESH,
     SKIPPED,
     Commands,
     Invocation,
@@ -377,7 +378,7 @@ class CallSession(ClientSession):
             self._send(self._opening, now)
         while queries.calls and queries.batch_count < _BATCHES_MAX:
             if calls := self._take(queries, now):
-                self._send(self._new_rpc(Queries(*_batch(calls, now)), calls, now), now)
+                self._send(self._new_rpc(queries_for(calls, now), calls, now), now)
         while singles.calls:
             if not (call := singles.calls.popleft()).sink.done():
                 self._send(self._new_rpc(call.operation, [call], now), now)
@@ -427,9 +428,9 @@ class CallSession(ClientSession):
 
     # --- the direct path ----------------------------------------------------------------------------------------------
 
-    def is_sequential(self) -> bool:
-        """Return whether commands have been coming one at a time, so that batching would gain nothing. Thread-safe."""
-        queue = self._queues[COMMAND]
+    def is_sequential(self, kind: Kind) -> bool:
+        """Return whether calls of a kind have been coming one at a time, so batching gains nothing. Thread-safe."""
+        queue = self._queues[kind]
         return queue.batch_length == 1 and not queue.batch_count
 
     def lend_session(self) -> SessionState | None:
@@ -440,8 +441,10 @@ class CallSession(ClientSession):
         """Take back the result of `lend_session`."""
         self._idle_sessions.insert(0, state)
 
-    def adopt(self, call: Call, state: SessionState, batch: Commands, response: Response | None, now: float) -> None:
-        """Continue a call that was sent once with a borrowed session, and has got ``response`` instead of a result."""
+    def adopt(
+        self, call: Call, state: SessionState | None, batch: Commands | Queries, response: Response | None, now: float
+    ) -> None:
+        """Continue a call that was sent once on the direct path, and has got ``response`` instead of a result."""
         if self.closed:
             call.fail(self.close_error)
             return
@@ -514,6 +517,8 @@ class CallSession(ClientSession):
             self._complete(position, rpc.calls, [response])
 
     def _on_results(self, rpc: _Rpc, results: Sequence[bytes], position: Position, now: float) -> None:
+        if rpc.operation() is REFRESH and isinstance(results, tuple):
+            results *= len(rpc.calls)
         if not isinstance(results, tuple) or len(results) != len(rpc.calls) or {*map(type, results)} != {bytes}:
             raise RemoteProtocolError("the response does not have one result per call")
         if rpc.session_state is not None:
@@ -628,6 +633,11 @@ class CallSession(ClientSession):
         self._sweep_at = max(min(deadlines, default=math.inf), now + interval)
         self._sweep_count = max(2 * len(deadlines), _SWEEP_COUNT_MIN)
         return overdue
+
+
+def queries_for(calls: list[Call], now: float) -> Queries:
+    """Return the request for a batch of queries. Any number of refreshes share one `REFRESH`."""
+    return Queries(*_batch(calls, now)) if any([call.name for call in calls]) else REFRESH  # noqa: C419
 
 
 def _batch(calls: list[Call], now: float) -> tuple[list[Invocation], float]:

@@ -15,7 +15,15 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar, cast
 
 from zmqraft._logging import get_logger
 from zmqraft.client.io.waiting import iterate, run
-from zmqraft.errors import CommandError, DecodeError, DiskFullError, LeaseLostError, RequestTimeoutError, SchemaError
+from zmqraft.errors import (
+    CommandError,
+    DecodeError,
+    DiskFullError,
+    LeaseLostError,
+    RequestTimeoutError,
+    SchemaError,
+    ZmqRaftError,
+)
 from zmqraft.replicated.calls import BlockingCaller, check_wait
 from zmqraft.replicated.client import ClientBase
 from zmqraft.replicated.locks import TTL, LeaseBase
@@ -279,6 +287,17 @@ class JobQueue(Replicated, Generic[_T]):
         return self._running[lease][0]
 
     @command
+    def _advance(self, lease: int, job_id: int, error: str | None) -> tuple[bool, Job[_T] | None]:
+        """Return the result of `done`, and take the next job in the same transaction, if it is safe to take early."""
+        was_held = self.done(lease, job_id, error)
+        # A worker that exits between two jobs may fail to give this one back, which must not make it a dead letter.
+        if was_held and self._ready and not self._undecodable:
+            upcoming = self._jobs[self._ready[0]]
+            if upcoming.attempts + 1 < upcoming.attempts_max:
+                return True, self.take(lease)
+        return was_held, None
+
+    @command
     def _give_back(self, lease: int, is_undecodable: bool) -> None:
         """Undo the attempt of a lease, if it has one, because its worker cannot start the job."""
         if lease in self._running:
@@ -314,6 +333,8 @@ class Delivery(Generic[_T]):
         self.id, self.payload, self.attempts = job.id, job.payload, job.attempts
         self._consumer, self._lease = consumer, lease
         self._has_ended = False
+        # The next job, if the lease has taken it together with the end of this one.
+        self._successor: Job[_T] | None = None
 
     def __repr__(self) -> str:
         return f"job {self.id} (attempt {self.attempts})"
@@ -332,7 +353,7 @@ class Delivery(Generic[_T]):
             # Without waiting for the end of the loop, whose iterator may stay referenced.
             await self._lease._acquired().release(error)
             return False
-        await self._consumer._report(self._lease.id, self.id, error)
+        self._successor = await self._consumer._report(self._lease, self.id, error)
         self._has_ended = True
         return True
 
@@ -387,12 +408,14 @@ class Consumer(Generic[_T]):
         self._caller._channel.check()
         # The asyncio `Lease` would cancel the worker's task when it is lost, and a generator cannot catch that.
         lease, deadline = LeaseBase(self._acquire), self._now() + self._wait
+        delivery: Delivery[_T] | None = None
         try:
             while not self._is_stopped():
                 try:
                     if not lease.is_held:
                         await (lease := LeaseBase(self._acquire))._enter()
-                    job = await self._take(lease.id, deadline)
+                    job = delivery._successor if delivery is not None and delivery._lease is lease else None
+                    job, delivery = job or await self._take(lease, deadline), None
                     if job is None or not lease.is_held:
                         continue
                 except IndexError as error:
@@ -427,44 +450,58 @@ class Consumer(Generic[_T]):
                     deadline = self._now() + self._wait
         finally:
             if lease.is_held:
+                if delivery is not None and delivery._successor is not None:
+                    with contextlib.suppress(ZmqRaftError):
+                        await self._caller._apply(self._queue._give_back, (lease.id, False), {})
                 await lease._acquired().release()
 
-    async def _take(self, lease: int, deadline: float) -> Any:
+    async def _take(self, lease: LeaseBase, deadline: float) -> Any:
         """Return the next job, or None if its payload cannot be delivered."""
         skips = (now := self._now()) < self._skips_until
         wait = max(min(deadline, self._skips_until if skips else now + _TAKE_INTERVAL) - now, 0)
         options = {"skip_undecodable": skips}
         try:
-            return await self._taker.options(wait=wait)._apply(self._queue.take, (lease,), options)
+            return await self._taker.options(wait=wait)._apply(self._queue.take, (lease.id,), options)
         except SchemaError:
             raise
         except CommandError:
             # Such a job would block the queue. Another one may be first by now, so claim it before blaming it.
-            job_id = await self._taker._apply(self._queue._claim, (lease,), options)
+            job_id = await self._taker._apply(self._queue._claim, (lease.id,), options)
         try:
-            return await self._taker._apply(self._queue.take, (lease,), {})
+            return await self._taker._apply(self._queue.take, (lease.id,), {})
         except SchemaError:
             raise
         except DecodeError as error:
             self._log_once(f"job {job_id} is set aside until a worker and the leader can decode it: {error}")
-            await self._caller._apply(self._queue._give_back, (lease, True), {})
+            await self._caller._apply(self._queue._give_back, (lease.id, True), {})
             self._skips_until = self._now() + _SET_ASIDE_SECONDS
         except CommandError as error:
             await self._report(lease, job_id, error)
         return None
 
-    async def _report(self, lease: int, job_id: int, failure: BaseException | None) -> None:
+    async def _report(self, lease: LeaseBase, job_id: int, failure: BaseException | None) -> Any:
+        """End an attempt. Return the next job, if that could be taken in the same call."""
         reason, deadline = None, self._now() + self._wait
         if failure is not None:
             logger.error("job %d has failed", job_id, exc_info=failure)
             reason = "".join(traceback.format_exception_only(failure)).strip()[:_ERROR_LENGTH_MAX]
-        while True:
+        arguments, was_held, successor = (lease.id, job_id, reason), None, None
+        try:
+            if not self._is_stopped():
+                was_held, successor = await self._taker._apply(self._queue._advance, arguments, {})
+        except (CommandError, LeaseLostError, *_OUTAGES) as error:
+            # `done` passes the version gate, and needs no payload. If the lease has got a job, `take` returns it again.
+            if getattr(error, "problem", None) == REPLICA_LAG:
+                lease._acquired().stop()
+            was_held = True if isinstance(error, DecodeError) and "the call has succeeded" in str(error) else None
+        while was_held is None:
             try:
-                if not await self._caller._apply(self._queue.done, (lease, job_id, reason), {}):
-                    logger.warning("job %d may run again: its worker no longer holds it; consider a longer ttl", job_id)
-                return
+                was_held = await self._caller._apply(self._queue.done, arguments, {})
             except (SchemaError, *_OUTAGES) as error:
                 await self._back_off(error, deadline)
+        if not was_held:
+            logger.warning("job %d may run again: its worker no longer holds it; consider a longer ttl", job_id)
+        return successor
 
     async def _back_off(self, error: Exception, deadline: float) -> None:
         if self._now() >= deadline or self._is_stopped():

@@ -28,6 +28,9 @@ _EXPIRE_COUNT_MAX: Final = 40
 
 #: A value, its revision, and its deadline if it has one. Deadlines are in microseconds, by `KeyValue._time_us`.
 _Row: TypeAlias = tuple[Any, ...]
+#: A deadline, followed by the one under which its key is indexed, if that is earlier. So moving the key in the index
+#: shrinks the state, as a timer must on a full disk.
+_Deadline: TypeAlias = tuple[int, ...]
 
 
 class Item(NamedTuple):
@@ -88,7 +91,7 @@ class KeyValue(Replicated):
     def __init__(self) -> None:
         self._items: Table[str, _Row] = Table()
         #: The deadline of a key, or the timer for its lease. So replacing or deleting a value need not decode it.
-        self._expiry: Table[str, int | Timer] = Table()
+        self._expiry: Table[str, _Deadline | Timer] = Table()
         #: An index of the keys by deadline. An entry is stale if `_expiry` disagrees.
         self._due: Table[tuple[int, str], None] = Table()
         #: The first deadline in `_due`, and the timer for it.
@@ -119,8 +122,8 @@ class KeyValue(Replicated):
     @query
     def ttl(self, key: str) -> float | None:
         """Return the seconds until a key expires: 0 if it does not exist, and None if it was set without a ``ttl``."""
-        if isinstance(deadline := self._expiry.get(key), int):
-            return max(deadline - self._time_us(), 0) / 1e6
+        if isinstance(expiry := self._expiry.get(key), tuple):
+            return max(expiry[0] - self._time_us(), 0) / 1e6
         return None if key in self._items else 0.0
 
     @query
@@ -211,16 +214,17 @@ class KeyValue(Replicated):
             return filterfalse(self._expired_keys().__contains__, self._items)
 
     def __contains__(self, key: Any) -> bool:
-        deadline = self._expiry.get(key)
-        return deadline > self._time_us() if isinstance(deadline, int) else key in self._items
+        expiry = self._expiry.get(key)
+        return expiry[0] > self._time_us() if isinstance(expiry, tuple) else key in self._items
 
     def __len__(self) -> int:
         with self._reading():
             return len(self._items) - len(self._expired_keys())
 
     def _expired_keys(self) -> set[str]:
-        expiry, due = self._expiry, self._due.range(None, (self._time_us() + 1,))
-        return {key for (deadline, key), _ in due if expiry.get(key) == deadline}
+        expiry, now = self._expiry, self._time_us()
+        keys = (key for (_, key), _ in self._due.range(None, (now + 1,)))
+        return {key for key in keys if isinstance(each := expiry.get(key), tuple) and each[0] <= now}
 
     def _reading(self) -> AbstractContextManager[object]:
         return nullcontext() if (source := source_of(self)) is None else source.reading()
@@ -258,15 +262,15 @@ class KeyValue(Replicated):
             raise ValueError(f"a value cannot be None; use delete({key!r})")
         if revision is not None and not self._has_revision(key, revision):
             return 0
-        if (old := self._expiry.get(key)) is not None:
-            self._unschedule(key, old)
         # In `__init__`, the revision is 0, which would mean that the key is missing. No command has revision 1.
-        revision = self.revision or 1
+        old, revision = self._expiry.get(key), self.revision or 1
         if ttl is not None:
             if lease is not None:
                 raise ValueError("pass either ttl or lease, not both")
-            self._items[key] = (value, revision, self._schedule(key, ttl))
+            self._items[key] = (value, revision, self._schedule(key, ttl, old))
             return revision
+        if old is not None:
+            self._unschedule(key, old)
         if lease is not None:
             self._expiry[key] = self.call_on_lease_end(lease, self._release, key)
         elif old is not None:
@@ -422,21 +426,27 @@ class KeyValue(Replicated):
 
     # --- expiry -------------------------------------------------------------------------------------------------------
 
-    def _schedule(self, key: str, ttl: float) -> int:
+    def _schedule(self, key: str, ttl: float, old: _Deadline | Timer | None) -> int:
         now = self._time_us()
-        deadline = self._expiry[key] = now + _ttl_us(ttl)
-        self._due[deadline, key] = None
+        deadline = now + _ttl_us(ttl)
+        if isinstance(old, tuple) and now < old[-1] <= deadline:
+            # Most overwrites only postpone the deadline. The timer moves the entry of the index when it gets there.
+            self._expiry[key] = (deadline, old[-1])
+            return deadline
+        if old is not None:
+            self._unschedule(key, old)
+        self._expiry[key], self._due[deadline, key] = (deadline,), None
         # An overdue timer is replaced too, because an admin may have cancelled it.
         if self._timer is None or not now < self._timer[0] <= deadline:
             self._reset_timer()
         return deadline
 
-    def _unschedule(self, key: str, expiry: int | Timer) -> None:
+    def _unschedule(self, key: str, expiry: _Deadline | Timer) -> None:
         if isinstance(expiry, Timer):
             expiry.cancel()
         # The first entry is left to the timer. On a full disk, a timer only runs if it deletes something.
-        elif self._timer is None or expiry != self._timer[0] or (expiry, key) != next(self._due.range())[0]:
-            del self._due[expiry, key]
+        elif self._timer is None or expiry[-1] != self._timer[0] or (expiry[-1], key) != next(self._due.range())[0]:
+            del self._due[expiry[-1], key]
 
     def _reset_timer(self) -> None:
         if self._timer is not None:
@@ -451,10 +461,15 @@ class KeyValue(Replicated):
 
     @command
     def _delete_expired(self) -> None:
-        for (deadline, key), _ in islice(self._due.range(None, (self._time_us() + 1,)), _EXPIRE_COUNT_MAX):
-            del self._due[deadline, key]
-            if self._expiry.get(key) == deadline:
+        now = self._time_us()
+        for (indexed, key), _ in islice(self._due.range(None, (now + 1,)), _EXPIRE_COUNT_MAX):
+            del self._due[indexed, key]
+            if not isinstance(expiry := self._expiry.get(key), tuple) or expiry[-1] != indexed:
+                continue
+            if expiry[0] <= now:
                 del self._expiry[key], self._items[key]
+            else:
+                self._expiry[key], self._due[expiry[0], key] = expiry[:1], None
         self._reset_timer()
 
 

@@ -8,6 +8,12 @@ then *accepted* into the log. Its reply is released when that entry is committed
 
 A proposal builds on all earlier ones. So if the log refuses one, a new *generation* begins: the proposals of the old
 executor are discarded, and the next executor takes their requests again.
+
+A `ReadQueue` implements ReadIndex (Raft thesis, §6.4). On arrival, a read is stamped with a read number, which only
+later appends carry, and with the commit index. A worker answers it from a state that includes that index, while the
+appends are in flight. The reply is released once a quorum has acknowledged that number.
+
+In both queues, a request from the leader's own process has an empty identity, and None as its key.
 """
 
 from __future__ import annotations
@@ -30,6 +36,8 @@ _HEADER_WEIGHT, _HEADER_SIZE_MAX = 100, 512 * 1024
 #: Requests above this size cannot use the last quarter of the size limit, so that a bulk load does not starve lease
 #: renewals.
 _SMALL_SIZE = 32 * 1024
+#: The room that a `CommandQueue` keeps for the requests of its own process, which are never retransmitted.
+_LOCAL_COUNT_MAX = 1024
 
 
 class Wakeup:
@@ -144,11 +152,19 @@ class ApplyQueue:
 class _Call:
     route: tuple[bytes, bytes]
     #: What `CommandQueue.take` returns.
-    request: tuple[int, bytes, bytes, bytes, float]
+    request: tuple[int, bytes | None, bytes, bytes, float]
     size: int
     reply: bytes = b""
     #: The last index of its proposal, once the log has accepted that.
     index: int = 0
+
+
+def _weight_of(message_id: bytes, header: bytes, body: bytes) -> int:
+    return len(message_id) + len(header) + len(body) + min(_HEADER_WEIGHT * len(header), _HEADER_SIZE_MAX)
+
+
+def _limit_for(size: int, size_max: int) -> int:
+    return size_max - (size_max // 4 if size > _SMALL_SIZE else 0)
 
 
 class CommandQueue:
@@ -175,27 +191,51 @@ class CommandQueue:
         self._size = self._taken = self._next_number = 0
         self._proposals: deque[tuple[list[bytes], list[bytes], list[int]]] = deque()
         self._indexes: list[int] = []
+        # The local requests that have no number yet. Their threads take no lock, because a signal may interrupt them.
+        self._local: deque[tuple[bytes, float]] = deque()
 
     # --- the peer's thread --------------------------------------------------------------------------------------------
 
     def add(self, identity: bytes, message_id: bytes, key: bytes, header: bytes, body: bytes, now: float) -> str | None:
         """Add a request from a connection with this ``key``, or return why it must be dropped."""
-        route = (identity, message_id)
-        size = len(message_id) + len(header) + len(body) + min(_HEADER_WEIGHT * len(header), _HEADER_SIZE_MAX)
-        size_max = self._size_max - (self._size_max // 4 if size > _SMALL_SIZE else 0)
+        route, size = (identity, message_id), _weight_of(message_id, header, body)
         with self._lock:
+            self._number_local()
             if route in self._routes:
                 return "retransmitted call"
-            number = self._next_number
-            if number - next(iter(self._calls), number) >= self._count_max or self._size >= size_max:
+            if self._span >= self._count_max or self._size >= _limit_for(size, self._size_max):
                 return "too many pending calls"
-            self._calls[number] = _Call(route, (number, key, header, body, now), size)
-            self._routes.add(route)
-            self._size += size
-            self._next_number += 1
+            self._append(route, (key, header, body, now), size)
         if self.executor is not None:
             self.executor.set()
         return None
+
+    def add_local(self, message_id: bytes, now: float) -> bool:
+        """Add a request of this process, and return whether there was room. Any thread may call this.
+
+        Its body is the message id, and its reply is never released.
+        """
+        if len(self._calls) + len(self._local) >= self._count_max + _LOCAL_COUNT_MAX:
+            return False
+        self._local.append((message_id, now))
+        if (executor := self.executor) is not None:
+            executor.set()
+        return True
+
+    @property
+    def _span(self) -> int:
+        return self._next_number - next(iter(self._calls), self._next_number)
+
+    def _append(self, route: tuple[bytes, bytes], request: tuple[bytes | None, bytes, bytes, float], size: int) -> None:
+        self._calls[self._next_number] = _Call(route, (self._next_number, *request), size)
+        self._routes.add(route)
+        self._size += size
+        self._next_number += 1
+
+    def _number_local(self) -> None:
+        while self._local:
+            message_id, now = self._local.popleft()
+            self._append((b"", message_id), (None, b"", message_id, now), 0)
 
     def next_proposal(self) -> tuple[list[bytes], list[bytes]] | None:
         """Return the payloads and member ids of the oldest proposal, or None. Then call `accept` or `refuse`."""
@@ -221,13 +261,14 @@ class CommandQueue:
         replies = []
         with self._lock:
             while self._calls and 0 < self._calls[number := next(iter(self._calls))].index <= commit_index:
-                call = self._remove(number)
-                replies.append([*call.route, call.reply + b"\xcf" + call.index.to_bytes(8, "big")])
+                if (call := self._remove(number)).route[0]:
+                    replies.append([*call.route, call.reply + b"\xcf" + call.index.to_bytes(8, "big")])
         return replies
 
     def withdraw(self, *, keeps_accepted: bool) -> list[tuple[bytes, bytes]]:
         """After `refuse`, remove requests without replying, and return their identities and message ids."""
         with self._lock:
+            self._number_local()
             numbers = [number for number, call in self._calls.items() if not (keeps_accepted and call.index)]
             return [self._remove(number).route for number in numbers]
 
@@ -239,11 +280,12 @@ class CommandQueue:
 
     # --- other threads ------------------------------------------------------------------------------------------------
 
-    def take(self, generation: int) -> list[tuple[int, bytes, bytes, bytes, float]]:
+    def take(self, generation: int) -> list[tuple[int, bytes | None, bytes, bytes, float]]:
         """Return the waiting requests as (number, key, header, body, time of arrival); none to an old generation."""
         with self._lock:
             if generation != self.generation:
                 return []
+            self._number_local()
             numbers, self._taken = range(self._taken, self._next_number), self._next_number
             return [self._calls[number].request for number in numbers if number in self._calls]
 
@@ -279,3 +321,147 @@ class CommandQueue:
         with self._lock:
             indexes, self._indexes = self._indexes, []
         return indexes
+
+
+@dataclass(slots=True)
+class _Read:
+    #: The identity, message id, key, header and body.
+    frames: Sequence[bytes]
+    received_at: float
+    size: int
+    #: The read number and the commit index on arrival, or 0 until a local read is stamped.
+    number: int
+    index: int
+    #: For a refresh, this lacks the index.
+    reply: bytes | None
+    is_refresh: bool
+
+
+class ReadQueue:
+    """The linearizable reads of an exclusive state machine during one term, from their arrival until their replies.
+
+    Args:
+        term: The leader's term. One of its entries must be committed.
+        peer: Set when there is a new reply, or a read to stamp.
+        headers: The start of the header of every query, and the whole header of a refresh.
+        limits: For each key, the number of reads and their bytes. Then the bytes of replies at which `is_full` is set.
+            All keys together may have twice as much as one.
+    """
+
+    def __init__(self, term: int, peer: Wakeup, headers: tuple[bytes, bytes], limits: tuple[int, int, int]) -> None:
+        self.term = term
+        #: Set when there is a new query, or room for more replies. Assign it before any other use.
+        self.worker: Wakeup | None = None
+        #: Called in the peer's thread with the message id and the reply of a local read. Likewise.
+        self.on_local_reply: Callable[[bytes, bytes], None] | None = None
+        self._peer = peer
+        self._query_start, self._refresh_header = headers
+        self._count_max, self._size_max, self._unsent_size_max = limits
+        self._refresh_reply: bytes | None = None
+        self._lock = threading.Lock()
+        # By serial number, in ascending order. The worker has seen those up to `_taken`.
+        self._reads: dict[int, _Read] = {}
+        self._serial = self._taken = self._unsent_size = 0
+        # The local reads that are not stamped yet. Their threads take no lock, because a signal may interrupt them.
+        self._local: deque[tuple[Sequence[bytes], float]] = deque()
+
+    # --- the peer's thread --------------------------------------------------------------------------------------------
+
+    def answer_refreshes(self, reply: bytes) -> None:
+        """From now on, answer each refresh without the worker: with this reply, followed by the read index."""
+        self._refresh_reply = reply
+
+    def accepts(self, header: bytes) -> bool:
+        """Return whether a request with this header belongs here."""
+        return header.startswith(self._query_start)
+
+    def add(self, request: Sequence[bytes], number: int, index: int, now: float) -> str | None:
+        """Add a read with its read number and index, or return why it must be dropped.
+
+        ``request`` has the identity, message id, key, header and body.
+        """
+        identity, message_id, key, header, body = request
+        size = _weight_of(message_id, header, body)
+        reply = self._refresh_reply if (header, body) == (self._refresh_header, b"") else None
+        with self._lock:
+            others = [*self._reads.values()] if identity else []
+            own = [each for each in others if each.frames[2] == key]
+            if any(each.frames[0] == identity and each.frames[1] == message_id for each in own):
+                return "retransmitted call"
+            count = max(len(own), len(others) // 2)
+            used = max(sum(each.size for each in own), sum(each.size for each in others) // 2)
+            if count >= self._count_max or used >= _limit_for(size, self._size_max):
+                return "too many pending calls"
+            self._serial += 1
+            self._reads[self._serial] = _Read(request, now, size, number, index, reply, reply is not None)
+            self._unsent_size += len(reply or b"")
+        if reply is None and self.worker is not None:
+            self.worker.set()
+        return None
+
+    def add_local(self, message_id: bytes, header: bytes, body: bytes, now: float) -> None:
+        """Add a read of this process, which the peer's thread then stamps. Any thread may call this."""
+        self._local.append(((b"", message_id, b"", header, body), now))
+        self._peer.set()
+
+    @property
+    def has_unstamped(self) -> bool:
+        """Whether `stamp` is due."""
+        return bool(self._local)
+
+    def stamp(self, number: int, index: int) -> None:
+        """Give the new local reads their read number and index."""
+        for _ in range(len(self._local)):
+            request, now = self._local.popleft()
+            self.add(request, number, index, now)
+
+    def release(self, confirmed: int) -> list[list[bytes]]:
+        """Remove the answered reads up to a read number that a quorum has confirmed, and return their replies."""
+        replies, was_full = [], self.is_full
+        with self._lock:
+            for serial, read in [*self._reads.items()] if self._unsent_size else ():
+                if read.reply is not None and read.number <= confirmed:
+                    del self._reads[serial]
+                    self._unsent_size -= len(read.reply)
+                    end = b"\xcf" + read.index.to_bytes(8, "big") if read.is_refresh else b""
+                    replies.append([*read.frames[:2], read.reply + end])
+        if was_full and replies and self.worker is not None:
+            self.worker.set()
+        return replies
+
+    def withdraw(self) -> list[tuple[bytes, bytes]]:
+        """Remove all reads without replying, and return their identities and message ids."""
+        self.stamp(0, 0)
+        with self._lock:
+            reads, self._reads, self._unsent_size = self._reads, {}, 0
+        return [(read.frames[0], read.frames[1]) for read in reads.values()]
+
+    # --- the worker ---------------------------------------------------------------------------------------------------
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the worker must wait until replies are released."""
+        return self._unsent_size >= self._unsent_size_max
+
+    def take(self) -> list[tuple[int, int, bytes | None, bytes, bytes, float]]:
+        """Return the new queries as (serial number, read index, key, header, body, time of arrival)."""
+        with self._lock:
+            serials, self._taken = range(self._taken + 1, self._serial + 1), self._serial
+            reads = [(serial, self._reads[serial]) for serial in serials if serial in self._reads]
+        return [
+            (serial, each.index, each.frames[2] if each.frames[0] else None, *each.frames[3:], each.received_at)  # type: ignore[misc]
+            for serial, each in reads
+            if not each.is_refresh
+        ]
+
+    def answer(self, serial: int, reply: bytes | None) -> None:
+        """Give a taken query its reply, or with None, remove it."""
+        with self._lock:
+            if (read := self._reads.get(serial)) is None or read.reply is not None:
+                return
+            if reply is None:
+                del self._reads[serial]
+                return
+            read.reply = reply
+            self._unsent_size += len(reply)
+        self._peer.set()

@@ -49,7 +49,7 @@ from zmqraft.server.engine.peers.outbound import LinkAction, OutboundRpcs
 from zmqraft.server.engine.peers.polling import Poller
 from zmqraft.server.engine.peers.snapshot_transfer import IncomingSnapshot
 from zmqraft.server.engine.promotion import Promotion
-from zmqraft.server.engine.queues import CommandQueue
+from zmqraft.server.engine.queues import CommandQueue, ReadQueue
 from zmqraft.server.engine.startup import open_raft
 from zmqraft.server.engine.status import Counters, log_status, raft_status, shared_settings
 
@@ -135,6 +135,8 @@ class Engine:
         self.needs_iteration = False
         #: The queue to the executor of an exclusive state machine, which sets it while it serves as the leader.
         self.commands: CommandQueue | None = None
+        #: Likewise, the queue of its linearizable reads.
+        self.reads: ReadQueue | None = None
         #: When each key has last written, for `ReadBudget`. The empty key stands for unknown writers.
         self.written_at: dict[str, float] = {}
         self._random = random
@@ -349,6 +351,12 @@ class Engine:
         commands, raft = self.commands, self.raft
         return commands if commands is not None and raft.is_leader and commands.term == raft.current_term else None
 
+    @property
+    def open_reads(self) -> ReadQueue | None:
+        """`reads`, unless it belongs to a leadership that has ended. A quorum of a later term must not confirm them."""
+        reads, raft = self.reads, self.raft
+        return reads if reads is not None and raft.is_leader and reads.term == raft.current_term else None
+
     # --- inputs -----------------------------------------------------------------------------------------------------
 
     def open_reader(self, now: float, wall_seconds: float) -> RequestReader:
@@ -450,7 +458,9 @@ class Engine:
             if caller is None:
                 self._drop("not allowed", None)
             elif message_type == constants.OBJECT_CALL and len(frames) > _FRAMES_MIN + 1 and self.open_commands:
-                self._pass_on(self._queue_call, frames, caller, now)
+                self._pass_on(self.queue_call, frames, caller, now)
+            elif message_type == constants.OBJECT_QUERY and self._is_query(frames[_FRAMES_MIN:]):
+                self._pass_on(self.queue_read, frames, caller, now)
             else:
                 self._pass_on(self._on_request, frames, caller)
         elif message_type in constants.OBJECT_TYPES:
@@ -473,11 +483,29 @@ class Engine:
                 raise RemoteProtocolError(f"unknown message type {message_type[:100]!r}")
             self._pass_on(self._on_message, frames)
 
-    def _queue_call(
+    def queue_call(
         self, route: tuple[bytes, bytes], _type: bytes, frames: Sequence[bytes], caller: Caller, now: float
     ) -> None:
+        """Add a request with a header and a body to `commands`, or drop it."""
         assert self.commands is not None
         if (reason := self.commands.add(*route, caller.key.encode(), frames[0], frames[1], now)) is not None:
+            self._drop(reason, None)
+
+    def _is_query(self, frames: Sequence[bytes]) -> bool:
+        return len(frames) == _OBJECT_FRAMES_MAX and (reads := self.open_reads) is not None and reads.accepts(frames[0])
+
+    def stamp_local_reads(self) -> None:
+        """Begin the reads that other threads have added to `reads`."""
+        if (reads := self.open_reads) is not None and reads.has_unstamped:
+            reads.stamp(self.raft.begin_read(), self.raft.commit_index)
+
+    def queue_read(
+        self, route: tuple[bytes, bytes], _type: bytes, frames: Sequence[bytes], caller: Caller, now: float
+    ) -> None:
+        """Add a request with a header and a body to `reads`, or drop it."""
+        assert self.reads is not None
+        request, raft = (*route, caller.key.encode(), *frames), self.raft
+        if (reason := self.reads.add(request, raft.begin_read(), raft.commit_index, now)) is not None:
             self._drop(reason, None)
 
     def _pass_on(self, handler: Callable[..., object], frames: Sequence[bytes], *arguments: object) -> None:
@@ -794,6 +822,14 @@ class Engine:
                     replies.append(frames)
                 else:
                     self._drop("too many unread replies", None)
+        return replies
+
+    def take_confirmed_reads(self) -> list[list[bytes]]:
+        """Return the replies to the reads that a quorum has confirmed."""
+        if (reads := self.open_reads) is None:
+            return []
+        replies = reads.release(self.raft.confirmed_read())
+        self.clients.read_count += len(replies)
         return replies
 
     def take_replies(self) -> ReplyQueue:

@@ -188,7 +188,7 @@ class HostedMachine(ABC):
     def on_request(self, route: Route, message_type: bytes, frames: Sequence[bytes], caller: Caller) -> None:
         """Handle a message of `constants.OBJECT_TYPES`, if `is_exclusive`. There are one or two ``frames``.
 
-        While the state machine has set `Engine.commands`, calls go there instead.
+        While the state machine has set `Engine.commands` and `Engine.reads`, calls and queries go there instead.
         """
 
     def on_refusal(self) -> None:
@@ -416,6 +416,7 @@ class Host:
         platform.receive(self.deadline)
         engine.on_apply(self.apply_queue.applied_index)
         self.started_at = now = platform.now()
+        engine.stamp_local_reads()
         self._send_committed_replies()
         self.accept_proposals()
         if now > self.deadline + _STALL_THRESHOLD:
@@ -561,6 +562,21 @@ class Host:
     def _send_committed_replies(self) -> None:
         if self.engine.commands is not None and len(replies := self.engine.take_committed_replies()):
             self._platform.reply(replies)
+        for frames in () if self.engine.reads is None else self.engine.take_confirmed_reads():
+            self.reply_to_read(frames)
+
+    def reply_to_read(self, frames: list[bytes]) -> None:
+        """Deliver a reply from `Engine.reads`. The commit loop calls this for those that are large or local."""
+        engine, (identity, message_id, reply) = self.engine, frames
+        if not identity:
+            assert engine.reads is not None
+            assert engine.reads.on_local_reply is not None
+            engine.reads.on_local_reply(message_id, reply)
+        elif engine.unread.has_capacity(identity, len(reply)):
+            (replies := ReplyQueue()).append(frames)
+            self._platform.reply(replies)
+        else:
+            engine.dropped["too many unread replies"] += 1
 
     def _send_messages(self) -> None:
         replies = ReplyQueue()

@@ -29,7 +29,7 @@ from zmqraft.server.engine.queues import Wakeup
 from zmqraft.server.transport import connection_limits as limits
 from zmqraft.server.transport.auth import Access, ZapAuthenticator
 from zmqraft.server.transport.binding import bind
-from zmqraft.server.transport.read_queue import ReadQueue
+from zmqraft.server.transport.read_scheduler import ReadScheduler
 from zmqraft.server.transport.rpc_socket import ZmqRpcSocket
 
 logger = get_logger(__name__)
@@ -130,7 +130,7 @@ class PeerSockets:
             # The commit loop has a copy of the roles, so it must leave.
             self._access.on_change = self.wake
         self._message_size_max = settings.message_size_max
-        self._reads = ReadQueue(engine, self.identify, self._serve_read, time.monotonic)
+        self._reads = ReadScheduler(engine, self.identify, self._serve_read, time.monotonic)
         #: Milliseconds that closing the ROUTER waits for unsent replies.
         self.linger_ms = 0
         self._authenticator: ZapAuthenticator | None = None
@@ -213,6 +213,11 @@ class PeerSockets:
     def is_steady(self) -> bool:
         """Whether messages need no other checks than those of the commit loop."""
         return not self._must_check_sizes and max(self._engine.malformed.values(), default=0) < _MALFORMED_MAX
+
+    @property
+    def has_waiting_reads(self) -> bool:
+        """Whether the reads of some key wait for its budget, so that the commit loop must not let others pass."""
+        return self._reads.deadline < math.inf
 
     @property
     def request_count_max(self) -> int:

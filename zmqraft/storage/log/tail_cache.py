@@ -18,6 +18,8 @@ TAIL_CACHE_SIZE_MAX: Final = 8 << 20
 #: Approximate memory overhead per batch and per entry, in bytes.
 _BATCH_OVERHEAD: Final = 400
 _ENTRY_OVERHEAD: Final = 8
+#: The number of batches that `TailCache.suffix` may return.
+_SUFFIX_COUNT_MAX: Final = 64
 _FIRST_INDEX: Final = attrgetter("first_index")
 
 
@@ -47,15 +49,19 @@ class TailCache:
                 self.append(batch.slice(batch.first_index, index))
 
     def suffix(self, first: int, size_max: int) -> list[EntryBatch] | None:
-        """Return all entries from ``first`` on, or None if some were evicted or they exceed ``size_max`` bytes."""
-        batches = []
-        for batch in reversed(self._batches):
-            batches.append(batch.slice(first, batch.last_index))
-            if (size_max := size_max - batches[-1].size) < 0:
+        """Return all entries from ``first`` on, or None if some were evicted, or they are too many to copy quickly.
+
+        While a replica lags, the commit loop asks before every iteration, so a refusal takes constant time.
+        """
+        batches = self._batches
+        if not batches or first < batches[-min(len(batches), _SUFFIX_COUNT_MAX)].first_index:
+            return None
+        found = []
+        for batch in reversed(batches):
+            found.append(batch if batch.first_index >= first else batch.slice(first, batch.last_index))
+            if (size_max := size_max - found[-1].size) < 0 or batch.first_index <= first:
                 break
-            if batch.first_index <= first:
-                return batches[::-1]
-        return None
+        return found[::-1] if size_max >= 0 else None
 
     def read(self, first: int, last: int, size_max: int) -> EntryBatch | None:
         """Read entries from ``first``, which must not be after the last entry, up to ``last``.

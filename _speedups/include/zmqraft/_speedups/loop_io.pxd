@@ -19,6 +19,8 @@ cdef struct Message:
     Span key
     int role
     bint is_from_known_client
+    # Whether the limits on connections know that the sender completes its messages; see `mark_authenticated`.
+    bint is_reported
 
 cdef class LoopIo:
     # The newest file of the log, and its descriptor if the loop may use that directly, or -1.
@@ -26,6 +28,8 @@ cdef class LoopIo:
     cdef int descriptor
     # Whether the engine must run the next iteration.
     cdef bint is_interrupted
+    # Whether reads with a key wait for their budget, which the engine enforces.
+    cdef bint has_waiting_reads
     cdef Message message
 
     # Prepares for a run of the loop. Link k leads to peer_ids[k], or is the engine's if that is None. Returns False if
@@ -44,6 +48,8 @@ cdef class LoopIo:
     cdef int consume(self) except -1 nogil
     # Sends a message without blocking. `keep` is as in `LinkAction`.
     cdef int send(self, int target, const Span *frames, int count, bint keep) except -1 nogil
+    # Records that Python code has used the ROUTER.
+    cdef void touch_router(self) noexcept nogil
     # Writes to the file, and makes all writes durable. Both raise OSError.
     cdef int write(self, Span data, int64_t offset) except -1 nogil
     cdef int sync(self) except -1 nogil

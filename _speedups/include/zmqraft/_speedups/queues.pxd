@@ -56,7 +56,7 @@ cdef class ApplyQueue:
     cdef int _add(self, Job job) except -1 nogil
     cdef object _pop(self, bint is_first, Py_ssize_t size_max)
 
-# The frames of a request in a CommandQueue.
+# The frames of a request in a CommandQueue or ReadQueue. The identity is empty for one from the leader's own process.
 cdef enum:
     CALL_IDENTITY
     CALL_MESSAGE_ID
@@ -96,7 +96,7 @@ cdef class CommandQueue:
     cdef PyThread_type_lock _lock
     # A ring. The requests from _head are accepted up to _accepted, taken up to _taken, and waiting up to _tail.
     cdef Call *_calls
-    cdef uint64_t _head, _accepted, _taken, _tail, _count_max
+    cdef uint64_t _head, _accepted, _taken, _tail, _count_max, _capacity
     cdef Py_ssize_t _size, _size_max
     cdef Proposal *_first
     cdef Proposal *_last
@@ -117,3 +117,42 @@ cdef class CommandQueue:
     cdef void _drop_proposals(self) noexcept nogil
 
 cdef void free_call(Call *call) noexcept nogil
+
+cdef struct Read:
+    Read *next
+    # The frames of the request, and its reply once there is one.
+    Call call
+    # Increases with each read.
+    uint64_t serial
+    # The read number of `Raft.begin_read` and the commit index on arrival, or 0 until a local read is stamped.
+    int64_t number, index
+
+@cython.final
+cdef class ReadQueue:
+    cdef readonly int64_t term
+    cdef public Wakeup worker
+    cdef public object on_local_reply
+    cdef Wakeup _peer
+    cdef PyThread_type_lock _lock
+    # A list in the order of arrival. The worker has seen the reads up to the serial number _taken.
+    cdef Read *_first
+    cdef Read *_last
+    cdef uint64_t _serial, _taken
+    cdef Py_ssize_t _count_max, _size_max, _unsent_size, _unsent_size_max, _answered_count
+    cdef bint _has_unstamped
+    # The start of the header of every query, and the whole header of a refresh. Then the reply to that, or NULL.
+    cdef Frames *_headers
+    cdef Frames *_refresh_reply
+
+    # These are `accepts`, `add`, `has_unstamped` and `stamp`. `count_max` can lower the limit of a key.
+    cdef bint is_query(self, Span header) noexcept nogil
+    cdef int add_read(
+        self, const Span *frames, int64_t number, int64_t index, double now, Py_ssize_t count_max
+    ) except -1 nogil
+    cdef bint needs_stamp(self) noexcept nogil
+    cdef int stamp_reads(self, int64_t number, int64_t index) except -1 nogil
+    # Like `release`, but returns a list. Pass each item to `free_read`, which returns the next one.
+    cdef Read *release_reads(self, int64_t confirmed) except? NULL nogil
+    cdef Read *_unlink(self, Read *previous, Read *item) noexcept nogil
+
+cdef Read *free_read(Read *item) noexcept nogil

@@ -103,6 +103,9 @@ cdef class RequestReader:
     cdef readonly list new_connections
     # A direct-mapped cache of the identities of authenticated connections.
     cdef uint64_t _seen[1 << SEEN_BITS]
+    # The latest of `new_connections`, which may be a peer's.
+    cdef bytes _last_reported
+    cdef Span _last_reported_name
     #: The messages that the last `drain` denied: (sender's key, frame count, first three frames).
     cdef readonly list denied
     #: The sender's key for each message that the last `drain` returned, if it was given ``allows``.
@@ -126,6 +129,8 @@ cdef class RequestReader:
     cdef void begin_batch(self, int64_t first_index) noexcept nogil
     # Returns whether `drain` has already reported the connection with this identity.
     cdef bint is_known(self, Span name) noexcept nogil
+    # Whether `drain` has certainly reported a connection since `forget_connections`.
+    cdef bint is_reported(self, Span name) noexcept nogil
     cdef void drop_held(self) noexcept nogil
 
     cdef int _grow(self) except -1 nogil

@@ -264,12 +264,17 @@ class RequestReader:
         unconsumed_size, skip_budget, unauthenticated = 0, _SKIPPED_FRAMES_MAX, 0
         self.flood_count, self.flood_source = 0, -1
         self.denied, self.sender_keys, self.new_connections = [], [], []
-        while count_max > 0 and len(unconsumed) < _UNCONSUMED_MAX and unconsumed_size < _UNCONSUMED_SIZE_MAX:
+        while True:
             while (is_skipping := bool(socket.getsockopt(zmq.RCVMORE))) and skip_budget > 0:
                 socket.recv()
                 skip_budget -= 1
             self.is_skipping = is_skipping
-            if is_skipping:
+            if (
+                is_skipping
+                or count_max <= 0
+                or len(unconsumed) >= _UNCONSUMED_MAX
+                or unconsumed_size >= _UNCONSUMED_SIZE_MAX
+            ):
                 break
             try:
                 first = socket.recv(zmq.DONTWAIT, copy=False)

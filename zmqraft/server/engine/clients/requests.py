@@ -527,6 +527,10 @@ class ClientRequests:
         self._reads.append((number, raft.commit_index if raft.has_committed_in_term else None, callback))
         return number
 
+    def adopt_read(self, identity: bytes, message_id: bytes, number: int, index: int) -> None:
+        """Take over a ReadIndex request that the commit loop has begun."""
+        self._reads.append((number, index, partial(self._reply_to_read, identity, message_id)))
+
     def serve_reads(self) -> None:
         """Reply to the linearizable reads that a quorum has confirmed."""
         reads, raft = self._reads, self._raft

@@ -30,7 +30,7 @@ class _Backlog:
     size: int = 0
 
 
-class ReadQueue:
+class ReadScheduler:
     """The requests that wait for their turn. Keys take turns, regardless of how many connections they have.
 
     Args:
