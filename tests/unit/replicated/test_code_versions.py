@@ -370,15 +370,13 @@ class Case:
         self.items: list[dict[str, Any]] = []
         self.version, self.recorded = 1, dict(self.leader.defaults)
         self.is_one_record = self.leader.spec.container in ("dict", "list")
-        #: The fields that some leader has required, and those of them that a later one has lacked.
+        #: The fields that the first leader of this version has required, and those of them that a later one has lacked.
         self.required, self.stale = self.leader.fields - self.leader.defaults.keys(), set[tuple[str, str]]()
         #: The item of the pending timer, if any.
         self.postponed: list[dict[str, Any]] = []
         #: The version of the data and the fields of the leader at the first call with each idempotency key.
         self.first_versions: dict[str | None, int] = {}
         self.first_fields: dict[str | None, set[tuple[str, str]]] = {}
-        #: The required fields that once had a default. Reading one fails if an instance was stored without it.
-        self.doubts: set[str] = set()
         self.log: list[str] = []
 
     def run(self) -> None:
@@ -402,8 +400,6 @@ class Case:
         cls = value["class"]
         result = {name: each for name, each in value.items() if code.has(cls, name)}
         for name, source in code.spec.fields[cls].items():
-            if source is None and (cls, name) in self.recorded and not may_generate:
-                self.doubts.add(name)
             if name not in result and (cls, name) in (defaults := code.defaults | self.recorded):
                 result[name] = defaults[cls, name]
             elif name not in result and source == "fresh" and may_generate:
@@ -424,10 +420,7 @@ class Case:
             difference = fewer.spec.fields[cls].keys() ^ more.spec.fields[cls].keys()
             if any((cls, name) not in more.defaults for name in difference):
                 return {INCOMPATIBLE}
-        return {INCOMPATIBLE} if self.stale & (code.fields - code.defaults.keys()) else set()
-
-    def is_required(self, code: Code, key: tuple[str, str]) -> bool:
-        return code.spec.fields[key[0]].get(key[1], "") is None
+        return {INCOMPATIBLE} if code.fields - code.defaults.keys() - (self.required - self.stale) else set()
 
     def unreadable(self, code: Code, items: list[dict[str, Any]], *, may_generate: bool = False) -> set[str]:
         """Return the causes for which some code cannot read some items, and the record that contains them."""
@@ -476,9 +469,7 @@ class Case:
         except (CommandError, DecodeError, IdempotencyKeyError, SchemaError, TypeError) as error:
             message = str(error)
         self.log.append(f"    raised: {message}")
-        assert any(re.search(rf"\b{cause}\b", message) for cause in causes | self.doubts), (
-            f"expected one of {causes}: {message}"
-        )
+        assert any(re.search(rf"\b{cause}\b", message) for cause in causes), f"expected one of {causes}: {message}"
         if "the call has succeeded" in message:
             return UNREADABLE
         assert self.cluster.changed_at() == revision, "a failed call has changed the state"
@@ -529,9 +520,6 @@ class Case:
         causes, is_upgrade = self.gate(code) & {INCOMPATIBLE}, code.spec.version > self.version
         if is_upgrade:
             causes = self.unreadable(code, self.items + self.postponed, may_generate=True) - {"holder"}
-        else:
-            # The leader has not rewritten all items that the model has filled in.
-            causes |= {"has no value for"} if any(self.is_required(code, key) for key in self.recorded) else set()
         if self.attempt(lambda: self.cluster.lead(code), causes) is FAILED:
             return
         assert INCOMPATIBLE not in causes, f"{code} has started, although it is incompatible with {self.deployed}"
@@ -543,8 +531,7 @@ class Case:
             self.version = 2
             for items in (self.items, self.postponed):
                 items[:] = [self.stored(self.upgraded(item), may_generate=True) for item in items]
-            self.recorded, self.required, self.stale = dict(code.defaults), set(), set()
-        self.required |= code.fields - code.defaults.keys()
+            self.recorded, self.required, self.stale = dict(code.defaults), code.fields - code.defaults.keys(), set()
         self.stale |= self.required - code.fields
         self.items = [item if self.unreadable(code, [item]) else self.stored(item) for item in self.items]
 

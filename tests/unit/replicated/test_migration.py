@@ -199,23 +199,12 @@ def test_editing_a_default_changes_no_stored_value() -> None:
     assert (code.seats[1].paid, leader.apply(code.run)) == (False, False)
 
 
-@pytest.mark.parametrize("place", ["seat", "timer", "result"])
-def test_required_field_never_reads_as_a_default(place: str) -> None:
-    def run(self: Any, value: Any = None) -> Any:
-        if place == "timer":
-            self.call_later(60, self.run, old(12))
-        self.seat = old(12) if place == "seat" else None
-        return old(12)
-
+def test_field_that_was_added_cannot_become_required() -> None:
     old, expanded, switched = hold("dollars"), hold("dollars", ("cents", int, 0)), hold("cents", ("dollars", int, 0))
-    (leader := Leader(code := app(run=run, seat=None), types=[old])).apply(code.run, key="k")
-    store = Leader(app(run=run, seat=None), leader.store, types=[expanded]).store
-    if place == "result":
-        with pytest.raises(DecodeError, match="has succeeded"):
-            call(Leader(app(run=run, seat=None), store, types=[switched]), app(run=run), switched, key="k")
-    else:
-        with pytest.raises(SchemaError, match=f"{place}.* has no value for cents"):
-            report(app(seat=None), store, switched).verify()
+    leader = Leader(app(), stored(old), types=[expanded])
+    for access in (report(app(), leader.store, switched).verify, lambda: call(leader, app(), switched)):
+        with pytest.raises(SchemaError, match=r"Hold\.cents needs a constant default"):
+            access()
 
 
 def test_removed_field_can_be_dropped_and_is_never_required_again() -> None:
@@ -228,7 +217,7 @@ def test_removed_field_can_be_dropped_and_is_never_required_again() -> None:
         )
         store = leader.store
     store = Leader(app(seat=None), store, types=[steps[1]]).store
-    with pytest.raises(SchemaError, match=r"Hold\.dollars is required, but its values are stale"):
+    with pytest.raises(SchemaError, match=r"Hold\.dollars needs a constant default"):
         report(app(seat=None), store, steps[0]).verify()
     leader.apply(code.run)
 
@@ -498,6 +487,14 @@ def test_reports_only_orphans_that_hold_data() -> None:
 def test_refuses_attribute_of_another_kind(old: Any, new: Any, kind: str) -> None:
     with pytest.raises(SchemaError, match=f"App.data is stored as a {kind}"):
         report(app(data=new()), stored(data=old())).verify()
+
+
+@pytest.mark.parametrize(("old", "new"), [(list, JobQueue), (Queue, JobQueue), (Queue, Table), (set, Table)])
+def test_upgrade_leaves_no_attribute_of_another_kind(old: Any, new: Any) -> None:
+    errors = report(app(2, data=new()), store := stored(data=old([1]))).errors
+    assert "App.data is stored as" in (
+        errors[0] if errors else Leader(app(2, data=new()), store).executor.failures["App"]
+    )
 
 
 def test_class_attribute_cannot_overwrite_stored_one() -> None:

@@ -70,11 +70,17 @@ def check(catalog: Catalog, store: Store, *, expects_all_objects: bool) -> Repor
             check_code(schema, name, definition.code, "this process")
         except SchemaError as error:
             (report.errors if definition.version == schema.version else report.warnings).append(str(error))
+        # An upgrade can turn plain values and collections into each other. Without one, only a plain value can change.
+        for path, old, new in _changed_kinds(definition, spaces) if definition.version >= schema.version else ():
+            if NESTED in (old, new):
+                report.errors.append(f"{_describe_change(path, old, new)}; give the new attribute another name")
+            elif old in COLLECTIONS and new in COLLECTIONS and definition.version == schema.version:
+                report.errors.append(
+                    f"{_describe_change(path, old, new)}; raise `version`, and convert it in upgrade()"
+                )
         if definition.version > schema.version:
             report.errors.extend(_hidden_attributes(definition, spaces))
         elif definition.version == schema.version:
-            report.errors.extend(_unfilled(definition, schema, spaces))
-            report.errors.extend(_changed_kinds(definition, spaces))
             report.errors.extend(_renamed_classes(definition, schema, spaces))
             report.orphans.extend(_orphans(definition, schema, spaces))
     return report
@@ -90,6 +96,9 @@ def leftovers(definition: Definition, schema: Schema, spaces: Mapping[str, Space
         if (record := record_of(spaces, path)) is not None:
             remedy = "keep it in __init__ to convert it" if record == NESTED else "move its data"
             yield f"it would leave the attribute {path}, which this code lacks; `del` it, or first {remedy}"
+    for path, old, new in _changed_kinds(definition, spaces):
+        if new in MARKERS:
+            yield f"{_describe_change(path, old, new)}; convert it"
     lacking, census = definition.lacking_fields(schema), Census(schema.fields, schema.defaults, codec.fields)
     for label, data in _samples(definition, spaces, census):
         try:
@@ -114,24 +123,16 @@ def _samples(definition: Definition, spaces: Mapping[str, Space], census: Census
             yield f"a timer for {timer.name}", timer.arguments
 
 
-def _unfilled(definition: Definition, schema: Schema, spaces: Mapping[str, Space]) -> Iterator[str]:
-    """Find the instances that rely on a default which this code removes, like SQL's ``SET NOT NULL``."""
-    for cls, shape in definition.codec.shapes.items():
-        optional = {name for other in schema.deployed.get(cls, ()) for name in other if other[name]}
-        if required := {name for name in shape.names if shape.defaults[name] is None} & optional:
-            for label, _ in _samples(definition, spaces, census := Census([cls], schema.defaults)):
-                if missing := [name for layout in census.found.get(cls, ()) for name in required - layout]:
-                    yield f"a {cls} in {label} has no value for {min(missing)}; store one before you remove its default"
-                    break
-
-
-def _changed_kinds(definition: Definition, spaces: Mapping[str, Space]) -> Iterator[str]:
+def _changed_kinds(definition: Definition, spaces: Mapping[str, Space]) -> Iterator[tuple[str, bytes, bytes | None]]:
+    """Yield the path, the stored record and the initial record of each attribute that is stored as another kind."""
     for path in definition.attributes:
         old, new = record_of(spaces, path), record_of(definition.initial, path)
-        # Only plain values and collections can stand in for each other.
-        if old not in (None, new) and (NESTED in (old, new) or (old in COLLECTIONS and new in COLLECTIONS)):
-            kinds = [_KINDS.get(each, "plain value") for each in (old, new)]
-            yield f"{path} is stored as a {kinds[0]}, not as a {kinds[1]}; raise `version`, and convert it in upgrade()"
+        if old is not None and _KINDS.get(old) != _KINDS.get(new):
+            yield path, old, new
+
+
+def _describe_change(path: str, old: bytes, new: bytes | None) -> str:
+    return f"{path} is stored as a {_KINDS.get(old, 'plain value')}, not as a {_KINDS.get(new, 'plain value')}"
 
 
 def _renamed_classes(definition: Definition, schema: Schema, spaces: Mapping[str, Space]) -> Iterator[str]:
@@ -182,7 +183,8 @@ def _reachable(definition: Definition, schema: Schema, spaces: Mapping[str, Spac
 
 def _hidden_attributes(definition: Definition, spaces: Mapping[str, Space]) -> Iterator[str]:
     for path, cls in definition.classes.items():
-        for name in map(bytes.decode, spaces.get(path, EMPTY).keys()):
+        is_stored = path == definition.name or record_of(spaces, path) == NESTED
+        for name in map(bytes.decode, spaces.get(path, EMPTY).keys() if is_stored else ()):
             if hasattr(cls, name):
                 text = f"upgrade() cannot read the stored {path}.{name}, because the class defines that name"
                 yield f"{text}; leave at most an annotation there until the next deploy"

@@ -117,6 +117,11 @@ def _upgrade(catalog: Catalog, definition: Definition, transaction: Transaction)
 
     def run(_: Transaction) -> None:
         transaction.draft(name).upgrade(schema.version)
+        # Reading a plain container turns it into the collection that the code expects, which must not fail afterward.
+        for path in definition.classes:
+            for key, marker in definition.initial.get(path, EMPTY).items():
+                if marker in COLLECTIONS:
+                    getattr(transaction.draft(path), key.decode())
         _store_timer_arguments(catalog, transaction)
 
     try:

@@ -107,8 +107,8 @@ class Schema(NamedTuple):
     defaults: dict[str, dict[str, bytes]]
     #: Like `Code.names`, but with each variant that the members last ran. Other code must be compatible with all.
     deployed: dict[str, list[Names]]
-    #: By class: the fields that some member has required at this version, and whether all have had them since. If not,
-    #: their stored values may be stale.
+    #: By class: the fields that its first code at this version has required, and whether all code has had them since.
+    #: Any other field may be missing or stale in a stored instance, so no code may require it.
     required: dict[str, dict[str, bool]]
     #: By member id: the version of its code, or None if it lacks the object or has not announced itself.
     members: dict[str, int | None]
@@ -137,11 +137,11 @@ def with_code(schema: Schema, code: Code) -> Schema:
     """Return a schema which records that a member runs some code."""
     deployed, required = schema.deployed.copy(), schema.required.copy()
     for owner, names in code.names.items():
-        if names not in deployed.setdefault(owner, []):
-            deployed[owner] = [*deployed[owner], names]
-        fields = {name: True for name, is_optional in names.items() if not is_optional} | required.get(owner, {})
+        fields = required.get(owner, {}) if owner in deployed else {name: True for name in names if not names[name]}
         if fields:
             required[owner] = {name: is_current and name in names for name, is_current in fields.items()}
+        if names not in deployed.setdefault(owner, []):
+            deployed[owner] = [*deployed[owner], names]
     return schema._replace(deployed=deployed, required=required)
 
 
@@ -188,7 +188,9 @@ def check_code(schema: Schema | None, name: str, code: bytes, who: str) -> None:
 
 
 def conflicts(
-    names: Mapping[str, Names], deployed: Mapping[str, list[Names]], required: Mapping[str, dict[str, bool]] = {}
+    names: Mapping[str, Names],
+    deployed: Mapping[str, list[Names]],
+    required: Mapping[str, dict[str, bool]] | None = None,
 ) -> Iterator[str]:
     """Describe each difference with which some code could misread the values of the deployed code, or vice versa."""
     # By name: an owner that gains it, and one that loses it.
@@ -205,9 +207,9 @@ def conflicts(
                 yield f"{label}.{name} can only be removed after a deploy has given it a constant default"
             if not owner.startswith(ENUM_PREFIX):
                 gains, losses = gains | dict.fromkeys(gained, label), losses | dict.fromkeys(lost, label)
-        for name, is_current in required.get(owner, {}).items():
-            if not is_current and not own.get(name, True):
-                yield f"{label}.{name} is required, but its values are stale, because code without it has run"
+        for name in own if required is not None and owner in deployed else ():
+            if not own[name] and not (required or {}).get(owner, {}).get(name):
+                yield f"{label}.{name} needs a constant default, because code without that field may have run"
     for name in sorted(gains.keys() & losses.keys()):
         if gains[name] != losses[name]:
             yield f"{name} moves from {losses[name]} to {gains[name]}, which is a rename"

@@ -233,7 +233,7 @@ class Codec:
                 continue
             data = defaults.get(shape.name, {}).get(name, self.defaults.get(shape.name, {}).get(name))
             if default is None and not is_upgrade:
-                data = None  # The class may have had a default, but now declares that every instance has a value.
+                data = None  # The class may have had a default before an upgrade.
             elif data is None and default is not None and (is_upgrade or name not in shape.volatile_names):
                 data = self.encode(default.make(fields))
             if data:
