@@ -487,6 +487,10 @@ class Case:
         if result is not FAILED and result is not UNREADABLE:
             expected, actual = self.seen(code, item, causes := set[str]()), code.plain(result)
             assert not causes, f"{code} has read {actual}, but cannot know {causes} of {item}"
+            # Code may drop a field that a deploy has removed. Then it reads as its default.
+            for cls, name in self.stale & fields_of(actual).keys() & self.recorded.keys():
+                if fields_of(actual)[cls, name] == self.recorded[cls, name]:
+                    (expected if cls == "Item" else expected["part"])[name] = self.recorded[cls, name]
             assert expected == actual, f"{code} has read {actual} instead of {expected}"
 
     def call_for(self, item: dict[str, Any], caller: Code, method: str, causes: set[str], /, **arguments: Any) -> Any:

@@ -90,11 +90,10 @@ def test_validated_field_round_trips(codec: Codec, annotation: Any, text: str) -
     assert (codec.decode(data), type(codec.decode(data)), inspect(data)) == (value, type(value), text)
 
 
-def test_secret_is_masked_only_for_display(codec: Codec, module: Any) -> None:
+def test_secret_is_masked_only_for_display(codec: Codec) -> None:
     data = codec.encode(box := Box(Point(pydantic.SecretStr("hunter2"))))
     assert codec.decode(data) == box
     assert "hunter2" not in str(inspect(data))
-    assert "hunter2" in str(module.unknown_fields(module.Codec([], [make_dataclass("Box", [])]).decode(data)))
 
 
 def test_pydantic_is_optional(codec: Codec, module: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -426,11 +425,11 @@ MUTABLE_KINDS = ["dataclass", "attrs", "model"]
 
 
 class Versions:
-    """Old code, and new code with one more field, whose class the old code lacks."""
+    """Old code, and new code with one more field, whose class the old code lacks unless it is in ``types``."""
 
-    def __init__(self, module: Any, kind: str) -> None:
+    def __init__(self, module: Any, kind: str, *types: type) -> None:
         self.Old, self.New = make_class(kind, "user"), make_class(kind, "user", color=list)
-        self.old, self.new = module.Codec([], [self.Old]), module.Codec([], [self.New, Color])
+        self.old, self.new = module.Codec([], [self.Old, *types]), module.Codec([], [self.New, Color])
         self.record = self.new.encode([self.New(user="ada", color=Color.RED)])
 
 
@@ -532,17 +531,24 @@ def test_defaults_may_depend_on_other_fields(module: Any) -> None:
         assert module.Codec([], [cls]).scope(Versioning(is_upgrade=True)).decode(record).loud == "ADA"
 
 
+def test_unknown_fields_are_decoded_exactly_or_not_at_all(module: Any) -> None:
+    """An upgrade would store a stand-in for good."""
+    versions = Versions(module, "dataclass")
+    with pytest.raises(DecodeError, match="'Color' is unknown"):
+        module.unknown_fields(versions.old.decode(versions.record)[0])
+
+
 @pytest.mark.parametrize("kind", MUTABLE_KINDS)
 def test_upgrade_renames_a_field(module: Any, kind: str) -> None:
     versions, renamed = Versions(module, kind), make_class(kind, "owner", paid=False)
-    codec = module.Codec([], [renamed])
+    codec = module.Codec([], [renamed, Color])
     with pytest.raises(DecodeError, match="has no field owner; give it a constant default, or set it in upgrade"):
         codec.scope().decode(versions.record)
     scope = codec.scope(Versioning(is_upgrade=True))
     with pytest.raises(ValueError, match=r"\[0\]: Hold.owner is not set"):
         scope.encode(scope.decode(versions.record))
     (hold,) = scope.decode(versions.record)
-    assert module.unknown_fields(hold) == {"user": "ada", "color": "Color.RED"}
+    assert module.unknown_fields(hold) == {"user": "ada", "color": Color.RED}
     hold.owner = module.unknown_fields(hold)["user"]
     assert scope.encode([hold], versions.record) == codec.encode([renamed(owner="ada")])
     scope.finish()
@@ -552,7 +558,7 @@ def test_upgrade_renames_a_field(module: Any, kind: str) -> None:
 @pytest.mark.parametrize("kind", [*MUTABLE_KINDS, "tuple"])
 @pytest.mark.parametrize("is_upgrade", [False, True])
 def test_only_unknown_fields_in_an_upgrade_drops_them(module: Any, kind: str, is_upgrade: bool) -> None:
-    versions = Versions(module, kind)
+    versions = Versions(module, kind, Color)
     scope = versions.old.scope(Versioning(is_upgrade=is_upgrade))
     (read,), (passed,) = scope.decode(versions.record), scope.decode(versions.record)
     module.unknown_fields(passed)
@@ -563,7 +569,7 @@ def test_only_unknown_fields_in_an_upgrade_drops_them(module: Any, kind: str, is
 
 @pytest.mark.parametrize("kind", [*MUTABLE_KINDS, "tuple"])
 def test_upgrade_replaces_instance_only_after_unknown_fields(module: Any, kind: str) -> None:
-    versions = Versions(module, kind)
+    versions = Versions(module, kind, Color)
     scope = versions.old.scope(Versioning(is_upgrade=True))
     (hold,) = scope.decode(versions.record)
     scope.encode([versions.Old(user="bob")], versions.record)
@@ -646,11 +652,11 @@ def test_extra_of_a_model_becomes_its_field(module: Any) -> None:
 @pytest.mark.parametrize("kind", ["dataclass", "model"])
 @pytest.mark.parametrize("is_frozen", [False, True])
 def test_unknown_fields_travel_with_copies(module: Any, kind: str, is_frozen: bool) -> None:
-    versions = Versions(module, kind)
+    versions = Versions(module, kind, Color)
     (hold,) = versions.old.decode(versions.record, is_frozen=is_frozen)
     assert hold == versions.Old(user="ada")
     assert fastapi.encoders.jsonable_encoder(hold) == {"user": "ada"}
-    assert module.unknown_fields(hold) == {"color": "Color.RED"}
+    assert module.unknown_fields(hold) == {"color": Color.RED}
     for duplicate in (copy.copy(hold), copy.deepcopy(hold)):
         duplicate.user = "bob"
         assert versions.new.decode(versions.old.encode(duplicate)) == versions.New(user="bob", color=Color.RED)

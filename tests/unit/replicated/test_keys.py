@@ -178,8 +178,8 @@ def test_storage_format_is_stable() -> None:
     [
         (True, TypeError, r"int\(x\)"),
         ((1.5, "id"), TypeError, "scale it to an int"),
-        (IntFlag("Bits", "A")(1), TypeError, r"\.value"),
-        (Enum("Ratio", {"ONE": 1.0}, type=float)(1.0), TypeError, r"\.value"),
+        (IntFlag("Bits", "A")(1), TypeError, r"\.name"),
+        (Enum("Ratio", {"ONE": 1.0}, type=float)(1.0), TypeError, r"\.name"),
         (Seat("red", 1), TypeError, r"tuple\(x\)"),
         (subclass(str)(), TypeError, "base class"),
         ([1], TypeError, "list.*Supported types are str, bytes, int"),
@@ -248,7 +248,7 @@ def test_rejects_malformed_data(data: bytes) -> None:
 def test_enum_member_is_never_a_key(member: Enum, wrap: Any) -> None:
     table: Table[Any, int] = Table()
     for use in (table.get, table.__contains__, table.__delitem__, table.range, lambda key: table.prefix((key,))):
-        with pytest.raises(TypeError, match=r"use member\.value"):
+        with pytest.raises(TypeError, match=r"use member\.name"):
             use(wrap(member))
-    with pytest.raises(TypeError, match=r"use member\.value"):
+    with pytest.raises(TypeError, match=r"use member\.name"):
         table[member] = 1

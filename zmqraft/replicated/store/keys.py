@@ -65,7 +65,7 @@ _FROM_INT: Final[dict[bytes, Callable[[int], Any]]] = {
 _SUPPORTED: Final = (str, bytes, int, UUID, datetime, date, timedelta, tuple)
 #: The first match applies.
 _REMEDIES: Final = (
-    (Enum, "use member.value, because a deploy can rename or renumber the member"),
+    (Enum, "use member.name, because a deploy can renumber the member"),
     (bool, "use int(x), because True and 1 would be the same key"),
     (float, "scale it to an int, as in round(x * 1000), because 1.0 and 1 would be the same key"),
     (tuple, "use tuple(x)"),

@@ -352,8 +352,11 @@ def unknown_fields(value: object) -> dict[str, Any]:
             has its unknown fields in the command or query that has read it, and its copies have none.
 
     Returns:
-        A copy of each field's value, by name. A value whose class no longer exists is returned as plain dicts, lists
-        and strings. In a command, this includes the default of a field that the instance predates.
+        A copy of each field's value, by name. In a command, this includes the default of a field that the instance
+        predates.
+
+    Raises:
+        DecodeError: A value does not fit this code. Keep its class and enum members until a later deploy.
     """
     source = running.source
     return (source.scope.implied_fields(value) if isinstance(source, Transaction) else {}) | codec.unknown_fields(value)

@@ -350,7 +350,7 @@ class Scope(ScopeBase):
             return {}
         decode = partial(self._codec.decode, defaults=defaults)
         recorded = defaults.get(shape.name, {})
-        return {name: _readable(decode, recorded[name]) for name in recorded if name not in shape.defaults}
+        return {name: decode(recorded[name]) for name in recorded if name not in shape.defaults}
 
     @property
     def has_unknown_fields(self) -> bool:
@@ -542,14 +542,7 @@ def unknown_fields(value: object) -> dict[str, Any]:
     if unknown is None:
         return {}
     unknown.is_dropped = unknown.is_droppable
-    return {name: _readable(unknown.decode or Codec([]).decode, data) for name, data in unknown.fields.items()}
-
-
-def _readable(decode: Callable[[bytes], Any], data: bytes) -> Any:
-    try:
-        return decode(data)
-    except DecodeError:
-        return render(parse(data), show_secrets=True)
+    return {name: (unknown.decode or Codec([]).decode)(data) for name, data in unknown.fields.items()}
 
 
 def inspect(data: bytes) -> Any:

@@ -31,15 +31,15 @@ def parse(data: bytes) -> Any:
     return node
 
 
-def render(node: Any, show_secrets: bool = False) -> Any:
+def render(node: Any) -> Any:
     """Convert a result of `parse` to JSON-compatible data."""
     if type(node) is bytes or (type(node) is float and not math.isfinite(node)):
         return repr(node)
     if type(node) is not layout.Node:
         return node
     if node.tag == layout.OBJECT:
-        return _render_object(node.children[0], node.children[1:], show_secrets)
-    items = [render(child, show_secrets) for child in node.children]
+        return _render_object(node.children[0], node.children[1:])
+    items = [render(child) for child in node.children]
     if node.tag != layout.DICT:
         return items
     pairs = [list(pair) for pair in zip(items[::2], items[1::2], strict=True)]
@@ -49,13 +49,13 @@ def render(node: Any, show_secrets: bool = False) -> Any:
     return mapping if len(mapping) == len(pairs) else pairs
 
 
-def _render_object(header: str, parts: list[Any], show_secrets: bool) -> Any:
+def _render_object(header: str, parts: list[Any]) -> Any:
     if header in _SCALAR_KINDS:
         with suppress(Exception):  # for example, a time zone that this machine lacks
             return str(_SCALAR_KINDS[header].join(parts))
-    items = [render(part, show_secrets) for part in parts]
+    items = [render(part) for part in parts]
     if header.startswith(layout.PYDANTIC_PREFIX) and len(items) == 1:
-        return "**********" if "Secret" in header and not show_secrets else items[0]
+        return "**********" if "Secret" in header else items[0]
     if _CONTENT.get(header, len(items)) < len(items):
         return items[_CONTENT[header]]
     if header.startswith(layout.ENUM_PREFIX) and not any(isinstance(item, list | dict) for item in items):
