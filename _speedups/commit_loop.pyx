@@ -91,6 +91,9 @@ cdef enum:
     MARK_DURABLE = 1
     MARK_SYNCING = 2
 
+# See read_budget.py.
+cdef double WRITE_WINDOW = 0.1
+
 # The frames of a request on the ROUTER. From LEADER_ID on, they are those of an append.
 cdef enum:
     IDENTITY
@@ -315,6 +318,9 @@ cdef class CommitLoop:
     cdef bint _may_reply, _has_sent_append
     cdef int64_t _newest_read, _oldest_read, _read_count, _recorded_index
     cdef double _quorum_until, _stalled_at
+    # The last index that a reader's request has seen, and until when the write of that entry makes read budgets apply.
+    cdef int64_t _budgeted_index
+    cdef double _budgeted_until
     cdef Batch _batches[2 * EVENTS_MAX]
     cdef int _batch_start, _batch_end
     # The background sync: its last index, or 0, and its deadline. Also the bytes that no sync covers yet.
@@ -611,6 +617,12 @@ cdef class CommitLoop:
         cdef Py_ssize_t count_max = KEY_READS_MAX if message.key.size else INTEGER_MAX
         if message.role < ROLE_READER or self._io.has_waiting_reads or not self._may_reply:
             return False
+        # The query worker charges a key for its queries. Only the engine charges a reader for its other reads.
+        if message.role == ROLE_READER and not (message.count == PAYLOAD + 2 and frames[PAYLOAD + 1].size):
+            if self._last_index != self._budgeted_index:
+                self._budgeted_index, self._budgeted_until = self._last_index, now + WRITE_WINDOW
+            if now < self._budgeted_until:
+                return False
         if is_equal(frames[TYPE], QUERY):
             if message.count != PAYLOAD + 2 or self._reads is None or not self._reads.is_query(frames[PAYLOAD]):
                 return False

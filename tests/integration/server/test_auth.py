@@ -33,6 +33,7 @@ from zmqraft.server.config.settings import BroadcastSettings, Settings
 from zmqraft.server.runtime.builder import build_peer
 from zmqraft.server.runtime.peer import ZmqRaft
 from zmqraft.server.transport.auth import REJECTIONS_MAX, Access, ZapAuthenticator, role_for
+from zmqraft.server.transport.read_scheduler import ReadScheduler
 
 #: Seconds to wait for a response that is not expected to arrive.
 SILENCE_S = 1.5
@@ -141,6 +142,19 @@ def test_reader_and_writer_permissions(peer: ZmqRaft, keys: Path) -> None:
             reader.request_update(None, b"data")
         with pytest.raises(AccessDeniedError):
             reader.request_message(b"custom")
+
+
+def test_read_budget_covers_reads_between_writes(peer: ZmqRaft, keys: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The commit loop could serve them, but does not know the budget."""
+    types, add = [], ReadScheduler.add
+    monkeypatch.setattr(ReadScheduler, "add", lambda *args: (types.append(args[2][2]), add(*args)))
+    with (
+        ZmqRaftClient(peer.url, keys=keys / "writer", timeout=WAIT_TIMEOUT_S) as writer,
+        ZmqRaftClient(peer.url, keys=keys / "reader", timeout=WAIT_TIMEOUT_S) as reader,
+    ):
+        for _ in range(30):
+            assert writer.request_update(None, b"data") <= reader.read_index()
+    assert types.count(constants.READ_INDEX) >= 30
 
 
 def test_admin_cannot_send_raft_rpcs(peer: ZmqRaft, keys: Path) -> None:
