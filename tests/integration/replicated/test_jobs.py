@@ -23,6 +23,7 @@ from support.process_cluster import SECRET
 from zmqraft import Client, ClosedError, JobQueue, Peer, Queue, Replicated, command
 from zmqraft.client.io.waiting import run
 from zmqraft.replicated.node.call_queue import COMMAND
+from zmqraft.replicated.recipes import job_queue
 from zmqraft.testing import AsyncMemoryPeer, MemoryPeer
 
 IDLE = {"delayed": 0, "ready": 0, "running": 0, "dead": 0}
@@ -142,6 +143,38 @@ def test_delay_backoff_and_dead_letters() -> None:
         drain(jobs, peer, ValueError())
         peer.apply(jobs.discard, job_id)
         assert jobs.counts() == IDLE
+
+
+def test_busy_worker_takes_the_next_job_early_and_gives_it_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(job_queue, "_BUSY_SECONDS", math.inf)
+    with MemoryPeer(jobs := JobQueue()) as peer:
+        for payload in "abcd":
+            peer.apply(jobs.put, payload)
+        running = []
+        for job in jobs.consume(peer):
+            with job:
+                pass
+            running.append(jobs.counts()["running"])
+            if job.payload == "b":
+                break
+        # The first job does not show yet whether the loop comes back for more.
+        assert running == [0, 1]
+        assert drain(jobs, peer) == [("c", 1), ("d", 1)]
+
+
+def test_async_worker_holds_no_job_between_two(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(job_queue, "_BUSY_SECONDS", math.inf)
+
+    async def main() -> None:
+        async with AsyncMemoryPeer(jobs := JobQueue()) as peer:
+            for payload in "abc":
+                await peer.apply(jobs.put, payload)
+            async for job in jobs.consume(peer, wait=0):
+                async with job:
+                    pass
+                assert jobs.counts()["running"] == 0
+
+    asyncio.run(main())
 
 
 def test_type_parameter_registers_the_payload(single: Cluster) -> None:

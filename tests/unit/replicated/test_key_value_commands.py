@@ -77,6 +77,28 @@ def test_only_latest_ttl_counts(peer: MemoryPeer, kv: KeyValue) -> None:
     assert [*kv.items()] == ["kept", "recreated"]
 
 
+def test_postponed_deadline_leaves_the_index_alone(
+    peer: MemoryPeer, kv: KeyValue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    peer.apply(kv.update, {"a": 1, "b": 1}, ttl=2)
+    index = [*kv._due]
+    peer.apply(kv.put, "a", 2, ttl=4)
+    peer.apply(kv.put, "b", 2, ttl=6)
+    assert [*kv._due] == index
+    # Reads omit expired keys before the timer has run.
+    now = kv._time_us()
+    for seconds, keys in ((3, ["a", "b"]), (5, ["b"]), (7, [])):
+        with monkeypatch.context() as patch:
+            patch.setattr(KeyValue, "_time_us", lambda _, seconds=seconds: now + seconds * 10**6)
+            assert ([*kv], len(kv)) == (keys, len(keys))
+    peer.pass_time(5)
+    assert [*kv._items] == ["b"]
+    peer.pass_time(2)
+    assert not (kv._items)
+    assert not (kv._expiry)
+    assert not (kv._due)
+
+
 def test_scans_in_pages(peer: MemoryPeer, kv: KeyValue) -> None:
     revisions = {key: peer.apply(kv.put, key, key.upper()) for key in ("b/3", "a", "b/1", "b/2", "b/4", "c")}
     items = [(key, key.upper(), revisions[key]) for key in sorted(revisions)]

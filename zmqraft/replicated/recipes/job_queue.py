@@ -55,6 +55,8 @@ _OUTAGES: Final = (RequestTimeoutError, DiskFullError)
 _RETRY_DELAY: Final = 1.0
 #: Seconds for which a worker that could not decode a job leaves all such jobs to other workers.
 _SET_ASIDE_SECONDS: Final = 5.0
+#: A loop that has asked for a job within this many seconds of finishing one takes the next one early.
+_BUSY_SECONDS: Final = 0.1
 
 
 @dataclass(frozen=True)
@@ -291,7 +293,7 @@ class JobQueue(Replicated, Generic[_T]):
         """Return the result of `done`, and take the next job in the same transaction, if it is safe to take early."""
         was_held = self.done(lease, job_id, error)
         # A worker that exits between two jobs may fail to give this one back, which must not make it a dead letter.
-        if was_held and self._ready and not self._undecodable:
+        if was_held and self._ready and not self._undecodable and self._ready[0] != job_id:
             upcoming = self._jobs[self._ready[0]]
             if upcoming.attempts + 1 < upcoming.attempts_max:
                 return True, self.take(lease)
@@ -329,12 +331,14 @@ class Delivery(Generic[_T]):
         attempts: The number of attempts so far, including this one.
     """
 
-    def __init__(self, consumer: Consumer[_T], lease: LeaseBase, job: Job[_T]) -> None:
+    def __init__(self, consumer: Consumer[_T], lease: LeaseBase, job: Job[_T], takes_next: bool) -> None:
         self.id, self.payload, self.attempts = job.id, job.payload, job.attempts
         self._consumer, self._lease = consumer, lease
         self._has_ended = False
-        # The next job, if the lease has taken it together with the end of this one.
+        # Whether the call that ends this job may also take the next one, and that job.
+        self._takes_next = takes_next
         self._successor: Job[_T] | None = None
+        self._ended_at = -math.inf
 
     def __repr__(self) -> str:
         return f"job {self.id} (attempt {self.attempts})"
@@ -353,8 +357,8 @@ class Delivery(Generic[_T]):
             # Without waiting for the end of the loop, whose iterator may stay referenced.
             await self._lease._acquired().release(error)
             return False
-        self._successor = await self._consumer._report(self._lease, self.id, error)
-        self._has_ended = True
+        self._successor = await self._consumer._report(self._lease, self.id, error, self._takes_next)
+        self._has_ended, self._ended_at = True, self._consumer._now()
         return True
 
     def _enter(self, *, is_blocking: bool) -> Self:
@@ -411,6 +415,9 @@ class Consumer(Generic[_T]):
         delivery: Delivery[_T] | None = None
         try:
             while not self._is_stopped():
+                # After `break`, an event loop closes this generator too late for it to give a job back.
+                is_busy = delivery is not None and self._now() < delivery._ended_at + _BUSY_SECONDS
+                takes_next = is_busy and asyncio._get_running_loop() is None
                 try:
                     if not lease.is_held:
                         await (lease := LeaseBase(self._acquire))._enter()
@@ -437,7 +444,7 @@ class Consumer(Generic[_T]):
                         lease._acquired().stop()
                     await self._back_off(error, deadline)
                 else:
-                    delivery = Delivery(self, lease, job)
+                    delivery = Delivery(self, lease, job, takes_next)
                     try:
                         yield delivery
                     finally:
@@ -450,7 +457,7 @@ class Consumer(Generic[_T]):
                     deadline = self._now() + self._wait
         finally:
             if lease.is_held:
-                if delivery is not None and delivery._successor is not None:
+                if delivery is not None and delivery._takes_next and delivery._ended_at > -math.inf:
                     with contextlib.suppress(ZmqRaftError):
                         await self._caller._apply(self._queue._give_back, (lease.id, False), {})
                 await lease._acquired().release()
@@ -476,10 +483,10 @@ class Consumer(Generic[_T]):
             await self._caller._apply(self._queue._give_back, (lease.id, True), {})
             self._skips_until = self._now() + _SET_ASIDE_SECONDS
         except CommandError as error:
-            await self._report(lease, job_id, error)
+            await self._report(lease, job_id, error, takes_next=False)
         return None
 
-    async def _report(self, lease: LeaseBase, job_id: int, failure: BaseException | None) -> Any:
+    async def _report(self, lease: LeaseBase, job_id: int, failure: BaseException | None, takes_next: bool) -> Any:
         """End an attempt. Return the next job, if that could be taken in the same call."""
         reason, deadline = None, self._now() + self._wait
         if failure is not None:
@@ -487,7 +494,7 @@ class Consumer(Generic[_T]):
             reason = "".join(traceback.format_exception_only(failure)).strip()[:_ERROR_LENGTH_MAX]
         arguments, was_held, successor = (lease.id, job_id, reason), None, None
         try:
-            if not self._is_stopped():
+            if takes_next and not self._is_stopped():
                 was_held, successor = await self._taker._apply(self._queue._advance, arguments, {})
         except (CommandError, LeaseLostError, *_OUTAGES) as error:
             # `done` passes the version gate, and needs no payload. If the lease has got a job, `take` returns it again.
