@@ -46,6 +46,7 @@ from zmqraft.errors import (
     StorageError,
 )
 from zmqraft.protocol import EntryBatch, Protocols
+from zmqraft.replicated import direct
 from zmqraft.replicated.node import manifests, watches
 from zmqraft.replicated.node.clock import REPORT_INTERVAL
 from zmqraft.replicated.node.member import Member
@@ -152,6 +153,9 @@ class Applications:
         if random.random() < 0.5:
             # Tiny pages split the contents and the changes of a watch.
             self._exit_stack.enter_context(mock.patch.object(watches, "PAGE_SIZE", 1))
+        if random.random() < 0.7:
+            # Few callers here are fast enough to open the direct path otherwise.
+            self._exit_stack.enter_context(mock.patch.object(direct, "_STREAK_LENGTH", 1))
         self._cluster.clients["raw"] = lambda peer_id, frames: None
 
     @property

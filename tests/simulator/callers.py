@@ -12,6 +12,7 @@ from typing import Any, Final, cast
 
 from simulator import app_v1, app_v2
 from simulator.cluster import SECRET
+from simulator.direct import SimulatedBlockingPath, SimulatedLoopPath
 from simulator.runner import Process, SimulatedSignal
 from zmqraft import JobQueue
 from zmqraft.errors import (
@@ -54,12 +55,23 @@ def new_catalog(code: int) -> Catalog:
 
 class _Caller(LockingBase):
     process: Process
+    direct_path: SimulatedBlockingPath | SimulatedLoopPath
+
+    def _add_direct_path(self, is_blocking: bool) -> None:
+        path_type = SimulatedBlockingPath if is_blocking else SimulatedLoopPath
+        self.direct_path = path_type(self.process, self._channel.driver, self._channel.session)
 
     async def _send(self, call: Call) -> Any:
+        """See `BlockingCaller._send` and `_AsyncCaller._send`."""
         future: Future[Any] = Future()
-        call.sink, signal = future, self._new_signal()
+        call.sink, signal, path = future, self._new_signal(), self.direct_path
         future.add_done_callback(lambda _: signal.set())
-        self._channel.driver.call(partial(self._channel.session.submit, call))
+        if isinstance(path, SimulatedBlockingPath):
+            if isinstance(outcome := await path.run(call), bytes):
+                return outcome
+            self._channel.driver.call(outcome)
+        elif not path.start(call):
+            self._channel.driver.call(partial(self._channel.session.submit, call))
         await signal.wait()
         return future.result()
 
@@ -75,6 +87,7 @@ class SimulatedObjectPeer(PeerBase, _Caller):
         self._attach(node, False, None)
         node.claim_start()
         self._channel.open(process.start_driver(self._channel.session))
+        self._add_direct_path(is_blocking=not self._is_stepwise)
 
 
 class StepwiseObjectPeer(SimulatedObjectPeer):
@@ -91,6 +104,7 @@ class SimulatedObjectClient(ClientBase, _Caller):
         self._driver_type = lambda session, _options: cast(Any, process.start_driver(session))
         super().__init__(peers, secret=SECRET)
         self._object, self._channel.random = "Bank", process.random
+        self._add_direct_path(is_blocking=process.random.random() < 0.5)
 
     def _locate(self, owner: type[Any]) -> tuple[str, Codec, bytes]:
         definition = shared_catalog(getattr(owner, "CODE", LATEST)).definitions[self._object]

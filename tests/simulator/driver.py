@@ -40,6 +40,23 @@ class ClientNetwork(Protocol):
     def id_of(self, url: str) -> str: ...
 
 
+class _LentDealer:
+    """The part of `ZmqSocketBase` that the direct path uses."""
+
+    def __init__(self, network: Network, name: str, target: str) -> None:
+        self.inbox: list[list[bytes]] = []
+        self.close = partial(network.close, name, target)
+        self._send = partial(network.send, name, target)
+
+    def try_send(self, frames: list[bytes]) -> bool:
+        self._send(frames)
+        return True
+
+    def receive_many(self, _count: int) -> list[list[bytes]]:
+        messages, self.inbox = self.inbox, []
+        return messages
+
+
 class SimulatedDriver:
     """A `SessionDriver` for a process on the machine of the peer ``host_id``."""
 
@@ -52,8 +69,8 @@ class SimulatedDriver:
         self._random = random
         self._session = session
         # The endpoints of the main connection, and of the connection that polls the other peers.
-        self._name, self._poll_name = cluster.new_endpoint(host_id), cluster.new_endpoint(host_id)
-        cluster.clients[self._name] = lambda _, frames: self.post(partial(self._receive, self._link, frames))
+        self._host_id = host_id
+        self._name, self._poll_name = self._new_dealer(), cluster.new_endpoint(host_id)
         cluster.clients[self._poll_name] = lambda _, frames: self.post(partial(self._receive_poll_reply, frames))
         self._commands: list[Command] = []
         self._link = self._poll_count = 0
@@ -79,10 +96,37 @@ class SimulatedDriver:
             self._process.call_at(self.now() + self._random.choice(WAKE_UP_SECONDS), self._step)
         self._commands.append(command)
 
+    call_if_open = post
+
+    def wake(self) -> None:
+        """See `LoopDriver.wake`."""
+        self.post(lambda _: None)
+
+    def take_dealer(self, path: Any) -> _LentDealer | None:
+        """See `Driver.take_dealer`."""
+        session = self._session
+        if not (self._target and session.ready and self._link == session.link) or session.request_count:
+            return None
+        dealer = _LentDealer(self._cluster.network, self._name, self._target)
+
+        def on_message(frames: list[bytes]) -> None:
+            dealer.inbox.append(frames)
+            path._on_readable()
+
+        self._cluster.clients[self._name] = lambda _, frames: self._process.call_at(0, partial(on_message, frames))
+        self._name, self._target = self._new_dealer(), ""
+        session.reconnect(self.now())
+        return dealer
+
     def close(self) -> None:
         """See `Driver.close`."""
         self._is_closed = True
         self._session.close()
+
+    def _new_dealer(self) -> str:
+        name = self._cluster.new_endpoint(self._host_id)
+        self._cluster.clients[name] = lambda _, frames: self.post(partial(self._receive, self._link, frames))
+        return name
 
     def _receive(self, link: int, frames: list[bytes], now: float) -> None:
         if link == self._session.link:

@@ -62,6 +62,18 @@ MUTANTS = (
         has_applications=True,
     ),
     LoopMutant(
+        "a read is released without a quorum",
+        "release_reads(self._confirmed_read())",
+        "release_reads(INTEGER_MAX if MUTATED else self._confirmed_read())",
+        has_applications=True,
+    ),
+    LoopMutant(
+        "an acknowledgment of an earlier append confirms a read",
+        "self._newest_read += self._has_sent_append",
+        "self._newest_read += self._has_sent_append and not MUTATED",
+        has_applications=True,
+    ),
+    LoopMutant(
         "the deadline of the engine is ignored",
         "self._expires_at = min(",
         "self._expires_at = INFINITY if MUTATED else min(",

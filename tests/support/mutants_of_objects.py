@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from support.mutant import Mutant, RareMutant, UnsimulatedMutant, both, changed, replaced
 from zmqraft.errors import OutcomeUnknownError
+from zmqraft.replicated.direct import BlockingPath, DirectPath
 from zmqraft.replicated.keeper import LeaseKeeper
 from zmqraft.replicated.node import executor, manifests, migration, scheduler
 from zmqraft.replicated.node.clock import LeaderClock
@@ -74,16 +75,28 @@ OBJECTS = (
         "",
         changed(
             Leader,
-            "_query",
-            "(queries, self._state,",
-            "(queries, self._state._replace(store=[self._state.store, *self.speculative().values()][-1]),",
+            "_serve_queries",
+            "self._replica.state",
+            "self._replica.state._replace(store=[self._replica.state.store, *self.speculative().values()][-1])",
         ),
     ),
     RareMutant(
-        "objects: a read does not confirm the leadership",
+        "objects: a query does not confirm the leadership",
         "",
-        changed(Leader, "_read", "self._engine.begin_read(on_confirmed)", "on_confirmed(0)"),
+        changed(Engine, "take_confirmed_reads", "self.raft.confirmed_read()", "1 << 62"),
         "simulation/test_objects.py::test_isolated_leader_serves_no_query",
+    ),
+    Mutant(
+        "objects: a query does not wait for its read index to be applied",
+        "",
+        changed(Leader, "_take_queries", "self._unapplied[0][0] <= position.log_index and ", ""),
+    ),
+    # `Member` closes the queue when the term ends, so this check is the second line of defense.
+    UnsimulatedMutant(
+        "objects: a quorum of a later term confirms a query",
+        "",
+        changed(Engine, "open_reads", " and reads.term == raft.current_term", ""),
+        "simulation/engine/test_commit_loop.py::test_quorum_of_a_later_term_confirms_no_query",
     ),
     Mutant(
         "objects: a call returns before the local replica includes it",
@@ -122,23 +135,33 @@ OBJECTS = (
         "unit/replicated/test_requests.py::test_call_that_timed_out_definitely_is_not_sent_with_its_batch",
     ),
     # The same holds on the direct path.
-    UnsimulatedMutant(
+    Mutant(
         "objects: a call from the direct path is retried with a new number",
         "",
         changed(CallSession, "adopt", "_new_rpc(batch,", "_new_rpc(self.next_batch(state, [call], now),"),
         _ADOPTED_WITHOUT_RESPONSE,
     ),
-    UnsimulatedMutant(
+    RareMutant(
         "objects: the attempt on the direct path does not count",
         "",
         changed(CallSession, "adopt", "rpc.is_local = 1, True", "rpc.is_local = 0, True"),
         _ADOPTED_WITHOUT_RESPONSE,
     ),
-    UnsimulatedMutant(
+    Mutant(
         "objects: a call on the direct path returns before the local replica includes it",
         "",
         changed(CallSession, "complete", "self._complete(position, [call], [result])", "_resolve([(call, result)])"),
         "unit/replicated/test_requests.py::test_direct_result_waits_for_local_replica",
+    ),
+    Mutant(
+        "objects: a blocking call on the direct path returns before the local replica includes it",
+        "",
+        changed(BlockingPath, "run", "self._session.applied is None", "True"),
+    ),
+    Mutant(
+        "objects: two calls share the direct path",
+        "",
+        changed(DirectPath, "_admit", "not self._claim(call)", "False"),
     ),
     # Only the leader's executor writes entries, and it stamps the time.
     Mutant(

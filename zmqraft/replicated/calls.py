@@ -276,7 +276,7 @@ class BlockingCaller(CallerBase):
     async def _send(self, call: Call) -> Any:
         self._check_can_wait()
         driver: CallThread = self._channel.driver  # type: ignore[assignment]
-        if isinstance(outcome := driver.direct_path.run(call), bytes):
+        if isinstance(outcome := await driver.direct_path.run(call), bytes):
             return outcome
         call.sink = waiter = _Waiter(driver)
         driver.call(outcome)

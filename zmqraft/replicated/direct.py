@@ -6,7 +6,7 @@ process, a connection that it has verified. The rules:
 
 1. The path carries one small call at a time, and only handles its result. After any other response, or none within
    `DIRECT_TIMEOUT`, the path closes and the session adopts the batch. A retry has the same session id and number, so
-   a command runs at most once. A query may run twice, so one that has timed out never takes the path again.
+   a command runs at most once. A query may run twice, so one that has timed out avoids the path for a while.
 2. The session never waits for the path, and a caller on the path touches none of its requests. So a signal handler
    that interrupts the caller can raise, block, or use the client, without harm to other calls or to leases.
 """
@@ -52,6 +52,8 @@ DIRECT_TIMEOUT: Final = 0.1
 _STREAK_LENGTH, _STREAK_INTERVAL = 8, DIRECT_TIMEOUT / 2
 #: Seconds without a call after which the path closes.
 _IDLE_TIMEOUT: Final = 10.0
+#: Seconds for which a query that has timed out on the path goes through the session.
+_SLOW_QUERY_TTL: Final = 60.0
 #: The maximum size of a call's arguments, in bytes.
 _SIZE_MAX: Final = 16 * 1024
 #: Stands for the response to an attempt that has certainly not run.
@@ -79,7 +81,8 @@ class DirectPath(ABC):
         self._message_number, self._message_id = 0, b""
         self._streak, self._called_at = 0, -math.inf
         self._idle_timer: Task | None = None
-        self._slow_queries: set[str] = set()
+        # By name: when each query has last timed out.
+        self._timed_out_at: dict[str, float] = {}
 
     @abstractmethod
     def watch(self, socket: zmq.Socket[bytes], monitor_fd: int, /) -> None:
@@ -96,7 +99,9 @@ class DirectPath(ABC):
 
     def _admit(self, call: Call, now: float) -> bool:
         """Claim the path for a call if it is suitable, or else count the call toward opening the path."""
-        is_eligible = call.kind is COMMAND or (call.kind is QUERY and call.name not in self._slow_queries)
+        is_eligible = call.kind is COMMAND or (
+            call.kind is QUERY and now > self._timed_out_at.get(call.name, -math.inf) + _SLOW_QUERY_TTL
+        )
         if not is_eligible or len(call.arguments) > _SIZE_MAX or call.deadline < now + DIRECT_TIMEOUT:
             return False
         if not self._session.is_sequential(call.kind):
@@ -203,7 +208,7 @@ class DirectPath(ABC):
         if call.kind is COMMAND:
             state, self._state = self._state, None
         elif response is None and call.name:
-            self._slow_queries.add(call.name)
+            self._timed_out_at[call.name] = self._driver.now()
         return partial(self._session.adopt, call, state, self._batch, response)
 
 
@@ -217,18 +222,21 @@ def result_of(response: Response | None) -> bytes | None:
 
 
 class BlockingPath(DirectPath):
-    """The direct path of a blocking caller, which does the I/O in its own thread."""
+    """The direct path of a blocking caller, which does the I/O in its own thread.
 
-    def run(self, call: Call) -> bytes | Command:
+    Its coroutines block instead of suspending. Only those of the simulator's subclass suspend.
+    """
+
+    async def run(self, call: Call) -> bytes | Command:
         """Return the result of a call, or else the command that passes it on to the session."""
         try:
-            if not self._admit(call, now := time.monotonic()):
+            if not self._admit(call, now := self._driver.now()):
                 return partial(self._session.submit, call)
-            response = self._exchange(call, now)
+            response = await self._exchange(call, now)
             outcome: bytes | Command
             if response is None or (result := result_of(response)) is None:
                 outcome = self._hand_over(call, response)
-            elif self._session.applied is None or self._await_replica(self._session.applied, response.position):
+            elif self._session.applied is None or await self._await_replica(self._session.applied, response.position):
                 outcome = result
             else:
                 outcome = partial(self._session.complete, call, response.position, result)
@@ -248,7 +256,7 @@ class BlockingPath(DirectPath):
     def unwatch(self, socket: zmq.Socket[bytes], monitor_fd: int, /) -> None:
         """Do nothing, because each connection gets a new poller."""
 
-    def _exchange(self, call: Call, now: float) -> Response | None:
+    async def _exchange(self, call: Call, now: float) -> Response | None:
         frames: SimpleQueue[bytes] = SimpleQueue()
         if not self._send(call, now, frames.put):
             return NOT_RUN
@@ -261,7 +269,7 @@ class BlockingPath(DirectPath):
         self._poller.poll(round(DIRECT_TIMEOUT * 1000))
         return self._receive()
 
-    def _await_replica(self, applied: Callable[[], Position], position: Position) -> bool:
+    async def _await_replica(self, applied: Callable[[], Position], position: Position) -> bool:
         """Return whether the local replica reaches a position in time."""
         if applied().covers(position):
             return True

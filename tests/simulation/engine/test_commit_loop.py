@@ -11,7 +11,7 @@ from zmqraft import constants
 from zmqraft._accel import EXTENSIONS
 from zmqraft.protocol import Protocols, new_request_id
 from zmqraft.server.engine.clients.requests import ACCEPT_AFTER
-from zmqraft.server.engine.queues import CommandQueue
+from zmqraft.server.engine.queues import CommandQueue, ReadQueue
 
 needs_loop = pytest.mark.skipif(not EXTENSIONS, reason="the commit loop is compiled")
 
@@ -49,7 +49,7 @@ def steady_cluster(*, is_exclusive: bool = False) -> tuple[VirtualCluster, Peer,
         cluster.commit(b"first")
     cluster.run(1.0)
     leader, follower, other = sorted(cluster.peers.values(), key=lambda peer: peer.role != "leader")
-    if EXTENSIONS:
+    if leader.host.loop is not None:
         cluster.run_until(lambda: all(peer.host.loop.is_active for peer in cluster.peers.values()))
     return cluster, leader, follower, other
 
@@ -91,6 +91,53 @@ def test_calls_stay_in_the_loop() -> None:
         cluster.run(0.003)
         assert cluster.client_replies[message_id] == [[b"reply\xcf" + index.to_bytes(8, "big")]]
     assert engine_iterations(leader) - before < 5
+
+
+def open_reads(cluster: VirtualCluster, leader: Peer) -> ReadQueue:
+    """Give the leader a queue for the queries with the header "query". The test acts as the worker."""
+    reads = ReadQueue(leader.term, leader.peer_wakeup, (b"query", b"query nothing"), (100, 1 << 20, 1 << 20))
+    leader.call_soon(lambda: setattr(leader.running, "reads", reads))
+    cluster.run(0.1)
+    return reads
+
+
+def answer_query(cluster: VirtualCluster, leader: Peer, reads: ReadQueue, message_id: bytes) -> None:
+    cluster.request(leader.id, message_id, [constants.OBJECT_QUERY, SECRET, b"query", b"body"])
+    cluster.run(0.0)
+    ((serial, index, *_),) = reads.take()
+    assert index == leader.log.last_index
+    reads.answer(serial, b"reply")
+
+
+@needs_loop
+def test_queries_stay_in_the_loop() -> None:
+    cluster, leader, *_ = steady_cluster(is_exclusive=True)
+    reads = open_reads(cluster, leader)
+    before = engine_iterations(leader)
+    for number in range(20):
+        answer_query(cluster, leader, reads, b"%d" % number)
+        cluster.run(0.003)
+        assert cluster.client_replies[b"%d" % number] == [[b"reply"]]
+    assert engine_iterations(leader) - before < 5
+
+
+def test_quorum_of_a_later_term_confirms_no_query() -> None:
+    """Another leader may have committed writes in between."""
+    cluster, leader, *_ = steady_cluster(is_exclusive=True)
+    reads = open_reads(cluster, leader)
+    cluster.partition([leader.id])
+    answer_query(cluster, leader, reads, b"stale")
+    cluster.run(1.0)
+    cluster.heal()
+    cluster.run(1.0)
+    successor = cluster.leader()
+    successor.call_soon(lambda: successor.running.transfer.begin(leader.id, successor.now(), "a test", force=False))
+    cluster.run_until(lambda: leader.role == "leader")
+    for number in range(3):
+        cluster.request(leader.id, b"%d" % number, [constants.READ_INDEX, SECRET])
+        cluster.run(0.1)
+    assert b"2" in cluster.client_replies
+    assert b"stale" not in cluster.client_replies
 
 
 def test_call_with_a_long_message_id_is_dropped() -> None:
