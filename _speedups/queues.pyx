@@ -870,7 +870,10 @@ cdef class ReadQueue:
         return result
 
     def take(self):
-        """Return the new queries as (serial number, read index, key, header, body, time of arrival)."""
+        """Return the new queries as (serial number, read index, key, header, body, time of arrival).
+
+        They are taken in order of arrival, so those behind a local query wait for its stamp.
+        """
         cdef Read *copies = NULL
         cdef Read **end = &copies
         cdef Read *copy

@@ -16,7 +16,7 @@ from simulator.callers import Application
 from simulator.cluster import SimulatedCluster
 from simulator.workers import Workers, queue_of
 from zmqraft.errors import RequestTimeoutError
-from zmqraft.protocol.keys import Caller, KeyRole
+from zmqraft.protocol.keys import ANONYMOUS, Caller, KeyRole
 from zmqraft.replicated.locks import LockBase
 from zmqraft.replicated.node.messages import (
     CALLS_MAX,
@@ -26,6 +26,7 @@ from zmqraft.replicated.node.messages import (
     Operation,
     Position,
     Queries,
+    Status,
     decode_response,
     encode_request,
 )
@@ -77,6 +78,19 @@ def test_isolated_leader_serves_no_query() -> None:
     client = scenario.app.caller.options(timeout=0.1)
     with pytest.raises(RequestTimeoutError):
         scenario.run(lambda: client._query(scenario.app.bank.audit, (), {}))
+
+
+def test_pending_reads_fail_at_the_end_of_the_term(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The worker has answered the query, but no quorum confirms it."""
+    scenario = Scenario("client")
+    cluster, leader, frames = scenario.cluster, scenario.leader, list[bytes]()
+    cluster.partition([leader.id])
+    monkeypatch.setattr(leader.host, "send", lambda _, reply: frames.extend(reply))
+    for number, operation in enumerate((Queries([("", None, b"", b"")]), Queries([]))):
+        leader.machine.submit(operation, frames.append)
+        leader.machine.on_request((b"client", bytes([number])), *encode_request(operation), ANONYMOUS)
+    cluster.run_until(lambda: len(frames) == 4)
+    assert [decode_response([frame])[:2] for frame in frames] == [(Status.LEADERSHIP_LOST, None)] * 4
 
 
 def test_observer_drops_history_that_recovery_discards() -> None:

@@ -1,4 +1,4 @@
-"""The queues between the peer's thread and the applier and the executor, in both builds."""
+"""The queues between the peer's thread and the applier, the executor and the query worker, in both builds."""
 
 from __future__ import annotations
 
@@ -27,6 +27,15 @@ def batch(index: int) -> EntryBatch:
 def add(commands: Any, message_id: bytes, body: bytes = b"") -> str | None:
     reason: str | None = commands.add(b"client", message_id, b"key", b"h", body, 1.0)
     return reason
+
+
+def read_queue(queues: Any, count_max: int = 10, peer: Any = None) -> Any:
+    return queues.ReadQueue(1, peer or queues.Wakeup(), (b"q", b"q-refresh"), (count_max, 3000, 100))
+
+
+def add_read(reads: Any, message_id: bytes, key: bytes = b"key", header: bytes = b"q", body: bytes = b"") -> Any:
+    """Add a read with the read number 5 and the index 7."""
+    return reads.add((b"client of " + key, message_id, key, header, body), 5, 7, 1.0)
 
 
 def test_wakeup_descriptor_is_readable_while_set(queues: Any) -> None:
@@ -80,6 +89,62 @@ def test_next_generation_takes_refused_requests_again(queues: Any) -> None:
     assert commands.take(0) == []
     assert [request[0] for request in commands.take(1)] == [1]
     assert [frames[1] for frames in commands.release(100)] == [b"accepted"]
+
+
+def test_releases_reads_only_after_confirmation(queues: Any) -> None:
+    reads = read_queue(queues)
+    reads.answer_refreshes(b"at ")
+    add_read(reads, b"query")
+    add_read(reads, b"unanswered")
+    add_read(reads, b"refresh", header=b"q-refresh")
+    (serial, *request), _ = reads.take()
+    assert request == [7, b"key", b"q", b"", 1.0]
+    reads.answer(serial, b"reply")
+    assert reads.release(4) == []
+    assert [frames[1:] for frames in reads.release(5)] == [
+        [b"query", b"reply"],
+        [b"refresh", b"at \xcf" + (7).to_bytes(8, "big")],
+    ]
+
+
+def test_local_read_waits_for_its_stamp(queues: Any) -> None:
+    """A confirmation from before its arrival does not count."""
+    reads = read_queue(queues)
+    reads.answer_refreshes(b"at ")
+    reads.add_local(b"query", b"q", b"", 1.0)
+    reads.add_local(b"refresh", b"q-refresh", b"", 1.0)
+    assert (reads.has_unstamped, reads.take(), reads.release(100)) == (True, [], [])
+    reads.stamp(5, 7)
+    assert [request[1:] for request in reads.take()] == [(7, None, b"q", b"", 1.0)]
+    assert (reads.has_unstamped, reads.release(4)) == (False, [])
+    assert reads.release(5) == [[b"", b"refresh", b"at \xcf" + (7).to_bytes(8, "big")]]
+
+
+@pytest.mark.parametrize(("count_max", "body"), [(2, b""), (10, bytes(1500))], ids=["count", "size"])
+def test_limits_reads_per_key_and_in_total(queues: Any, count_max: int, body: bytes) -> None:
+    reads, full = read_queue(queues, count_max), "too many pending calls"
+    for key in (b"first", b"second"):
+        reasons = [add_read(reads, message_id, key, body=body) for message_id in (b"a", b"a", b"b", b"c")]
+        assert reasons == [None, "retransmitted call", None, full]
+    assert add_read(reads, b"a", b"third") == full
+    reads.add_local(b"local", b"q", b"", 1.0)
+    reads.stamp(5, 7)
+    assert [request[2] for request in reads.take()] == [b"first", b"first", b"second", b"second", None]
+
+
+def test_withdraws_every_read_at_the_end_of_the_term(queues: Any) -> None:
+    reads = read_queue(queues)
+    reads.answer_refreshes(b"at ")
+    add_read(reads, b"answered")
+    add_read(reads, b"running")
+    answered, running = (request[0] for request in reads.take())
+    reads.answer(answered, bytes(100))
+    add_read(reads, b"refresh", header=b"q-refresh")
+    reads.add_local(b"local", b"q", b"", 1.0)
+    assert reads.is_full
+    assert [route[1] for route in reads.withdraw()] == [b"answered", b"running", b"refresh", b"local"]
+    reads.answer(running, b"late")
+    assert (reads.take(), reads.release(100), reads.is_full) == ([], [], False)
 
 
 def apply_history(queues: Any, random: Random) -> Iterator[object]:
@@ -138,8 +203,41 @@ def command_history(queues: Any, random: Random) -> Iterator[object]:
                 yield commands.withdraw(keeps_accepted=random.random() < 0.5)
 
 
+def read_history(queues: Any, random: Random) -> Iterator[object]:
+    """Use a small `ReadQueue` as the peer's thread, the worker and local callers would, and yield all results."""
+    wakes: set[str] = set()
+    reads = read_queue(queues, 3, queues.Wakeup(partial(wakes.add, "peer")))
+    reads.worker = queues.Wakeup(partial(wakes.add, "worker"))
+    # The builds number the queries differently.
+    serials: list[int] = []
+    number = 1
+    for step in range(300):
+        action = random.choice(["add", "add", "add", "local", "stamp", "take", "answer", "answer", "release", "rare"])
+        header, body = random.choice((b"q", b"q-refresh")), bytes(random.choice((0, 0, 900)))
+        number += random.random() < 0.3
+        if action == "add":
+            key = random.choice((b"", b"a", b"b"))
+            yield reads.add((b"client " + key, b"%d" % random.randrange(6), key, header, body), number, step, step)
+        elif action == "local":
+            reads.add_local(b"%d" % step, header, body, step)
+        elif action == "stamp":
+            reads.stamp(number, step)
+        elif action == "take":
+            queries = reads.take()
+            serials += [query[0] for query in queries]
+            yield [query[1:] for query in queries]
+        elif action == "answer" and serials:
+            reads.answer(serials.pop(random.randrange(len(serials))), random.choice((None, b"%d" % step, bytes(70))))
+        elif action == "release":
+            yield reads.release(number - random.randrange(3))
+        elif action == "rare" and random.random() < 0.3:
+            yield reads.withdraw() if random.random() < 0.3 else reads.answer_refreshes(b"%d" % step)
+        yield action, reads.is_full, reads.has_unstamped, reads.accepts(header[random.randrange(2) :]), {*wakes}
+        wakes.clear()
+
+
 @pytest.mark.parametrize("build", [COMPILED])
-@pytest.mark.parametrize(("history", "runs"), [(apply_history, 10), (command_history, 100)])
+@pytest.mark.parametrize(("history", "runs"), [(apply_history, 10), (command_history, 100), (read_history, 100)])
 def test_both_builds_agree(
     build: str, history: Callable[[Any, Random], Iterator[object]], runs: int, seed: int
 ) -> None:

@@ -332,7 +332,7 @@ class _Read:
     #: The read number and the commit index on arrival, or 0 until a local read is stamped.
     number: int
     index: int
-    #: For a refresh, this lacks the index.
+    #: For a refresh, this ends with room for the index.
     reply: bytes | None
     is_refresh: bool
 
@@ -362,14 +362,15 @@ class ReadQueue:
         # By serial number, in ascending order. The worker has seen those up to `_taken`.
         self._reads: dict[int, _Read] = {}
         self._serial = self._taken = self._unsent_size = 0
-        # The local reads that are not stamped yet. Their threads take no lock, because a signal may interrupt them.
-        self._local: deque[tuple[Sequence[bytes], float]] = deque()
+        self._has_unstamped = False
+        # The local reads that are not in `_reads` yet. Their threads take no lock, because a signal may interrupt them.
+        self._local: deque[_Read] = deque()
 
     # --- the peer's thread --------------------------------------------------------------------------------------------
 
     def answer_refreshes(self, reply: bytes) -> None:
         """From now on, answer each refresh without the worker: with this reply, followed by the read index."""
-        self._refresh_reply = reply
+        self._refresh_reply = reply + b"\xcf" + bytes(8)
 
     def accepts(self, header: bytes) -> bool:
         """Return whether a request with this header belongs here."""
@@ -380,59 +381,76 @@ class ReadQueue:
 
         ``request`` has the identity, message id, key, header and body.
         """
-        identity, message_id, key, header, body = request
-        size = _weight_of(message_id, header, body)
-        reply = self._refresh_reply if (header, body) == (self._refresh_header, b"") else None
+        identity, message_id, key, _, _ = request
+        read = self._new_read(request, number, index, now)
         with self._lock:
-            others = [*self._reads.values()] if identity else []
+            self._number_local()
+            others = [*self._reads.values()]
             own = [each for each in others if each.frames[2] == key]
             if any(each.frames[0] == identity and each.frames[1] == message_id for each in own):
                 return "retransmitted call"
             count = max(len(own), len(others) // 2)
             used = max(sum(each.size for each in own), sum(each.size for each in others) // 2)
-            if count >= self._count_max or used >= _limit_for(size, self._size_max):
+            if count >= self._count_max or used >= _limit_for(read.size, self._size_max):
                 return "too many pending calls"
-            self._serial += 1
-            self._reads[self._serial] = _Read(request, now, size, number, index, reply, reply is not None)
-            self._unsent_size += len(reply or b"")
-        if reply is None and self.worker is not None:
+            self._append(read)
+        if not read.is_refresh and self.worker is not None:
             self.worker.set()
         return None
 
     def add_local(self, message_id: bytes, header: bytes, body: bytes, now: float) -> None:
         """Add a read of this process, which the peer's thread then stamps. Any thread may call this."""
-        self._local.append(((b"", message_id, b"", header, body), now))
+        self._local.append(self._new_read((b"", message_id, b"", header, body), 0, 0, now))
         self._peer.set()
+
+    def _new_read(self, request: Sequence[bytes], number: int, index: int, now: float) -> _Read:
+        _, message_id, _, header, body = request
+        reply = self._refresh_reply if (header, body) == (self._refresh_header, b"") else None
+        return _Read(request, now, _weight_of(message_id, header, body), number, index, reply, reply is not None)
+
+    def _append(self, read: _Read) -> None:
+        self._serial += 1
+        self._reads[self._serial] = read
+        self._unsent_size += len(read.reply or b"")
+
+    def _number_local(self) -> None:
+        while self._local:
+            self._has_unstamped = True
+            self._append(self._local.popleft())
 
     @property
     def has_unstamped(self) -> bool:
         """Whether `stamp` is due."""
-        return bool(self._local)
+        return bool(self._local) or self._has_unstamped
 
     def stamp(self, number: int, index: int) -> None:
         """Give the new local reads their read number and index."""
-        for _ in range(len(self._local)):
-            request, now = self._local.popleft()
-            self.add(request, number, index, now)
+        with self._lock:
+            self._number_local()
+            reads, self._has_unstamped = [read for read in self._reads.values() if not read.number], False
+            for read in reads:
+                read.number, read.index = number, index
+        if not all(read.is_refresh for read in reads) and self.worker is not None:
+            self.worker.set()
 
     def release(self, confirmed: int) -> list[list[bytes]]:
         """Remove the answered reads up to a read number that a quorum has confirmed, and return their replies."""
         replies, was_full = [], self.is_full
         with self._lock:
             for serial, read in [*self._reads.items()] if self._unsent_size else ():
-                if read.reply is not None and read.number <= confirmed:
+                if read.reply is not None and 0 < read.number <= confirmed:
                     del self._reads[serial]
                     self._unsent_size -= len(read.reply)
-                    end = b"\xcf" + read.index.to_bytes(8, "big") if read.is_refresh else b""
-                    replies.append([*read.frames[:2], read.reply + end])
+                    reply = read.reply[:-8] + read.index.to_bytes(8, "big") if read.is_refresh else read.reply
+                    replies.append([*read.frames[:2], reply])
         if was_full and replies and self.worker is not None:
             self.worker.set()
         return replies
 
     def withdraw(self) -> list[tuple[bytes, bytes]]:
         """Remove all reads without replying, and return their identities and message ids."""
-        self.stamp(0, 0)
         with self._lock:
+            self._number_local()
             reads, self._reads, self._unsent_size = self._reads, {}, 0
         return [(read.frames[0], read.frames[1]) for read in reads.values()]
 
@@ -441,18 +459,25 @@ class ReadQueue:
     @property
     def is_full(self) -> bool:
         """Whether the worker must wait until replies are released."""
-        return self._unsent_size >= self._unsent_size_max
+        with self._lock:
+            self._number_local()
+            return self._unsent_size >= self._unsent_size_max
 
     def take(self) -> list[tuple[int, int, bytes | None, bytes, bytes, float]]:
-        """Return the new queries as (serial number, read index, key, header, body, time of arrival)."""
+        """Return the new queries as (serial number, read index, key, header, body, time of arrival).
+
+        They are taken in order of arrival, so those behind a local query wait for its stamp.
+        """
+        queries = []
         with self._lock:
-            serials, self._taken = range(self._taken + 1, self._serial + 1), self._serial
-            reads = [(serial, self._reads[serial]) for serial in serials if serial in self._reads]
-        return [
-            (serial, each.index, each.frames[2] if each.frames[0] else None, *each.frames[3:], each.received_at)  # type: ignore[misc]
-            for serial, each in reads
-            if not each.is_refresh
-        ]
+            for serial in range(self._taken + 1, self._serial + 1):
+                if (read := self._reads.get(serial)) is not None and not read.is_refresh:
+                    if not read.number:
+                        break
+                    identity, _, key, header, body = read.frames
+                    queries.append((serial, read.index, key if identity else None, header, body, read.received_at))
+                self._taken = serial
+        return queries
 
     def answer(self, serial: int, reply: bytes | None) -> None:
         """Give a taken query its reply, or with None, remove it."""
