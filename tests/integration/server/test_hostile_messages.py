@@ -21,6 +21,7 @@ from support.virtual_cluster import VirtualCluster
 from zmqraft.client import ZmqRaftClient, ZmqRaftSubscriber
 from zmqraft.protocol import new_request_id
 from zmqraft.server.config.loading import load_settings
+from zmqraft.server.config.settings import Settings
 from zmqraft.server.runtime.builder import build_peer
 
 COUNT = 3000
@@ -171,6 +172,22 @@ def test_oversized_message_closes_connection(tmp_path: Path) -> None:
         assert raw.replies([b"\1", b"^", SECRET], [b"\2", b"^", SECRET])
         # The peer may reset the connection before the whole message has arrived, and drop the message afterwards.
         assert set(peer.engine.dropped) == {"oversized message"}
+
+
+def test_complete_appends_do_not_add_up_to_an_oversized_message(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each append resets the byte count of the leader's connection, even if the commit loop receives it."""
+    monkeypatch.setattr(Settings, "message_size_max", 16 * 1024)
+    with running_cluster(tmp_path, 2) as peers:
+        follower, leader = sorted(peers, key=lambda peer: peer.state == "leader")
+        sockets = follower._opened._sockets
+        for _ in range(8):
+            for _ in range(10):
+                leader.update(bytes(4000)).result(WAIT_TIMEOUT_S)
+            sockets._on_memory_growth()
+            wait_for(lambda: not sockets._must_check_sizes, "the check of the sizes")
+        assert "oversized message" not in follower.status().result(WAIT_TIMEOUT_S)["dropped"]
 
 
 def test_disconnects_malformed_message_flood(tmp_path: Path) -> None:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
@@ -99,3 +101,31 @@ def test_recent_entries_need_no_disk_read(tmp_path: Path) -> None:
     assert [entry.term for entry in log.read(18, 21, 10_000)] == [1, 1, 1, 2]
     fs.fail_reads = False
     log.close()
+
+
+def test_suffix_has_all_entries_or_none() -> None:
+    cache, entries = TailCache(100_000), [make_entry(index) for index in range(3, 9)]
+    for start in (0, 2, 4):
+        cache.append(batch_of(*entries[start : start + 2]))
+    size = batch_of(*entries[1:]).size
+    assert [entry for batch in cache.suffix(4, size) or () for entry in batch] == entries[1:]
+    assert cache.suffix(4, size - 1) is None
+    assert cache.suffix(2, 100_000) is None
+
+
+@pytest.mark.parametrize("first", [1, 4000], ids=["evicted", "too large"])
+def test_refuses_a_long_suffix_without_scanning(first: int) -> None:
+    """While a replica lags, the commit loop asks for such a suffix before every iteration."""
+    cache, trace = TailCache(1 << 20), Mock()
+    for index in range(1, 5001):
+        cache.append(batch_of(make_entry(index)))
+    # A trace function is called for each line, so this counts the work without a clock.
+    previous, size_max = sys.gettrace(), 500 * batch_of(make_entry(5000)).size
+    trace.return_value = trace
+    sys.settrace(trace)
+    try:
+        suffix = cache.suffix(first, size_max)
+    finally:
+        sys.settrace(previous)
+    assert suffix is None
+    assert trace.call_count < 20
