@@ -31,7 +31,7 @@ from bench.harness.options import scenario
 from bench.harness.processes import BenchError, Worker, cpu_time
 from bench.harness.report import markdown_table, progress
 from bench.harness.workloads import over_keys
-from bench.scenarios.calls import LIMITS, count_calls
+from bench.scenarios.calls import LIMITS, calls_per_ttl_overwrite, commands_per_job, count_calls
 from bench.scenarios.operations import measure_speedups
 from bench.systems.baseline import Baseline
 from bench.systems.zmqraft import SLOW_ELECTIONS, EmbeddedKeyValue, KeyValueServer, ZmqRaft
@@ -67,7 +67,8 @@ def check(directory: Path, refresh: str | None) -> None:
 
     Measures the CPU time of each pure-Python fallback relative to its compiled module, of the baseline relative to
     zmqraft's log, and of asyncio's task switches relative to the calls of a key-value store. Each ratio must reach 60%
-    of its value in bench/ratios.json, in one of four attempts. Also limits the Python calls per write.
+    of its value in bench/ratios.json, in one of four attempts. Also limits the Python calls per operation,
+    which `python -m bench calls` lists, and the commands per job.
     """
     if COMPILED not in BUILDS:
         raise BenchError(f"the check requires the compiled modules, but the build is {build_name()}")
@@ -75,7 +76,7 @@ def check(directory: Path, refresh: str | None) -> None:
     with contextlib.suppress(PermissionError):
         # Other processes would evict the CPU caches, which slows Python down more than the baseline.
         os.nice(-15)
-    problems = check_calls(directory)
+    problems = check_counts(directory)
     with contextlib.ExitStack() as stack:
         systems = [Baseline(), ZmqRaft(**SLOW_ELECTIONS), EmbeddedKeyValue(), KeyValueServer(**SLOW_ELECTIONS)]
         rounds = _rounds({type(each): stack.enter_context(each.running(directory)) for each in systems}, directory)
@@ -93,17 +94,20 @@ def check(directory: Path, refresh: str | None) -> None:
         raise BenchError(". ".join(problems))
 
 
-def check_calls(directory: Path) -> list[str]:
-    """Print the Python calls per write, and describe the counts that exceed their limit."""
-    rows, problems = [], []
+def check_counts(directory: Path) -> list[str]:
+    """Print the counts of Python calls and commands, and describe those that exceed their limit."""
+    rows = [
+        ("executor calls per overwrite with a ttl", 20, calls_per_ttl_overwrite()),
+        ("commands per job in a backlog", 1.1, commands_per_job(directory)),
+    ]
     for keys in (False, True):
-        for role, counts in count_calls(directory, keys=keys).items():
-            name, total = f"{role} {'with' if keys else 'without'} keys", sum(counts.values())
-            rows.append([name, str(LIMITS[role]), f"{total:.1f}"])
-            if total > LIMITS[role]:
-                problems.append(f"a {name} makes {total:.1f} Python calls per write (see `python -m bench calls`)")
-    print(markdown_table(["Python calls per write", "limit", "measured"], rows), end="\n\n")
-    return problems
+        for operation, roles in count_calls(directory, LIMITS, keys=keys).items():
+            for role, limit in LIMITS[operation].items():
+                name = f"{role}'s Python calls per {operation}, {'with' if keys else 'without'} keys"
+                rows.append((name, limit, sum(roles[role].values())))
+    cells = [[name, str(limit), f"{count:.2f}"] for name, limit, count in rows]
+    print(markdown_table(["count", "limit", "measured"], cells), end="\n\n")
+    return [f"{name}: {count:.2f} exceeds {limit}" for name, limit, count in rows if count > limit]
 
 
 def best_medians(rounds: Iterator[Ratios], profiles: Sequence[Ratios]) -> Ratios:

@@ -97,10 +97,10 @@ def test_goals(bench: Bench, monkeypatch: pytest.MonkeyPatch, rows: str) -> None
 
 
 def test_calls(bench: Bench) -> None:
-    status, output, errors = bench("calls --keys --writes 50")
+    status, output, errors = bench("calls --keys --count 50")
     assert status == 0, errors
     assert re.search(r"^\| [^|]* KeyValue\.put +\| +[1-9]\.\d\d \|$", output.partition("follower's")[0], re.M)
-    assert re.findall(r"^(\w+): \S+ Python calls per write", output, re.M) == ["leader", "follower"]
+    assert re.findall(r"^(\w+): \S+ Python calls per put", output, re.M) == ["leader", "follower"]
 
 
 def test_scale(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:

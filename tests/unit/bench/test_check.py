@@ -44,10 +44,13 @@ def test_every_ratio_is_stored() -> None:
         assert list(profile) == [name for name, _ in Operations(PURE)] + fractions + [*CALLS]
 
 
-def test_reports_only_call_counts_above_their_limit(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    def count_calls(_: Path, *, keys: bool) -> dict[str, dict[str, float]]:
-        return {"leader": {"a": 100, "b": 50}, "follower": {"a": 30, "b": 11 if keys else 10}}
+def test_reports_only_counts_above_their_limit(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    def count_calls(*_: object, keys: bool) -> dict[str, dict[str, dict[str, float]]]:
+        return {"put": {"leader": {"a": 60, "b": 40}, "follower": {"a": 20, "b": 11 if keys else 10}}}
 
     monkeypatch.setattr(check, "count_calls", count_calls)
-    (problem,) = check.check_calls(tmp_path)
-    assert problem.startswith("a follower with keys makes 41.0 Python calls")
+    monkeypatch.setattr(check, "commands_per_job", lambda _: 2)
+    assert check.check_counts(tmp_path) == [
+        "commands per job in a backlog: 2.00 exceeds 1.1",
+        "follower's Python calls per put, with keys: 31.00 exceeds 30",
+    ]
