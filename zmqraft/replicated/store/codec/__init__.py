@@ -328,6 +328,8 @@ class Scope(ScopeBase):
             if filled or self._codec._other_layouts.search(record):
                 with suppress(DecodeError):  # Such a record must not block its own repair.
                     self.decode(record)
+        if self._mixed is None and not self._versioning.is_mixed:
+            return  # No overwritten record came from another version.
         carriers = [each for each in (self._mixed.carriers if self._mixed else ()) if not each[2].is_dropped]
         # This also covers arguments, which have no record.
         unstored = self._unknown_values(each for each in carriers if not each[2].is_kept)
