@@ -156,11 +156,13 @@ def calls_per_ttl_overwrite() -> float:
     codec, session, events = catalog.definitions["KeyValue"].codec, leader.request(OpenSession())[1], Counter[str]()
     bind = partial(store.put.method.bind, kwargs={"ttl": 300})
     puts = [("KeyValue.put", None, codec.encode(bind((key, VALUE))), b"") for key in KEYS[:_BATCH_COUNT]]
-    leader.request(Commands(session, 1, None, puts))
-    leader.pass_time(1)
+    # The first batch creates the keys, and the second fills the caches of an overwrite.
+    for sequence in (1, 2):
+        leader.request(Commands(session, sequence, None, puts))
+        leader.pass_time(1)
     sys.setprofile(lambda _, event, __: events.update([event]))
     try:
-        _, results = leader.request(Commands(session, 2, None, puts))
+        _, results = leader.request(Commands(session, 3, None, puts))
     finally:
         sys.setprofile(None)
     # Decoding raises the error of a failed command, which would otherwise pass as a cheap one.
