@@ -31,6 +31,8 @@ class Calls(NamedTuple):
     lock: Callable[[str], contextlib.AbstractAsyncContextManager[object]] | None = None
     #: Returns the changes of an existing key from now on.
     watch: Callable[[str], Awaitable[AsyncIterator[object]]] | None = None
+    #: Takes several keys, and writes `VALUE` to all of them in one call.
+    update: Callable[[Sequence[str]], Awaitable[object]] | None = None
 
 
 #: Opens a new connection.

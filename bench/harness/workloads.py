@@ -11,14 +11,14 @@ import multiprocessing
 import os
 import signal
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from multiprocessing.connection import Connection
 from statistics import median
 from typing import NamedTuple, TypeVar
 
-from bench.harness.cluster import KEYS, BlockingConnect, Calls, Cluster, Connect
+from bench.harness.cluster import KEYS, VALUE, BlockingConnect, Calls, Cluster, Connect
 from bench.harness.latency import after, concurrent_calls, sequential_calls
 from bench.harness.processes import BenchError
 
@@ -79,6 +79,13 @@ async def writes_per_s(connect: Connect, seconds: float, concurrency: int = 1000
         return await _rate([over_keys(calls.put)] * concurrency, seconds)
 
 
+async def batched_writes_per_s(connect: Connect, seconds: float, batch_size: int = 100) -> float:
+    """Return the keys written per second, with all `KEYS` in flight."""
+    batches = [KEYS[start : start + batch_size] for start in range(0, len(KEYS), batch_size)]
+    async with _writable(connect) as calls:
+        return batch_size * await _rate([partial(calls.update, batch) for batch in batches], seconds)
+
+
 async def connection_writes_per_s(connect: Connect, seconds: float, connections: int) -> float:
     """Write through several connections of this process, each with one call in flight."""
     async with contextlib.AsyncExitStack() as stack:
@@ -122,9 +129,33 @@ async def write_latency_ms(connect: Connect, seconds: float) -> float:
         return median(latencies)
 
 
-def blocking_latency_ms(put: Callable[[str], object], seconds: float) -> float:
-    """Return the median latency of sequential writes through a blocking API."""
-    return median(sequential_calls(over_keys(put), after(seconds)))
+async def read_latency_ms(connect: Connect, seconds: float) -> float:
+    """Return the median latency of sequential linearizable reads."""
+    async with _writable(connect) as calls:
+        await asyncio.gather(*map(calls.put, KEYS))
+        latencies, _ = await concurrent_calls(over_keys(calls.get), 1, seconds)
+        return median(latencies)
+
+
+def django_latency_ms(
+    _: Connection, cache_settings: Mapping[str, str], environment: Mapping[str, str], method: str, seconds: float
+) -> float:
+    """Return the median latency of "get" or "set" of Django's cache, on existing keys. Runs in a `Worker`."""
+    from django.conf import settings
+    from django.core.cache import cache
+
+    os.environ.update(environment)
+    settings.configure(SECRET_KEY="bench", CACHES={"default": cache_settings})
+    cache.set_many(dict.fromkeys(KEYS, VALUE))
+    if (found := cache.get(KEYS[0])) != VALUE:
+        raise BenchError(f"the cache returned {found!r} instead of the stored value")
+    call = cache.get if method == "get" else partial(cache.set, value=VALUE)
+    return blocking_latency_ms(call, seconds)
+
+
+def blocking_latency_ms(call: Callable[[str], object], seconds: float) -> float:
+    """Return the median latency of sequential calls of a blocking API."""
+    return median(sequential_calls(over_keys(call), after(seconds)))
 
 
 async def lock_handoffs_per_s(connect: Connect, seconds: float, contenders: int = 8) -> float:
@@ -144,8 +175,8 @@ async def lock_handoffs_per_s(connect: Connect, seconds: float, contenders: int 
         return await _rate([acquire] * contenders, seconds)
 
 
-async def watch_delay_ms(connect: Connect, seconds: float, clients: int, watchers: int = 100) -> float:
-    """Return the median time from the start of a write until the last watcher has it, all in this process."""
+async def watch_delay_ms(connect: Connect, seconds: float, watchers: int = 100) -> float:
+    """Return the median time from the start of a write until the last watcher of another client has it."""
 
     async def consume(changes: AsyncIterator[object]) -> None:
         async for _ in changes:
@@ -155,8 +186,8 @@ async def watch_delay_ms(connect: Connect, seconds: float, clients: int, watcher
     delays: list[float] = []
     async with contextlib.AsyncExitStack() as stack:
         writer = await stack.enter_async_context(_writable(connect))
-        connected = [await stack.enter_async_context(connect()) for _ in range(clients)]
-        for calls in itertools.islice(itertools.cycle(connected), watchers):
+        calls = await stack.enter_async_context(connect())
+        for _ in range(watchers):
             stack.callback(asyncio.create_task(consume(await calls.watch(KEYS[0]))).cancel)
         done = after(seconds)
         while not delays or not done():

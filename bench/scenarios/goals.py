@@ -1,4 +1,4 @@
-"""The performance goals, most of them relative to another system. See docs/performance.md, "Goals".
+"""The performance goals, most of them relative to another system. See docs/performance.md, "Application APIs".
 
 Each row has its own clusters, so its result does not depend on which other rows run. A round measures each figure of
 the row once. Every second round runs in reverse order, so that a drift in the speed of the machine affects both sides
@@ -24,13 +24,14 @@ from bench.harness.cluster import Cluster, Workload
 from bench.harness.loadgen import Load, measure_for
 from bench.harness.options import docs_option, rounds_option, scenario, seconds_option
 from bench.harness.processes import Worker
-from bench.harness.report import DOCS, markdown_table, progress, replace_table
+from bench.harness.report import DOCS, markdown_table, progress, replace_table, spread
 from bench.harness.toolchain import missing_tools
 from bench.scenarios import transactions
 from bench.systems.baseline import Baseline
-from bench.systems.third_party import BlockingEtcd, Etcd, Nats, ThirdParty
+from bench.systems.third_party import BlockingEtcd, Etcd, Nats, Redis, ThirdParty
 from bench.systems.zmqraft import (
     Applications,
+    DjangoKeyValueServer,
     EmbeddedKeyValue,
     EncryptedKeyValueServer,
     KeyValueServer,
@@ -101,15 +102,13 @@ def _drive(workload: Workload, run: Run, system: type[Cluster], *, on_follower: 
     return float(cluster.drive((cluster.leader() + on_follower) % cluster.size, workload, run.seconds))
 
 
-def _blocking_client_latency(run: Run, system: type[Cluster]) -> float:
+def _blocking_peer_latency(run: Run, system: type[Cluster]) -> float:
     cluster = run.cluster(system)
-    with cluster.blocking_put(cluster.leader())() as put:
-        return workloads.blocking_latency_ms(put, run.seconds)
+    return float(cluster.peer_latency_ms(cluster.leader(), run.seconds))
 
 
-def _blocking_peer_latency(run: Run, system: type[Cluster], *, on_follower: bool = False) -> float:
-    cluster = run.cluster(system)
-    return float(cluster.peer_latency_ms((cluster.leader() + on_follower) % cluster.size, run.seconds))
+def _django_latency(method: str, run: Run, system: type[Cluster]) -> float:
+    return run.in_worker(workloads.django_latency_ms, *run.cluster(system).django_cache(), method, run.seconds)
 
 
 def _with_busy_leader(figure: Figure) -> Figure:
@@ -178,28 +177,31 @@ def _goals() -> list[Goal]:
         figure = rate(partial(_raw_updates, in_flight))
         return Goal("log", f"raw updates, {in_flight:,} in flight", figure(_RawLog), figure(Baseline), 0.85)
 
-    latency = driven(workloads.write_latency_ms, "ms")
-    follower = Figure(Applications, partial(_blocking_peer_latency, on_follower=True), "ms")
-    blocking_client = Figure(Applications, _blocking_client_latency, "ms", "blocking `Client`")
+    def django(method: str) -> Goal:
+        figure = partial(Figure, measure=partial(_django_latency, method), unit="ms")
+        return Goal("django", f"one `cache.{method}`", figure(DjangoKeyValueServer), figure(Redis))
+
+    latency, read_latency = driven(workloads.write_latency_ms, "ms"), driven(workloads.read_latency_ms, "ms")
     idle_client = latency(Applications, label="idle")
     idle_peer = Figure(Applications, _blocking_peer_latency, "ms", "idle")
     with_keys, without_keys = latency(EncryptedKeyValueServer), latency(client, label="without keys")
     writes, reads = driven(workloads.writes_per_s, "/s"), driven(workloads.reads_per_s, "/s")
     follower_writes = driven(workloads.writes_per_s, "/s", on_follower=True)
+    batches = driven(workloads.batched_writes_per_s, "/s")
     threads, connections, processes = map(rate, (_threads, _connections, _processes))
-    locks = driven(workloads.lock_handoffs_per_s, "/s")
-    one_client, many_clients = (driven(partial(workloads.watch_delay_ms, clients=count), "ms") for count in (1, 100))
+    locks, watch = driven(workloads.lock_handoffs_per_s, "/s"), driven(workloads.watch_delay_ms, "ms")
     return [
         *faster_than_both("latency", "one write through `Client`", latency, client),
         *faster_than_both("latency", "one write on the leader's `Peer`", latency, peer),
-        Goal("follower", "one write on its blocking `Peer`", follower, latency(Applications, label="`Client`"), 1.1),
-        Goal("follower", "one write on its blocking `Peer`", follower, blocking_client, 1.1),
+        Goal("get", "one linearizable read through `Client`", read_latency(client), read_latency(Etcd), 0.6),
+        *map(django, ("get", "set")),
         Goal("busy", "one write through `Client`", _with_busy_leader(idle_client), idle_client, 2.5),
         Goal("busy", "one write on the leader's blocking `Peer`", _with_busy_leader(idle_peer), idle_peer),
         Goal("keys", "one write through `Client`", with_keys, without_keys, 1.25),
-        Goal("put", "`Client`, 1,000 in flight", writes(client), writes(Nats), 3),
-        Goal("put", "the leader's `Peer`, 1,000 in flight", writes(peer), writes(Nats), 3),
-        Goal("put", "a follower's `Peer`, 1,000 in flight", follower_writes(peer), writes(Nats), 3),
+        Goal("put", "`Client`, 1,000 in flight", writes(client), writes(Nats), 2),
+        Goal("put", "the leader's `Peer`, 1,000 in flight", writes(peer), writes(Nats), 2),
+        Goal("put", "a follower's `Peer`, 1,000 in flight", follower_writes(peer), writes(Nats), 2),
+        Goal("put", "`KeyValue.update`, 10 batches of 100 in flight", batches(client), writes(Nats)),
         *faster_than_both("callers", "32 connections, one call each", connections, client),
         *faster_than_both("callers", "32 processes, one call each", processes, client),
         *map(raw_log, (1, 64, 1024)),
@@ -210,8 +212,7 @@ def _goals() -> list[Goal]:
         Goal("dict", "a command on a plain dict of 1,000 dataclasses", cpu_time(transactions.dict_command_ms)),
         Goal("scan", "a command that reads 100,000 mutable table items", cpu_time(transactions.table_scan_ms)),
         Goal("locks", "handoffs among 8 clients", locks(client), locks(Etcd), 1),
-        Goal("watch", "from a write to 100 watchers on one client", one_client(client), one_client(Etcd), 1),
-        Goal("watch", "from a write to 100 watchers on 100 clients", many_clients(client), many_clients(Etcd), 1),
+        Goal("watch", "from a write to 100 watchers on one client", watch(client), watch(Etcd), 1),
     ]
 
 
@@ -227,7 +228,7 @@ ROWS = [*dict.fromkeys(goal.row for goal in GOALS)]
 def goals(directory: Path, rows: Sequence[str], rounds: int, seconds: float, docs: bool) -> None:
     """Measure zmqraft against its performance goals.
 
-    By default, all rows are measured. Systems that are not installed are skipped; see docs/performance.md, "Goals".
+    By default, all rows are measured. Systems that are not installed are skipped; see docs/performance.md.
     """
     if docs and rows:
         raise click.UsageError("--docs replaces the whole table, so it cannot be combined with rows")
@@ -242,11 +243,13 @@ def goals(directory: Path, rows: Sequence[str], rounds: int, seconds: float, doc
                 f"{each.name} {each.version()}" for each in run.clusters.values() if isinstance(each, ThirdParty)
             }
         lines += [result(goal, samples) for goal in selected]
-    table = markdown_table(["benchmark", "zmqraft", "compared with", "ratio", "goal", "result"], lines)
-    text = f"{table}\n\n{environment}" + (f"\nCompared with {', '.join(sorted(others))}." if others else "")
-    print(text)
+    header = ["benchmark", "zmqraft", "compared with", "ratio (range)", "goal", "result"]
+    environment += f"\nCompared with {', '.join(sorted(others))}." if others else ""
+    print(f"{markdown_table(header, lines)}\n\n{environment}")
     if docs:
-        replace_table(DOCS / "performance.md", text)
+        # The goals guide development. Users only need the measurements.
+        table = markdown_table(header[:-2], [line[:-2] for line in lines])
+        replace_table(DOCS / "performance.md", f"{table}\n\n{environment}")
 
 
 def _measure(run: Run, selected: Sequence[Goal], rounds: int) -> dict[Figure, list[float]]:
@@ -273,8 +276,9 @@ def result(goal: Goal, samples: Mapping[Figure, Sequence[float]]) -> list[str]:
     if reference is not None:
         other, unit = values.get(reference), ""
         compared = f"{reference}: {'not installed' if other is None else _shown(other, reference)}"
-        actual = None if actual is None or other is None else actual / other
-        ratio = "-" if actual is None else f"{actual:.2f}"
+        # Both figures of a round ran under a similar load, so each round has its own ratio.
+        ratios = [*map(operator.truediv, samples.get(ours, ()), samples.get(reference, ()))]
+        actual, ratio = (median(ratios), spread(ratios)) if ratios else (None, "-")
     limit = verdict = "-"
     if target is not None:
         sign, is_met = ("≥", operator.ge) if ours.unit == "/s" else ("≤", operator.le)

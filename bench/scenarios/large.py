@@ -25,6 +25,8 @@ from zmqraft import KeyValue, Observer, Peer
 from zmqraft.asyncio import Client
 from zmqraft.storage import SnapshotFile
 
+#: The largest store for which the goals apply.
+_GOAL_KEYS = 1_000_000
 _SMALL_KEYS = 1000
 #: The duration of each of the two measurements of the small store, as a fraction of that of the large one.
 _SMALL_SHARE = 1 / 12
@@ -197,13 +199,13 @@ def _measure(directory: Path, keys: int, seconds: float, in_flight: int) -> dict
 
 
 @scenario
-@click.option("--keys", type=click.IntRange(10, 10**8), default=1_000_000, help="Number of keys.")
+@click.option("--keys", type=click.IntRange(10, 10**8), default=_GOAL_KEYS, help="Number of keys.")
 @click.option("--seconds", type=click.FloatRange(0.1), default=180.0, help="Duration of the load.")
 @click.option("--in-flight", type=POSITIVE, default=1000, help="Number of concurrent calls.")
 @rounds_option(default=1)
 @docs_option
 def large(directory: Path, keys: int, seconds: float, in_flight: int, rounds: int, docs: bool) -> None:
-    """Measure a large key-value store against its goals, which are set for 1,000,000 keys.
+    """Measure a large key-value store against its goals, which apply to at most 1,000,000 keys.
 
     A client overwrites random keys, and an observer joins after a third of the time. For comparison, a cluster with
     1,000 keys gets the same load before and after that. Rounds are combined by their median, except that the slowest
@@ -221,7 +223,8 @@ def large(directory: Path, keys: int, seconds: float, in_flight: int, rounds: in
         elif at_least is not None:
             goal, result = f"≥ {template.format(at_least)}", "met" if value >= at_least else "missed"
         lines.append([label, template.format(value), goal, result])
-    table = markdown_table([f"{keys:,} keys, {seconds:g} s", "zmqraft", "goal", "result"], lines)
+    header = [f"{keys:,} keys, {seconds:g} s", "zmqraft", *(["goal", "result"] if keys <= _GOAL_KEYS else [])]
+    table = markdown_table(header, [line[: len(header)] for line in lines])
     print(text := f"{table}\n\n{environment}")
     if docs:
         replace_table(DOCS / "sizing.md", text)

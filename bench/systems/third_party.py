@@ -1,4 +1,4 @@
-"""etcd, NATS JetStream, ZooKeeper and PySyncObj, each used as its documentation recommends.
+"""etcd, NATS JetStream, Redis, ZooKeeper and PySyncObj, each used as its documentation recommends.
 
 Their clients are optional dependencies, so they are imported on use.
 """
@@ -185,6 +185,43 @@ class Nats(ThirdParty):
             yield client.jetstream()
         finally:
             await client.close()
+
+
+class Redis(ThirdParty):
+    """A primary and two replicas behind Django's cache. The primary fsyncs a write, but does not wait for a replica."""
+
+    name = "Redis"
+    package = module = "redis"
+    executable = "redis-server"
+
+    def missing_dependency(self) -> str | None:
+        return super().missing_dependency() if find_spec("django") else "the package django is not installed"
+
+    def create_servers(self) -> list[Process]:
+        servers = []
+        for index, port in enumerate(self.ports):
+            (data := self.directory / str(index)).mkdir()
+            (self.directory / f"{index}.conf").write_text(
+                f'bind {HOST}\nport {port}\ndir "{data}"\nappendonly yes\nappendfsync always\n'
+                "repl-diskless-sync-delay 0\n" + (f"replicaof {HOST} {self.ports[0]}\n" if index else "")
+            )
+            servers.append(self.server(index, f"{index}.conf"))
+        return servers
+
+    def find_leader(self) -> int | None:
+        """Return the primary once all replicas are online."""
+        import redis
+
+        with contextlib.suppress(redis.RedisError), redis.Redis(HOST, self.ports[0]) as client:
+            info = client.info("replication")
+            if all(info.get(f"slave{index}", {}).get("state") == "online" for index in range(self.size - 1)):
+                return 0
+        return None
+
+    def django_cache(self) -> tuple[dict[str, str], dict[str, str]]:
+        """Return an entry of Django's ``CACHES``, and the environment variables that it requires."""
+        backend = "django.core.cache.backends.redis.RedisCache"
+        return {"BACKEND": backend, "LOCATION": f"redis://{self.addresses()[0]}"}, {}
 
 
 class ZooKeeper(ThirdParty):

@@ -8,6 +8,7 @@ import sys
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from functools import cached_property, partial
+from importlib.util import find_spec
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, NamedTuple, Self
@@ -137,6 +138,7 @@ async def connect(urls: Sequence[str], keys: Path | None = None) -> AsyncIterato
             lambda key: client.query(KeyValue.get, key),
             client.lock,
             watch,
+            lambda keys: client.apply(KeyValue.update, dict.fromkeys(keys, VALUE)),
         )
 
 
@@ -145,6 +147,19 @@ def blocking_put(urls: Sequence[str], keys: Path | None) -> Iterator[Callable[[s
     """Connect a blocking client to a `KeyValue` store, and yield its ``put(key)``."""
     with Client(urls, secret=SECRET, keys=keys, timeout=60) as client:
         yield lambda key: client.apply(KeyValue.put, key, VALUE)
+
+
+class DjangoKeyValueServer(KeyValueServer):
+    """``zmqraft kv run`` processes behind Django's cache."""
+
+    def missing_dependency(self) -> str | None:
+        return None if find_spec("django") else "the package django is not installed"
+
+    def django_cache(self) -> tuple[dict[str, str], dict[str, str]]:
+        """Return an entry of Django's ``CACHES``, and the environment variables that it requires."""
+        peers = ",".join(f"{number}={url}" for number, url in enumerate(self.urls, 1))
+        environment = {"ZMQRAFT_PEERS": peers, "ZMQRAFT_SECRET": SECRET}
+        return {"BACKEND": "zmqraft.django.RaftCache", "LOCATION": "env"}, environment
 
 
 class ProxiedKeyValueServer(KeyValueServer):

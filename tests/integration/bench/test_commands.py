@@ -87,8 +87,10 @@ def test_default_command_is_compare(bench: Bench, tmp_path: Path, monkeypatch: p
     assert f">{latency}</text>" in chart.read_text()
 
 
-@pytest.mark.parametrize("rows", ["query threads locks watch flap dict", "follower busy keys callers"])
+@pytest.mark.parametrize("rows", ["get query threads locks watch flap dict", "django put busy keys callers"])
 def test_goals(bench: Bench, monkeypatch: pytest.MonkeyPatch, rows: str) -> None:
+    if "django" in rows:
+        pytest.importorskip("django")
     monkeypatch.setattr(goals, "_CALLERS", 2)
     monkeypatch.setattr(ThirdParty, "missing_dependency", lambda _: "not wanted")
     status, output, errors = bench(f"goals {rows} --rounds 1 --seconds 0.1")
