@@ -1,7 +1,7 @@
 """The Python function calls that one operation costs a peer, and other counts of work.
 
-With one operation at a time, the caches are cold at every step, so latency follows this count. Unlike a time, it hardly
-depends on the machine or its load.
+With one operation at a time, the caches are cold at every step, so latency follows this count. It depends on the machine
+much less than a time does, but slow writes raise it: the applier then wakes for each write instead of for a batch.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ LIMITS: Final = {
     "remote-refresh": {"leader": 10},
     "own-refresh": {"leader": 100},
 }
-COUNT: Final = 2000
+COUNT: Final = 1000
 _ATTEMPTS: Final = 3
 _BATCH_COUNT: Final = 250
 
