@@ -1,7 +1,7 @@
 """The Python function calls that one operation costs a peer, and other counts of work.
 
-With one operation at a time, the caches are cold at every step, so latency follows this count. It depends on the machine
-much less than a time does, but slow writes raise it: the applier then wakes for each write instead of for a batch.
+With one operation at a time, the caches are cold at every step, so latency follows this count. It depends less on the
+machine than a time does, but slow writes raise it: the applier then wakes for each write instead of for a batch.
 """
 
 from __future__ import annotations
