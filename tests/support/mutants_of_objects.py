@@ -47,7 +47,7 @@ OBJECTS = (
                 Leader,
                 "on_refusal",
                 "self._proposed.clear()",
-                "self._refused = [each for _, each in self._proposed]; self._proposed.clear()",
+                "self._refused = [*self._proposed]; self._proposed.clear()",
             ),
             changed(Leader, "_start_executor", "values()]", "values()] + vars(self).pop('_refused', [])"),
         ),

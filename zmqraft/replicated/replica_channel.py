@@ -167,8 +167,9 @@ class ReplicaChannel(Channel):
         if (wake_caller := self.session.wake_caller) is not None:
             wake_caller()
         with self._shown_lock:
-            is_awaited = self._shown is not None or self.session.is_waiting or self.watchers
-        if (wake_caller or self.session.is_waiting or self.watchers) and node.member and node.member.peer:
+            has_waiters = self.session.is_waiting or self.watchers
+            is_awaited = self._shown is not None or has_waiters
+        if (wake_caller or has_waiters) and node.member and node.member.peer:
             node.member.peer.hurry()
         has_moved = node.route is not self._route or node.members is not self._members
         if not self._is_posted and (is_awaited or has_moved or node.phase is not _RUNNING):

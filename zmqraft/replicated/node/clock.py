@@ -82,11 +82,11 @@ class LeaderClock:
 
     def reachable(self, members: Collection[str], now: float) -> dict[str, int]:
         """Return the other members that have reported recently, with their current wall clocks in microseconds."""
-        return {
-            member_id: wall_us + int((now - reported_at) * 1e6)
-            for member_id, (reported_at, wall_us) in self._reports.items()
-            if member_id in members and now < reported_at + _REPORT_TTL
-        }
+        clocks = {}
+        for member_id, (reported_at, wall_us) in self._reports.items():
+            if member_id in members and now < reported_at + _REPORT_TTL:
+                clocks[member_id] = wall_us + int((now - reported_at) * 1e6)
+        return clocks
 
     def candidates(self, members: Collection[str], now: float) -> Collection[str]:
         """Return the members that may be asked to take over now."""

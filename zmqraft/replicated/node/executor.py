@@ -149,11 +149,9 @@ class Proposal(NamedTuple):
     responses: list[tuple[Request, Status, Any]]
     #: The member that should take over, because it can run a call that this code cannot.
     successor: str | None
-
-    @property
-    def cost(self) -> int:
-        """The bytes that count toward the limit of uncommitted entries."""
-        return max(sum(map(len, self.payloads)), _ENTRY_SIZE_MIN)
+    #: The executor that has made it, and the bytes that count toward its limit of uncommitted entries.
+    executor: Executor
+    cost: int
 
 
 class Rejection(NamedTuple):
@@ -421,13 +419,15 @@ class Executor:
             self._commit(writes, pack_tuple((writes.revision, caller, name, tuple(writes.writes))))
 
     def _seal(self) -> None:
-        previous, entry_id = self._store, self._entry_ids.randbytes(_ENTRY_ID_SIZE)
+        previous = self._store
+        entry_id = self._entry_ids.getrandbits(8 * _ENTRY_ID_SIZE).to_bytes(_ENTRY_ID_SIZE, "little")
         origin = previous.origin or entry_id
         store = Store(self._spaces, origin, entry_id, self._revision, self._time_us, self._uptime_us, self._term)
         payloads = entries.encode(self._term, previous.entry_id, store, self._records, self._services.entry_size_max)
-        proposal = Proposal(payloads, store, self._responses, self._successor)
+        cost = max(sum(map(len, payloads)), _ENTRY_SIZE_MIN)
+        proposal = Proposal(payloads, store, self._responses, self._successor, self, cost)
         self._store, self._records, self._size, self._responses, self._successor = store, [], 0, [], None
-        self._proposed_cost += proposal.cost
+        self._proposed_cost += cost
         self._propose(proposal)
 
     # --- requests -----------------------------------------------------------------------------------------------------

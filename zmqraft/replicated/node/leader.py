@@ -176,8 +176,8 @@ class Leader:
         # Protects _proposed, _appended and _speculative. Application threads never take it.
         self._lock = threading.Lock()
         # The proposals whose indexes are not known yet, and then by index until they are applied. Also their stores.
-        self._proposed: deque[tuple[Executor, Proposal]] = deque()
-        self._appended: dict[int, tuple[Executor, Proposal]] = {}
+        self._proposed: deque[Proposal] = deque()
+        self._appended: dict[int, Proposal] = {}
         self._speculative: dict[tuple[int, int], Store] = {}
         # The pending commands and queries of this process, by message id. Whoever removes one must reply to it.
         self._local: dict[bytes, Request] = {}
@@ -327,8 +327,8 @@ class Leader:
         """Return the stores after the entries that are not applied yet, by term and index. Runs in any thread."""
         with self._lock:
             for index in self._commands.take_indexes():
-                self._appended[index] = item = self._proposed.popleft()
-                self._speculative[self.term, index] = item[1].store
+                self._appended[index] = proposal = self._proposed.popleft()
+                self._speculative[self.term, index] = proposal.store
         return self._speculative
 
     def on_applied(self, state: State) -> bool:
@@ -345,12 +345,12 @@ class Leader:
         responses, running = [], self._executor
         with self._lock:
             while self._appended and (index := next(iter(self._appended))) <= state.position.log_index:
-                executor, proposal = self._appended.pop(index)
+                proposal = self._appended.pop(index)
                 del self._speculative[self.term, index]
-                executor.committed_cost += proposal.cost
-                position = Position(proposal.store.origin, self.term, index)
+                proposal.executor.committed_cost += proposal.cost
                 for request, status, value in proposal.responses:
                     if request.route is None:
+                        position = Position(proposal.store.origin, self.term, index)
                         responses.append((request, Response(status, value, position)))
         if self._unapplied:
             self._reader.wake()
@@ -428,12 +428,10 @@ class Leader:
         """Start an executor after the last entry in the log. It takes the requests that no such entry answers."""
         self.speculative()
         with self._lock:
-            proposals = [proposal for _, proposal in self._appended.values()]
+            proposals = [*self._appended.values()]
             store = proposals[-1].store if proposals else self._replica.state.store
         generation = self._commands.generation
-        executor = Executor(
-            self._services, self.term, store, self._clock, lambda each: self._propose(generation, executor, each)
-        )
+        executor = Executor(self._services, self.term, store, self._clock, partial(self._propose, generation))
         executor.members, executor.refill = self._members, partial(self._refill, generation, executor.inbox)
         executor.shortage = partial(getattr, self._engine.clients, "rejection_reason")
         worker = self._start_worker("commands", executor.steps())
@@ -480,20 +478,20 @@ class Leader:
         self._commands.discard(number)
         self._peer.call_soon(partial(self._engine.dropped.update, [reason]))
 
-    def _propose(self, generation: int, executor: Executor, proposal: Proposal) -> None:
+    def _propose(self, generation: int, proposal: Proposal) -> None:
         """Queue a proposal for the log. Runs in the executor's thread."""
-        replies, member_ids = [], []
+        replies, member_ids, packer = [], [], msgpack.Packer()
         for request, status, value in proposal.responses:
             assert request.number is not None
             # A `Response`, without the last byte, which stands for the index.
-            start = request.route and msgpack.packb((status, value, proposal.store.origin, self.term, 0))[:-1]
+            start = request.route and packer.pack((status, value, proposal.store.origin, self.term, 0))[:-1]
             replies.append((request.number, start or b""))
             if isinstance(request.operation, Commands) and request.operation.member_id is not None:
                 member_ids.append(request.operation.member_id.encode())
         with self._lock:
             if not self._commands.propose(generation, proposal.payloads, member_ids, replies):
                 return
-            self._proposed.append((executor, proposal))
+            self._proposed.append(proposal)
         if proposal.successor is not None:
             self._peer.call_soon(partial(self._hand_over, generation, proposal.successor))
 

@@ -338,7 +338,7 @@ class Member(HostedMachine):
     def _needs_update(self) -> bool:
         """Pass a new state to the leader, and return whether the peer's thread must see it, too."""
         if (leader := self._leader) is not None:
-            return leader.on_applied(self.replica.state) or self.has_failed
+            return leader.on_applied(self.replica.state) or self.replica.failure is not None
         return self._peer.engine.raft.is_leader
 
     def _update(self) -> None:

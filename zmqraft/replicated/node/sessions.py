@@ -53,7 +53,7 @@ def read_session(spaces: Mapping[str, Space], session_id: bytes) -> Any:
 def write_session(writes: WriteSet, session_id: bytes, session: Session, now_us: int, limits: ObjectLimits) -> None:
     """Store a session, and evict others if the sessions exceed a quota."""
     writes.put(SESSIONS, session_id, now_us.to_bytes(_TIME_SIZE) + pack_tuple(session))
-    if _usage(writes.spaces[SESSIONS], limits) > 1:
+    if (stored := writes.spaces[SESSIONS]).length > limits.session_count or stored.size > _SESSIONS_SIZE_MAX:
         for _, key in sorted((_written_us(record), key) for key, record in writes.space(SESSIONS).items()):
             if key != session_id and _usage(writes.space(SESSIONS), limits) > _EVICTION_TARGET:
                 writes.put(SESSIONS, key, None)

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from zmqraft.errors import ReplicaFailedError
-from zmqraft.replicated.store.kernel import pack_tuple
+from zmqraft.replicated.store.kernel import checksum_of, pack_tuple
 from zmqraft.replicated.store.records import Store, Write, apply_writes
 
 MAGIC: Final = b"\xc1\x06"
@@ -53,7 +53,8 @@ class Committed(NamedTuple):
 
 def encode(term: int, previous_id: bytes, store: Store, transactions: list[bytes], size_max: int) -> list[bytes]:
     """Return the payloads of the entry that leads to ``store``, each with at most ``size_max`` bytes."""
-    header = (term, previous_id, store.entry_id, store.revision, store.time_us, store.uptime_us, store.checksum)
+    checksum = checksum_of(store.spaces)
+    header = (term, previous_id, store.entry_id, store.revision, store.time_us, store.uptime_us, checksum)
     data = b"".join([MAGIC, pack_tuple(header), *transactions])
     if len(data) <= size_max:
         return [data]
