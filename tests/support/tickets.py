@@ -90,8 +90,7 @@ class Buyers:
             for seat, ticket in (held | sold).items():
                 assert (seats[seat]["user"], seats[seat]["code"]) == (ticket["user"], ticket["code"])
                 assert seats[seat]["paid"] or seat not in sold
-                # Between the deploy and the upgrade, new code cannot show the price of an old ticket.
-                assert price_of(ticket) in (price_of(seats[seat]), 0)
+                assert price_of(ticket) == price_of(seats[seat])
             assert Decimal(sales["revenue"]) == sum(price_of(ticket) for ticket in seats.values() if ticket["paid"])
         assert self._unexpected == [], self._unexpected
         return seats
