@@ -206,3 +206,22 @@ def test_bit_flip_is_not_mistaken_for_torn_write(kind: EntryType) -> None:
             log = open_repaired(disk, entries, 32)
             assert read_all(log) == entries, (offset, bit)
             log.close()
+
+
+def test_lost_sector_with_only_a_term_needs_no_other_peer() -> None:
+    """Without a request id, a header can have a single set bit. Its loss then looks like a flip (seed 7104701)."""
+    probe = SimulatedDisk()
+    open_log(probe, 32).append(EntryBatch.from_entries([make_entry(1)]))
+    data_offset = IndexFile.open(PATHS[0], fs=probe, writable=False).data_offset
+    padding = -(data_offset + ENTRY_HEADER_SIZE + 19) % 512
+    entries = [
+        LogEntry(index, 4, EntryType.STATE, bytes(12), b"x" * size) for index, size in enumerate((padding, 100), 1)
+    ]
+    log = open_log(disk := SimulatedDisk(), 32)
+    for entry in entries:
+        log.append(EntryBatch.from_entries([entry]))
+        log.sync()
+    disk = disk.crash()
+    disk.put(PATHS[0], IndexFile.open(PATHS[0], fs=disk, writable=False).file_offset(2), bytes(19))
+    assert read_all(open_log(disk, 32)) == entries
+    assert read_all(open_log(disk.crash(), 32)) == entries

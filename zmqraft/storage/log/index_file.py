@@ -610,6 +610,11 @@ class IndexFile:
         self._fs.pwrite(self.handle, data, self.data_offset + end - len(data))
         self._fs.pwrite(self.handle, end.to_bytes(4, "little"), TABLE_OFFSET + _FIELD_SIZE * position)
 
+    def store_header(self, position: int, header: bytes) -> None:
+        """Durably overwrite the first bytes of the entry at ``position``."""
+        self._fs.pwrite(self.handle, header, self.data_offset + self.start_of(position))
+        self._fs.fdatasync(self.handle)
+
     def store_end(self, position: int, end: int) -> None:
         """Durably store an end offset and reload the table.
 

@@ -17,6 +17,8 @@ being synced.
 - *Bit flip.* An intact entry can contain such zeros too. If a single bit flip in the entry or its checksum explains the
   mismatch (`is_one_bit_off`), the entry is corrupt. It may have been acknowledged, so the peer fetches it from other
   peers before it rejoins.
+- *Lost term.* If an entry has no request id and its term is a power of two, a lost sector with only its header is also
+  one bit off, and a cluster of one could not repair that. No term is 0, so the checksum restores it.
 - *Proof of durability.* A verified entry that is marked as the first of a group proves that everything before it, or
   before the previous group, was durable. The entry count in the file's status record proves the same for the entries
   that it counts. A durable entry that fails its checksum is always corrupt.
@@ -54,7 +56,10 @@ import contextlib
 from array import array
 
 from zmqraft._logging import get_logger
+from zmqraft.constants import ENTRY_HEADER_SIZE, INTEGER_MAX, REQUEST_ID_SIZE
 from zmqraft.errors import CorruptionError
+from zmqraft.protocol import EntryType
+from zmqraft.protocol.frames import encode_entry
 from zmqraft.storage.checksums import count_matching, find_end
 from zmqraft.storage.fs.failure import SECTOR_SIZE, has_lost_sector
 from zmqraft.storage.fs.token_file import corruption_error
@@ -202,6 +207,8 @@ def trim_torn_tail(files: list[IndexFile], snapshot_index: int, findings: Findin
         if file.may_be_torn:
             # Not in a closed file: zmq-raft may have removed its last entries since.
             unmatched = file.all_unmatched()
+            if _restore_terms(file, findings, unmatched):
+                unmatched = file.all_unmatched()
             if correct_end(file, findings, unmatched):
                 unmatched = None
         kept = count_untorn(file, snapshot_index, unmatched)
@@ -213,6 +220,27 @@ def trim_torn_tail(files: list[IndexFile], snapshot_index: int, findings: Findin
             message = f"removing entries {first} to {file.last_index}, which were not written completely"
             findings.on_repair(file.path, f"{message} and never acknowledged", file.file_offset(first), first)
             file.truncate(kept)
+
+
+def _restore_terms(file: IndexFile, findings: Findings, unmatched: list[tuple[int, int]]) -> bool:
+    """Complete the entries that lack only the one set bit of their header, and return whether there were any."""
+    has_restored = False
+    for position, checksum in unmatched:
+        index, start, end = file.first_index + position, file.start_of(position), file.ends[position]
+        if not checksum or file.read_bytes(start, start + ENTRY_HEADER_SIZE) != bytes(ENTRY_HEADER_SIZE):
+            continue
+        data = file.entry_bytes(position)
+        if len(data) <= ENTRY_HEADER_SIZE or not is_one_bit_off(data, index, end, checksum):
+            continue
+        for term in (1 << bit for bit in range(INTEGER_MAX.bit_length())):
+            entry = encode_entry(bytes(REQUEST_ID_SIZE), EntryType.STATE, term, data[ENTRY_HEADER_SIZE:])
+            if find_end(index, entry, start, end, end + 1, 1, checksum) is not None:
+                message = f"restoring the term {term} of entry {index}, which is otherwise complete"
+                findings.on_repair(file.path, message, file.file_offset(index), index)
+                file.store_header(position, entry[:ENTRY_HEADER_SIZE])
+                has_restored = True
+                break
+    return has_restored
 
 
 def correct_end(file: IndexFile, findings: Findings, unmatched: list[tuple[int, int]] | None = None) -> bool:
