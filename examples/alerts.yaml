@@ -128,3 +128,24 @@ groups:
         annotations:
           summary: Idempotency keys use {{ $value | humanizePercentage }} of their quota. At 100%, new keys are refused.
           remedy: Raise ObjectLimits.idempotency_size or lower idempotency_ttl on all members.
+
+      - alert: ZmqraftStateQuota
+        expr: max by (job) (zmqraft_objects_bytes / zmqraft_objects_limit_bytes) > 0.8
+        labels: {severity: warning}
+        annotations:
+          summary: The state uses {{ $value | humanizePercentage }} of its quota. At 100%, it can no longer grow.
+          remedy: Run zmqraft doctor, which names the largest tables. Delete data, or raise ObjectLimits.state_size.
+
+      - alert: ZmqraftJobBacklog
+        expr: min by (job, queue) (zmqraft_jobs_oldest_ready_seconds) > 300
+        labels: {severity: warning}
+        annotations:
+          summary: A job of {{ $labels.queue }} has waited {{ $value | humanizeDuration }} for a worker.
+          remedy: Run zmqraft jobs list --state running. Start more workers, or restart those that are stuck.
+
+      - alert: ZmqraftDeadLetters
+        expr: max by (job, queue) (zmqraft_jobs{state="dead"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Queue {{ $labels.queue }} has {{ $value }} jobs that have failed in all their attempts.
+          remedy: Run zmqraft jobs list --state dead, and retry or cancel them.

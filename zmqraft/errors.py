@@ -141,6 +141,13 @@ class DiskFullError(RequestError):
     """
 
 
+class QuotaExceededError(DiskFullError):
+    """A command changed nothing, because it would make the state grow beyond ``ObjectLimits.state_size``.
+
+    The message names the largest tables. Commands that delete data still work, as they do on a full disk.
+    """
+
+
 class ConfigUpdateRefusedError(RequestError):
     """The leader rejected a membership change. Nothing was changed.
 

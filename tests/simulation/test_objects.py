@@ -169,7 +169,7 @@ def start_worker(app: Application, job_seconds: float = 0.0) -> list[int]:
     (caller, queue), attempts = queue_of(app), []
 
     async def work() -> None:
-        async with contextlib.aclosing(aiter(queue.consume(caller.options(timeout=1.0), ttl=2.0))) as jobs:
+        async with contextlib.aclosing(aiter(queue.consume(caller.options(timeout=1.0), ttl=2.0, label="w"))) as jobs:
             async for job in jobs:
                 async with job:
                     attempts.append(job.attempts)

@@ -47,6 +47,7 @@ class Workers:
         """Try to add a job."""
         (caller, queue), number = queue_of(app), next(self._numbers)
         options = {"delay": app.process.random.choice((0, 0, 0.2)), "attempts": 1000, "backoff": 0}
+        options["timeout"] = 0.15 if number % 4 == 0 else None
         with contextlib.suppress(*REFUSALS):
             await caller._apply(queue.put, (number,), options)
             self._acknowledged.add(number)
@@ -61,7 +62,7 @@ class Workers:
 
     async def _work(self, app: Application) -> None:
         caller, queue = queue_of(app)
-        consumer = queue.consume(caller, stop=self.stop, ttl=app.process.random.choice((1.0, 4.0)))
+        consumer = queue.consume(caller, stop=self.stop, ttl=app.process.random.choice((1.0, 4.0)), label="worker")
         while not self.stop.is_set():
             with contextlib.suppress(*REFUSALS):
                 # There is no event loop that would close the generator.

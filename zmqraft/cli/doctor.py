@@ -11,7 +11,7 @@ import click
 from zmqraft.cli.options import ClusterAddress, cluster_options, json_option
 from zmqraft.cli.output import Output
 from zmqraft.errors import ConfigurationError, ZmqRaftError
-from zmqraft.monitor.checks import Finding, run_checks
+from zmqraft.monitor.checks import Finding, describe_queues, run_checks
 from zmqraft.protocol.keys import check_private
 from zmqraft.server.config.loading import load_settings
 from zmqraft.storage import OS_FILE_SYSTEM, DiskSpace
@@ -60,7 +60,9 @@ def _diagnose(address: ClusterAddress) -> tuple[str, list[Finding]]:
         findings = [finding for finding in run_checks(cluster) if not finding.transient or finding in previous]
     leader = "No leader responded" if cluster.leader is None else f"Leader: {cluster.leader[0].id}"
     summary = f"{leader}. {len(cluster.up)} of {len(cluster.members)} members are up."
-    return summary if findings else f"{summary} No problems found.", [_refine(each, address) for each in findings]
+    summary += "" if findings else " No problems found."
+    summary += "".join(f"\nJobs in {path}: {backlog}." for path, backlog in describe_queues(cluster).items())
+    return summary, [_refine(each, address) for each in findings]
 
 
 def _refine(finding: Finding, address: ClusterAddress) -> Finding:

@@ -22,6 +22,7 @@ from zmqraft.server.config.settings import Settings
 _STATUS_NO_MATCH = 1
 #: The number of keys that ``scan`` reads at once, unless their values do not fit in one result.
 _PAGE_LENGTH = 100
+_DELETE_COUNT = 1000
 
 _revision_option = click.option(
     "--revision",
@@ -107,7 +108,7 @@ def put(
 @kv.command()
 @_idempotency_key_option
 @_revision_option
-@click.option("--prefix", is_flag=True, help="Delete all keys that start with KEY, up to 10,000, atomically.")
+@click.option("--prefix", is_flag=True, help="Delete all keys that start with KEY, 1,000 per transaction.")
 @click.argument("key")
 @cluster_options
 def delete(cluster: ClusterAddress, key: str, idempotency_key: str | None, revision: int | None, prefix: bool) -> int:
@@ -115,11 +116,14 @@ def delete(cluster: ClusterAddress, key: str, idempotency_key: str | None, revis
 
     Exits with 1 if KEY does not exist or --revision does not match.
     """
-    if prefix and revision is not None:
-        raise click.UsageError("--revision applies to one key, so it cannot be used with --prefix")
+    if prefix and (revision is not None or idempotency_key is not None):
+        raise click.UsageError("--revision and --idempotency-key cannot be used with --prefix")
     with _client(cluster, idempotency_key) as client:
         if prefix:
-            return 0 if client.apply(KeyValue.delete_prefix, key) else _STATUS_NO_MATCH
+            first = count = client.apply(KeyValue.delete_prefix, key, limit=_DELETE_COUNT)
+            while count == _DELETE_COUNT:
+                count = client.apply(KeyValue.delete_prefix, key, limit=_DELETE_COUNT)
+            return 0 if first else _STATUS_NO_MATCH
         return 0 if client.apply(KeyValue.delete, key, revision=revision) else _STATUS_NO_MATCH
 
 
@@ -176,8 +180,19 @@ def watch(cluster: ClusterAddress, prefix: str, count: int | None, as_json: bool
                 return
 
 
-class _CliClient(Client):
-    """Calls the store at any version, in case it is a subclass of `KeyValue` with one of its own."""
+class CliClient(Client):
+    """Calls a recipe at any version, in case it is nested in an application's object, or a subclass."""
+
+    @classmethod
+    def connect(cls, cluster: ClusterAddress) -> CliClient:
+        """Return a client of a cluster."""
+        return cls(cluster.urls, timeout=cluster.timeout, **cluster.credentials)
+
+    def at(self, path: str) -> CliClient:
+        """Return a handle that calls the object with a path."""
+        other = self.options()
+        other._object = path
+        return other
 
     def _locate(self, owner: type[Any]) -> tuple[str, Codec, bytes]:
         path, codec, _ = super()._locate(owner)
@@ -188,7 +203,7 @@ class _CliClient(Client):
 def _client(cluster: ClusterAddress, idempotency_key: str | None = None) -> Iterator[Client]:
     """Connect to the store, and translate its exceptions into command errors."""
     try:
-        with _CliClient(cluster.urls, timeout=cluster.timeout, **cluster.credentials) as client:
+        with CliClient.connect(cluster) as client:
             yield client.options(idempotency_key=idempotency_key)
     except OutcomeUnknownError as error:
         advice = "retry it with the same" if idempotency_key is not None else "to make retries safe, pass"

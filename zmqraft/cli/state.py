@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 import click
@@ -106,6 +107,12 @@ def _render_key(key: object) -> Any:
 def render_value(record: bytes) -> Any:
     """Convert a record for JSON. One that stands for a table, queue or nested object becomes an empty one."""
     return [] if record == QUEUE else {} if record in MARKERS else codec.inspect(record)
+
+
+def render_time(time_us: int) -> str:
+    """Format a cluster time."""
+    time = datetime.fromtimestamp(0, UTC) + timedelta(microseconds=time_us)
+    return time.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def describe(place: Mapping[str, Any], value: Any) -> str:

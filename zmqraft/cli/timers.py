@@ -3,23 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from datetime import UTC, datetime, timedelta
-from typing import Any, Final
+from typing import Any
 
 import click
 
 from zmqraft.cli.archive import backup_option, open_history, state_before
 from zmqraft.cli.options import ClusterAddress, OrderedGroup, cluster_options, json_option
 from zmqraft.cli.output import Output, to_json
-from zmqraft.cli.state import render_value
+from zmqraft.cli.state import render_time, render_value
 from zmqraft.replicated import Client
 from zmqraft.replicated.client import reset_time
 from zmqraft.replicated.store.locks import LOCKS, Locks
 from zmqraft.replicated.store.objects import ClassCommand
 from zmqraft.replicated.store.records import Store, within
 from zmqraft.replicated.store.timers import FAILED, PROBLEMS, TIMERS, TimerRecord, list_timers
-
-_EPOCH: Final = datetime.fromtimestamp(0, UTC)
 
 _ids_argument = click.argument("timer_ids", metavar="ID...", type=click.IntRange(min=1), nargs=-1, required=True)
 
@@ -41,7 +38,8 @@ def list_command(cluster: ClusterAddress, states: Sequence[str], backup: str | N
 
     Prints the id, the state, the due time or lease, the command with its arguments, and the last error. A timer is
     "scheduled" until its first attempt, "retrying" after its command has raised an exception, and "failed" once it is
-    no longer retried. It is "waiting" if the code of the leader cannot run it. Requires the reader role.
+    no longer retried. It is "waiting" if the code of the leader cannot run it, or if it needs space.
+    Requires the reader role.
     """
     with open_history(cluster, backup) as steps:
         store = state_before(steps, None)
@@ -116,12 +114,11 @@ def _timers_of(store: Store) -> Iterator[tuple[int, str, TimerRecord]]:
 
 
 def _fields(timer_id: int, state: str, timer: TimerRecord) -> dict[str, Any]:
-    due = None if timer.due_us is None else _EPOCH + timedelta(microseconds=timer.due_us)
     return {
         # As a number, it could exceed the precision of jq and JavaScript.
         "id": str(timer_id),
         "state": state,
-        "due": due and due.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
+        "due": None if timer.due_us is None else render_time(timer.due_us),
         "lease": timer.lease,
         "command": timer.name,
         "arguments": render_value(timer.arguments),

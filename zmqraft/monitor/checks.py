@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, Final
 
+from zmqraft.constants import NO_SPACE
 from zmqraft.monitor.probe import Cluster
 from zmqraft.protocol.outgoing import Failure
 from zmqraft.protocol.url import split_key, with_key
@@ -31,7 +32,8 @@ _SYNC_SECONDS_MAX: Final = 0.1
 _LAG_MAX: Final = 10_000
 _DISK_FREE_MIN: Final = 10**9
 _LEADER_CHANGES_MAX, _LEADER_CHANGES_WINDOW_S = 3, 600.0
-_IDEMPOTENCY_USAGE_MAX: Final = 0.8
+_QUOTA_USAGE_MAX: Final = 0.8
+_JOB_AGE_MAX_S: Final = 300.0
 #: The beginnings of the reasons for leader changes that a slow host, disk or network causes.
 _TIMEOUT_REASONS: Final = ("no heartbeat", "no quorum responded", "fsync on")
 #: Seconds for which a slow, aborted or buggy call is reported.
@@ -141,13 +143,13 @@ def run_checks(cluster: Cluster) -> list[Finding]:
         _migrations,
         _commands,
         _timers,
-        _idempotency_quota,
+        _quotas,
         _disks,
         _settings,
         _clocks,
         _log_size,
         _lag,
-        _undecodable_jobs,
+        _jobs,
         _orphans,
         _elections,
         _versions,
@@ -746,7 +748,10 @@ def _timers(cluster: Cluster) -> Iterator[Finding]:
             cluster.quote(timer["error"]),
             f"{state.capitalize()} timers in total: {objects[f'{state}Timers']:,}",
         )
-        if state == "waiting":
+        if timer["error"] == NO_SPACE:
+            message = f"A timer for {name} waits, because {NO_SPACE}. {total}."
+            remedy = "It runs as soon as there is space."
+        elif state == "waiting":
             message = f"A timer for {name} waits, because the code of the leader cannot run it{error}. {total}."
             remedy = (
                 f"Deploy code in which {name} exists, accepts the stored arguments, and can decode its data. Or "
@@ -764,10 +769,21 @@ def _timers(cluster: Cluster) -> Iterator[Finding]:
         yield Finding(f"{state} timer", (), message, remedy)
 
 
-def _idempotency_quota(cluster: Cluster) -> Iterator[Finding]:
+def _quotas(cluster: Cluster) -> Iterator[Finding]:
     if (objects := cluster.leader_objects) is None:
         return
-    if (usage := objects["idempotencySize"] / objects["idempotencySizeMax"]) > _IDEMPOTENCY_USAGE_MAX:
+    if (usage := objects["size"] / objects["sizeMax"]) > _QUOTA_USAGE_MAX:
+        yield Finding(
+            "state quota",
+            (),
+            f"The state uses {usage:.0%} of its quota of {objects['sizeMax']:,} bytes. From 100%, commands that make "
+            f"it grow are refused. The largest parts are {objects['largest']}.",
+            "If the hosts have the memory, raise ObjectLimits.state_size (objectLimits.stateSize) on all members. Or "
+            "inspect the data with zmqraft state, and delete some: with the application's commands, zmqraft jobs "
+            "cancel, or zmqraft kv delete --prefix.",
+            blocks_writes=usage >= 1,
+        )
+    if (usage := objects["idempotencySize"] / objects["idempotencySizeMax"]) > _QUOTA_USAGE_MAX:
         yield Finding(
             "idempotency quota",
             (),
@@ -776,14 +792,50 @@ def _idempotency_quota(cluster: Cluster) -> Iterator[Finding]:
         )
 
 
-def _undecodable_jobs(cluster: Cluster) -> Iterator[Finding]:
-    for path, table in (cluster.leader_objects or {"tables": {}})["tables"].items():
-        if path.endswith("._undecodable") and table["items"]:
+def describe_queues(cluster: Cluster) -> dict[str, str]:
+    """Return the backlog of each job queue, by its path."""
+    descriptions = {}
+    for path, queue in (cluster.leader_objects or {}).get("jobs", {}).items():
+        ages = {"ready": queue["oldestReadySeconds"], "running": queue["oldestRunningSeconds"]}
+        parts = [
+            f"{count:,} {state}" + (f" (the oldest for {ages[state]:,.0f} s)" if state in ages else "")
+            for state, count in queue["counts"].items()
+            if count
+        ]
+        descriptions[path] = ", ".join(parts) or "none"
+    return descriptions
+
+
+def _jobs(cluster: Cluster) -> Iterator[Finding]:
+    for path, queue in (cluster.leader_objects or {}).get("jobs", {}).items():
+        counts, listing = queue["counts"], f"zmqraft jobs list {cluster.option} --queue {path} --state"
+        if (age := queue["oldestRunningSeconds"]) > _JOB_AGE_MAX_S and queue["oldestRunningLacksTimeout"]:
+            yield Finding(
+                "long job",
+                (),
+                f"A job of {path} has been running for {age:,.0f} s, and has no timeout.",
+                f"If it is stuck, restart its worker, or use zmqraft jobs cancel --force. See: {listing} running",
+            )
+        if (age := queue["oldestReadySeconds"]) > _JOB_AGE_MAX_S:
+            yield Finding(
+                "job backlog",
+                (),
+                f"{path} has {counts['ready']:,} ready job(s), and the oldest has waited {age:,.0f} s for a worker.",
+                "Start more workers, or restart those that are stuck. A job's timeout does not free its worker.",
+            )
+        if counts["dead"]:
+            yield Finding(
+                "dead letters",
+                (),
+                f"{path} has {counts['dead']:,} dead letter(s): jobs that have failed in all their attempts.",
+                f"Fix the cause and use zmqraft jobs retry, or use zmqraft jobs cancel. See: {listing} dead",
+            )
+        if counts["undecodable"]:
             yield Finding(
                 "undecodable jobs",
                 (),
-                f"{path.rpartition('.')[0]} has set aside {table['items']:,} job(s) that a worker could not decode.",
-                "The log of that worker has the error. Deploy the classes of the payloads to all workers and members.",
+                f"{path} has set aside {counts['undecodable']:,} job(s) that a worker could not decode.",
+                f"Deploy the classes of the payloads to all workers and members. See: {listing} undecodable",
             )
 
 

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, Final
 
-from zmqraft.monitor.checks import Finding, run_checks
+from zmqraft.monitor.checks import Finding, describe_queues, run_checks
 from zmqraft.monitor.probe import Cluster
 from zmqraft.protocol.url import split_key
 from zmqraft.server.engine.status import SECONDS
@@ -81,6 +81,7 @@ class Dashboard:
                 for each in findings
                 if not each.transient or each in earlier
             ],
+            "jobs": describe_queues(self.cluster),
             "sample": self._sample(),
         }
 

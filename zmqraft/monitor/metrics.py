@@ -55,13 +55,14 @@ _FOLLOWER_GAUGES: Final = (
 _OBJECT_GAUGES: Final = (
     ("revision", "Revision of the last transaction applied.", "revision"),
     ("objects_bytes", "Size of the stored objects.", "size"),
+    ("objects_limit_bytes", "Quota for the stored objects.", "sizeMax"),
     ("objects_outdated", "Number of objects whose data is newer than this code.", "outdated"),
     ("orphans", "Number of stored objects, attributes, classes and fields that this code lacks.", "orphans"),
     ("migrations_failed", "Number of objects whose migration has failed on this leader.", "failedMigrations"),
     ("migrations_waiting", "Number of objects whose upgrade waits for other members.", "waitingMigrations"),
     ("timers", "Number of pending timers.", "timers"),
     ("timers_retrying", "Number of timers whose last attempt failed, and that will be retried.", "retryingTimers"),
-    ("timers_waiting", "Number of due timers that the code of the leader cannot run.", "waitingTimers"),
+    ("timers_waiting", "Number of due timers that wait for other code or for space.", "waitingTimers"),
     ("timers_failed", "Number of timers that have failed, and are no longer retried.", "failedTimers"),
     ("leases", "Number of leases.", "leases"),
     ("sessions", "Number of client sessions.", "sessions"),
@@ -72,6 +73,10 @@ _OBJECT_GAUGES: Final = (
 _TABLE_GAUGES: Final = (
     ("table_items", "Number of items in a table or queue.", "items"),
     ("table_bytes", "Encoded size of the keys and values in a table or queue.", "size"),
+)
+_QUEUE_GAUGES: Final = (
+    ("jobs_oldest_ready_seconds", "Time for which the oldest ready job has waited.", "oldestReadySeconds"),
+    ("jobs_oldest_running_seconds", "Duration of the oldest attempt that is running.", "oldestRunningSeconds"),
 )
 _COMMAND_COUNTERS: Final = (
     ("command_seconds", "Time spent in commands and queries as leader.", "seconds"),
@@ -165,6 +170,11 @@ class _Families:
         for name, text, key in _TABLE_GAUGES:
             sizes = {(path,): table[key] for path, table in objects["tables"].items()}
             yield self._family(GaugeMetricFamily, name, text, sizes, "table")
+        queues = objects["jobs"].items()
+        jobs = {(path, state): count for path, queue in queues for state, count in queue["counts"].items()}
+        yield self._family(GaugeMetricFamily, "jobs", "Number of jobs.", jobs, "queue", "state")
+        for name, text, key in _QUEUE_GAUGES:
+            yield self._family(GaugeMetricFamily, name, text, {(path,): queue[key] for path, queue in queues}, "queue")
         samples: dict[tuple[str, str], int] = {}
         for command, counts in objects["commands"].items():
             samples[command, "result"] = counts["calls"] - counts["failed"] - counts["aborted"]

@@ -146,6 +146,11 @@ class LockBase(LeaseBase):
         await self._exit(None)
 
 
+def process_label() -> str:
+    """Return the default label of a lock holder or a worker."""
+    return f"{socket.gethostname()}:{os.getpid()}"
+
+
 def _wait_seconds(timeout: object) -> float:
     seconds = math.inf if timeout is None else timeout
     if not isinstance(seconds, (int, float)) or not seconds >= 0:
@@ -230,7 +235,7 @@ class LockingBase(CallerBase):
         return lease
 
     def _lock(self, name: str, ttl: float, timeout: float | None, label: str | None) -> LeaseRequest:
-        label = f"{socket.gethostname()}:{os.getpid()}" if label is None else label
+        label = process_label() if label is None else label
         check_text("name", name)
         check_text("label", label)
         check_ttl(ttl, LOCK_TTL_MAX)

@@ -41,7 +41,7 @@ _PEER_ID: Final = "test"
 _HISTORY_TTL: Final = 1e12
 _TIMER_EVENTS: Final = {
     "retrying": "failed and will be retried",
-    "waiting": "waits for code that can run it",
+    "waiting": "waits",
     "failed": "failed and is no longer retried",
 }
 

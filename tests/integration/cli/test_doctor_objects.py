@@ -246,6 +246,28 @@ def test_dropped_object_is_no_longer_orphaned(hosts: Hosts) -> None:
     hosts.expect()
 
 
+def test_state_quota(hosts: Hosts) -> None:
+    peer = hosts.deploy("a", store := KeyValue(), state_size=100_000)
+    for key, size in (("a", 85_000), ("b", 20_000)):
+        peer.apply(store.put, key, bytes(size))
+        (finding,) = hosts.expect("state quota")
+        assert "The largest parts are Office._items" in finding.message
+        assert finding.blocks_writes == (key == "b")
+
+
+def test_stuck_waiting_and_dead_jobs(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
+    peer = hosts.deploy("a", jobs := JobQueue())
+    first, *_ = [peer.apply(jobs.put, PRIVATE, attempts=1, timeout=timeout) for timeout in (None, 3600, None)]
+    with peer.lease(ttl=600) as lease:
+        peer.apply(jobs.take, lease.id)
+        hosts.expect()
+        monkeypatch.setattr("zmqraft.monitor.checks._JOB_AGE_MAX_S", 0)
+        hosts.expect("long job", "job backlog")
+        peer.apply(jobs.done, lease.id, first, PRIVATE)
+        peer.apply(jobs.take, lease.id)
+        hosts.expect("job backlog", "dead letters")
+
+
 def test_undecodable_job(hosts: Hosts) -> None:
     report = dataclasses.make_dataclass("Report", [])
     peer = hosts.deploy("a", jobs := JobQueue[report]())  # type: ignore[valid-type]

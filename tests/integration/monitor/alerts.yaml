@@ -42,6 +42,10 @@ tests:
       - {series: 'zmqraft_objects_outdated{instance="a:80", peer="a"}', values: "0x530"}
       - {series: 'zmqraft_idempotency_bytes{instance="a:80", peer="a"}', values: "10x30 90x500"}
       - {series: 'zmqraft_idempotency_limit_bytes{instance="a:80", peer="a"}', values: "100x530"}
+      - {series: 'zmqraft_objects_bytes{instance="a:80", peer="a"}', values: "10x30 90x500"}
+      - {series: 'zmqraft_objects_limit_bytes{instance="a:80", peer="a"}', values: "100x530"}
+      - {series: 'zmqraft_jobs{instance="a:80", peer="a", queue="q", state="dead"}', values: "0x30 1x500"}
+      - {series: 'zmqraft_jobs_oldest_ready_seconds{instance="a:80", peer="a", queue="q"}', values: "0+10x530"}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 4m
@@ -69,3 +73,6 @@ tests:
           - {labels: '{alertname="ZmqraftOrphanedData"}', value: 1}
           - {labels: '{alertname="ZmqraftAbandonedThreads"}', value: 1}
           - {labels: '{alertname="ZmqraftIdempotencyQuota"}', value: 1}
+          - {labels: '{alertname="ZmqraftStateQuota"}', value: 1}
+          - {labels: '{alertname="ZmqraftJobBacklog"}', value: 1}
+          - {labels: '{alertname="ZmqraftDeadLetters"}', value: 1}

@@ -16,7 +16,7 @@ import pytest
 from support.browser import CHROMIUM, Page, open_page
 from support.command import WAIT_TIMEOUT_S, free_ports, free_url
 from support.local_cluster import SECRET, cluster_settings, wait_for
-from zmqraft import Peer, Replicated, Table, command
+from zmqraft import JobQueue, Peer, Replicated, Table, command
 from zmqraft.client import ZmqRaftClient
 from zmqraft.monitor import app
 from zmqraft.monitor.server import serving
@@ -89,10 +89,12 @@ def test_tracks_failover_and_membership(tmp_path: Path) -> None:
 class Office(Replicated):
     def __init__(self) -> None:
         self.users: Table[str, str] = Table()
+        self.emails = JobQueue()
 
     @command
     def add(self, user: str) -> str:
         self.users[user] = user
+        self.emails.put(user)
         self.call_later(0, self.typo, user)
         return user
 
@@ -125,10 +127,13 @@ def test_embedded_peer_shows_charts_and_findings_but_no_application_data(tmp_pat
 
         wait_for(has_charts, "the charts")
         page.wait_for("calls/s", "Office.typo hit a bug", "A timer for Office.typo has failed")
+        page.wait_for("Office.emails", "1 ready (the oldest for")
+        take_screenshots(page, "jobs")
         peer._node.replica.fail(_PRIVATE)
         page.wait_for("The replica of a has failed", "Unavailable")
 
         texts = {path: served_text(f"{url}/{path}") for path in ("monitor", "metrics", "livez", "readyz")}
+        assert 'zmqraft_jobs{peer="a",queue="Office.emails",state="ready"} 1.0' in texts["metrics"]
         texts["page"] = page.evaluate("document.documentElement.outerHTML")
 
         def has_findings() -> bool:

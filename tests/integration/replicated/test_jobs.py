@@ -141,8 +141,35 @@ def test_delay_backoff_and_dead_letters() -> None:
         assert drain(jobs, peer) == [("x", 1)]
         job_id = peer.apply(jobs.put, "y", attempts=1)
         drain(jobs, peer, ValueError())
-        peer.apply(jobs.discard, job_id)
-        assert jobs.counts() == IDLE
+        assert "in drain" in jobs.dead_letters()[0].traceback
+
+
+def test_cancel_removes_any_job_that_is_not_running() -> None:
+    with MemoryPeer(jobs := JobQueue()) as peer, peer.lease(ttl=600) as lease:
+        dead, retrying = (peer.apply(jobs.put, "x", attempts=attempts) for attempts in (1, 2))
+        drain(jobs, peer, ValueError())
+        running, _, ready, _ = (peer.apply(jobs.put, payload) for payload in "abcd")
+        peer.apply(jobs.take, lease.id)
+        for job_id in (dead, retrying, ready, peer.apply(jobs.put, "x", delay=60)):
+            assert [peer.apply(jobs.cancel, job_id) for _ in range(2)] == [True, False]
+        assert [peer.apply(each, running) for each in (jobs.cancel, jobs.retry)] == [False, False]
+        peer.pass_time(60)
+        assert drain(jobs, peer) == [("b", 1), ("d", 1)]
+        assert [*jobs._payloads] == [running]
+
+
+def test_timeout_ends_only_its_own_attempt() -> None:
+    with MemoryPeer(jobs := JobQueue()) as peer, peer.lease(ttl=600) as lease:
+        job_id = peer.apply(jobs.put, "x", attempts=2, backoff=0, timeout=10)
+        peer.apply(jobs.take, lease.id)
+        peer.pass_time(9)
+        assert peer.apply(jobs.done, lease.id, job_id, "error")
+        peer.apply(jobs.take, lease.id, label="web:17")
+        peer.pass_time(9)
+        assert jobs.counts() == IDLE | {"running": 1}
+        peer.pass_time(1)
+        assert not peer.apply(jobs.done, lease.id, job_id)
+        assert jobs.dead_letters()[0].error.startswith("timed out after 10 s; the worker web:17")
 
 
 def test_busy_worker_takes_the_next_job_early_and_gives_it_back(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -229,8 +256,8 @@ def test_mistakes_are_explained() -> None:
         for queue, caller in ((jobs, client), (JobQueue, peer)):
             with pytest.raises(TypeError, match=r"JobQueue.consume\(client\)"):
                 queue.consume(caller)
-        with pytest.raises(KeyError, match="not a dead letter"):
-            peer.apply(jobs.discard, peer.apply(jobs.put, "x"))
+        with pytest.raises(ValueError, match="timeout must be"):
+            peer.apply(jobs.put, "x", timeout=0)
 
 
 def test_lease_holds_one_job_until_it_is_done() -> None:

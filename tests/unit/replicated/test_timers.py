@@ -337,3 +337,24 @@ def test_retries_do_not_delay_a_timer_of_the_same_object() -> None:
     leader.apply(app.plan, "fail", 0, [*range(1000)])
     leader.apply(app.plan, "record", 0.25, ["event"])
     assert len(entries_until(leader, 0.25, "App.events", 1)) == 1
+
+
+@pytest.mark.parametrize("name", ["fail", "special"])
+def test_command_that_keeps_failing_does_not_delay_a_later_timer(name: str) -> None:
+    leader = Leader(app := Unfit())
+    leader.apply(app.plan, name, 1, [*range(1000)])
+    leader.apply(app.plan, "record", 1, ["event"])
+    assert len(entries_until(leader, 1, "Unfit.events", 1)) == 1
+    assert sum(counts(leader).values()) == 1000
+
+
+@pytest.mark.parametrize(("failures", "successes"), [(5, 0), (100, 1)])
+def test_command_keeps_its_order_after_a_few_failures_or_a_success(failures: int, successes: int) -> None:
+    leader = Leader(app := App())
+    leader.apply(app.plan, "fail", 0, ["early"] * failures)
+    leader.apply(app.repair)
+    leader.pass_time(successes)
+    for number in range(6):
+        leader.apply(app.plan, ["fail", "record"][number % 2], 0.1, [number])
+    leader.pass_time(0.1)
+    assert app.events[-6:] == [*range(6)]

@@ -4,7 +4,8 @@ It works on *speculative* state, which is ahead of the log. Each round ends with
 responses that may be sent once that entry is committed. Even an error or an unchanged result waits for the commit,
 because it may rest on speculative state. If the log refuses a proposal, the leader discards the whole executor.
 
-While the cluster is low on disk space, only transactions that shrink the state are kept, and those of locks and leases.
+During a *shortage* of disk space or of the quota, a transaction runs as usual, but is discarded if it needs more space.
+So applications need not mark their deletes.
 """
 
 from __future__ import annotations
@@ -16,17 +17,19 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from random import Random
 from typing import Any, Final, NamedTuple
 
 from zmqraft._logging import get_logger
+from zmqraft.constants import NO_SPACE
 from zmqraft.errors import (
     AccessDeniedError,
     CommandError,
     DecodeError,
     DiskFullError,
     IdempotencyKeyError,
+    QuotaExceededError,
     SchemaError,
     shown,
 )
@@ -55,8 +58,7 @@ from zmqraft.replicated.store import entries, gaps, timers
 from zmqraft.replicated.store.catalog import Catalog, Target
 from zmqraft.replicated.store.codec import Versioning
 from zmqraft.replicated.store.kernel import pack_tuple
-from zmqraft.replicated.store.locks import LOCKS
-from zmqraft.replicated.store.records import EMPTY, Space, Store, WriteSet, within
+from zmqraft.replicated.store.records import EMPTY, Space, Store, WriteSet
 from zmqraft.replicated.store.schema import (
     NO_SCHEMA,
     SCHEMAS,
@@ -96,6 +98,10 @@ _REPLAN_INTERVAL: Final = 0.25
 _SUSPICION_FACTOR: Final = 10
 #: Seconds between rounds after a refusal for lack of disk space. Each takes an entry, and callers may retry at once.
 _SHORTAGE_PAUSE: Final = 0.02
+#: Timers may use this multiple of the quota, so that callers who fill it do not stop work that was already accepted.
+_TIMER_QUOTA_FACTOR: Final = 1.1
+#: Seconds between checks of whether the timers that wait for space can run.
+_SHORTAGE_INTERVAL: Final = 0.25
 _ENTRY_ID_SIZE: Final = 8
 _ERROR_LENGTH_MAX: Final = 2000
 #: The caller of timers and migrations.
@@ -210,6 +216,18 @@ def _describe_missing(catalog: Catalog, name: str) -> str:
     return f"object {shown(root)}"
 
 
+def state_size(spaces: dict[str, Space]) -> int:
+    """Return the bytes that count toward `ObjectLimits.state_size`. Sessions and idempotency keys have other quotas."""
+    total: int = sum(map(attrgetter("size"), spaces.values()))
+    return total - spaces.get(sessions.SESSIONS, EMPTY).size - spaces.get(sessions.KEYS, EMPTY).size
+
+
+def describe_largest(spaces: dict[str, Space]) -> str:
+    """Name the three tables or objects that use the most of the quota."""
+    names = sorted(sorted(spaces.keys() - {sessions.SESSIONS, sessions.KEYS}), key=lambda name: -spaces[name].size)
+    return ", ".join(f"{name.lstrip('#')} ({spaces[name].size:,} bytes)" for name in names[:3])
+
+
 def _fire(transaction: Transaction, timer_id: int, target: Target, arguments: bytes) -> Any:
     transaction.cancel_timer(timer_id)
     try:
@@ -235,7 +253,7 @@ class Executor:
         self.inbox: deque[Request] = deque()
         #: Adds further requests to the inbox, and returns whether there were any. Called in the worker's thread.
         self.refill: Callable[[], bool] = bool
-        #: Returns why the state must not grow, or None. Called in the worker's thread.
+        #: Returns why the cluster is low on disk space, or None. Called in the worker's thread.
         self.shortage: Callable[[], str | None] = lambda: None
         #: For a test peer: advances the wall clock, and returns whether it did. Called in the worker's thread.
         self.skip_idle_time: Callable[[], bool] = bool
@@ -259,6 +277,7 @@ class Executor:
         self._store = store
         self._spaces, self._revision = store.spaces, store.revision
         self._time_us, self._uptime_us = store.time_us, store.uptime_us
+        self._state_size = state_size(store.spaces)
         self._records: list[bytes] = []
         self._size = 0
         self._responses: list[tuple[Request, Status, Any]] = []
@@ -271,6 +290,7 @@ class Executor:
         # When to plan the upgrades that wait again.
         self._replan_at = math.inf
         self._scheduler = Scheduler(store.spaces, services.now())
+        self._timers_await_space = False
         # The commands whose timers were logged, and what happened to them.
         self._reported_timers: set[tuple[str, str]] = set()
         # By command: until when its timers get a short time limit.
@@ -362,6 +382,9 @@ class Executor:
     def _maintain(self, now: float) -> Steps[None]:
         """Expire leases, run timers, and sweep sessions and idempotency keys, as far as they are due."""
         self._expire_leases()
+        if self._timers_await_space and self.shortage() is None and self._state_size < self._services.limits.state_size:
+            # A new scheduler starts with the waiting timers.
+            self._scheduler, self._timers_await_space = Scheduler(self._spaces, now), False
         yield from self._run_timers()
         if now >= self._sweep_at:
             if leap_us := self._clock.pending_leap_us:
@@ -382,6 +405,8 @@ class Executor:
     def _schedule_maintenance(self) -> None:
         self._schedules = [*map(self._spaces.get, _SCHEDULES)]
         self._due_at = min(self._sweep_at, self._scheduler.poll_at)
+        if self._timers_await_space:
+            self._due_at = min(self._due_at, self._services.now() + _SHORTAGE_INTERVAL)
         self._due_time_us, self._due_uptime_us = self.next_timer_us, timers.next_expiry_us(self._space(timers.EXPIRY))
 
     def _idle_until(self, now: float) -> float:
@@ -399,7 +424,8 @@ class Executor:
 
     def _begin(self, definition: Definition, caller: Caller, versioning: Versioning) -> Transaction:
         is_admin = caller.role >= KeyRole.ADMIN
-        context = Context(self._time_us, self._uptime_us, caller.key, caller.name, is_admin, versioning)
+        is_full = self._state_size >= self._services.limits.state_size or self.shortage() is not None
+        context = Context(self._time_us, self._uptime_us, caller.key, caller.name, is_admin, versioning, is_full)
         return Transaction(definition, self._spaces, context, self._revision + 1)
 
     def _commit(self, writes: WriteSet, record: bytes) -> None:
@@ -408,10 +434,23 @@ class Executor:
             self._records.append(record)
             self._size += len(record)
 
-    def _exceeds_space(self, name: str, writes: WriteSet) -> bool:
-        """Return whether a transaction must be discarded during a `shortage`."""
-        growth = Store(writes.spaces).size - Store(self._spaces).size
-        return bool(writes.writes) and growth >= 0 and not within(name, LOCKS)
+    def _space_error(self, name: str, transaction: Transaction, quota_factor: float = 1) -> DiskFullError | None:
+        """Return why the transaction of a command must be discarded during a shortage, or None to keep it."""
+        if not transaction.writes or self._services.catalog.commands[name].ignores_shortage:
+            return None
+        growth, quota = state_size(transaction.spaces) - state_size(self._spaces), self._services.limits.state_size
+        # On disk, even an overwrite takes space.
+        if growth >= 0 and (shortage := self.shortage()) is not None:
+            return DiskFullError(
+                f"{name} changed nothing, because only commands that delete data are accepted: {shortage}"
+            )
+        if growth > 0 and self._state_size >= quota * quota_factor:
+            return QuotaExceededError(
+                f"{name} changed nothing, because the state has reached its quota of {quota:,} bytes. The largest "
+                f"parts are {describe_largest(self._spaces)}. Delete data, or raise ObjectLimits.state_size on all "
+                "members"
+            )
+        return None
 
     def _keep(self, writes: WriteSet, caller: str = "", name: str = "") -> None:
         """Commit the library's own writes."""
@@ -429,6 +468,7 @@ class Executor:
         self._store, self._records, self._size, self._responses, self._successor = store, [], 0, [], None
         self._proposed_cost += cost
         self._propose(proposal)
+        self._state_size = state_size(store.spaces)
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
@@ -476,14 +516,14 @@ class Executor:
                     new = [first]
                 else:
                     # Further calls with the same idempotency key are retries.
-                    is_single = (shortage := self.shortage()) is not None or key is not None
+                    is_single = first.context.is_full or key is not None
                     series = Series(name, services.catalog.commands[name], calls[:1] if is_single else calls)
                     limits = deadline, capacity - self._size
                     new, record, last = yield from services.invoker.transact_series(series, first, *limits)
-                    if last is not None and shortage is not None and self._exceeds_space(name, last):
-                        reason = f"{name} changed nothing, because only commands that delete data are accepted"
-                        new = [refusal(DiskFullError(f"{reason}: {shortage}"))]
-                        self._resume_at = services.now() + _SHORTAGE_PAUSE
+                    if last is not None and last.context.is_full and (error := self._space_error(name, last)):
+                        new = [refusal(error)]
+                        if not isinstance(error, QuotaExceededError):
+                            self._resume_at = services.now() + _SHORTAGE_PAUSE
                     elif last is not None:
                         self._commit(last, record)
                         if key is not None:
@@ -595,27 +635,28 @@ class Executor:
                     scheduler.pause(queue, name, now())
                     return
                 missing.add(name)
+            has_succeeded = False
             if name not in missing:
                 count += 1
-                if not (yield from self._run_timer(item.timer_id, timer)):
-                    scheduler.pause(queue, "", now())
-                    return
+                has_succeeded = yield from self._run_timer(item.timer_id, timer)
             elif not timer.is_waiting:
                 reason = f"the code of the leader has no command {shown(name)}"
                 self._keep_waiting(item.timer_id, name, reason, reason)
-            scheduler.advance(queue, item)
+            scheduler.advance(queue, item, name, has_succeeded)
             if count >= share * _CHUNK or self._size >= capacity or now() >= deadline:
                 return
 
     def _run_timer(self, timer_id: int, timer: timers.TimerRecord) -> Steps[bool]:
-        """Try a timer. Return False if it must wait for disk space."""
+        """Try a timer, and return whether it has succeeded. If not, it is set aside, so that later timers can run."""
         services, name = self._services, timer.name
         target, is_suspect = services.catalog.commands[name], services.now() < self._suspect_until.get(name, -math.inf)
         transaction = self._begin(target.definition, _CLUSTER, target.definition.versioning(self._spaces))
         args = (timer_id, target, timer.arguments)
         outcome = yield from services.invoker.transact(name, transaction, _fire, args, is_suspect=is_suspect)
         if outcome.error is None:
-            if self.shortage() is not None and self._exceeds_space(name, transaction):
+            if transaction.context.is_full and self._space_error(name, transaction, _TIMER_QUOTA_FACTOR):
+                self._timers_await_space = True
+                self._keep_waiting(timer_id, name, NO_SPACE, NO_SPACE)
                 return False
             self._commit(transaction, outcome.record)
             return True
@@ -623,7 +664,7 @@ class Executor:
             self._suspect_until[name] = services.now() + _SUSPICION_FACTOR * services.limits.command_timeout
         if outcome.is_mismatch:
             self._keep_waiting(timer_id, timer.name, outcome.error, outcome.summary)
-            return True
+            return False
         writes = WriteSet(self._spaces)
         # With the full timeout, a timer that was aborted early might succeed.
         if timer.attempts + 1 < timers.ATTEMPTS_MAX * (2 if is_suspect and outcome.is_aborted else 1):
@@ -636,13 +677,13 @@ class Executor:
                 message = "%s: evicted the failed timer %d for %s, because the list of failed timers is full: %s"
                 logger.warning(message, self._services.peer_id, evicted_id, each.name, each.error)
         self._keep(writes)
-        return True
+        return False
 
     def _keep_waiting(self, timer_id: int, name: str, error: str, summary: str) -> None:
         writes = WriteSet(self._spaces)
         timers.keep_waiting(writes, timer_id, self._time_us, error, summary)
         self._keep(writes)
-        self._report_timer(name, "waits for code that can run it", error)
+        self._report_timer(name, "waits for space" if error == NO_SPACE else "waits for code that can run it", error)
 
     def _report_timer(self, name: str, event: str, error: str) -> None:
         if (name, event) not in self._reported_timers:

@@ -18,7 +18,7 @@ from zmqraft.errors import ConfigurationError, CorruptionError, ReplicaFailedErr
 from zmqraft.protocol import EntryBatch, EntryType
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated.node import compatibility, manifests, migration, sessions
-from zmqraft.replicated.node.executor import Executor, Request, Services
+from zmqraft.replicated.node.executor import Executor, Request, Services, describe_largest, state_size
 from zmqraft.replicated.node.history import History
 from zmqraft.replicated.node.invoker import Invoker
 from zmqraft.replicated.node.leader import POLL_TIMEOUT, Leader
@@ -35,7 +35,7 @@ from zmqraft.replicated.node.messages import (
 from zmqraft.replicated.node.replica import Replica, State
 from zmqraft.replicated.node.restore import RESTORED, explain_split, explain_wait
 from zmqraft.replicated.node.worker import Steps, Worker
-from zmqraft.replicated.store import entries, timers
+from zmqraft.replicated.store import entries, jobs, timers
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import QUEUE, SNAPSHOT_MAGIC, TABLE, SnapshotLoader, Store
 from zmqraft.replicated.store.schema import read_schema
@@ -449,7 +449,12 @@ class Member(HostedMachine):
                 "restoreWaitsFor": self.restore_wait,
                 "revision": store.revision,
                 "timeOffsetSeconds": None if self._leader is None else self._leader.time_offset,
-                "size": store.size,
+                "size": state_size(store.spaces),
+                "sizeMax": self._limits.state_size,
+                "largest": describe_largest(store.spaces),
+                "jobs": {
+                    path: jobs.summarize(store, path, self._threads.wall_seconds()) for path in jobs.queue_paths(store)
+                },
                 "tables": _table_sizes(store, [path for each in definitions.values() for path in each.attributes]),
                 "versions": {
                     name: {"code": definitions[name].version, "data": None if schema is None else schema.version}

@@ -346,6 +346,7 @@ _REFUSALS: Final = (
     errors.DiskFullError,
     errors.HistoryLostError,
     errors.IdempotencyKeyError,
+    errors.QuotaExceededError,
     errors.ReplicaFailedError,
     errors.SchemaError,
 )

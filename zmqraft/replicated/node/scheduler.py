@@ -1,8 +1,14 @@
-"""Decides which timers the leader runs next. The queues are in the store, and this is what one leader adds to them."""
+"""Decides which timers the leader runs next.
+
+The timers of a top-level object run in the order of their due times. Any backlog that would hold them up has a queue of
+its own: retries, ended leases, waiting timers, and the timers of a command that keeps failing. The queues are in the
+store (`zmqraft.replicated.store.timers`). This module has what only the current leader knows about them.
+"""
 
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Container, Iterator, Mapping
 from typing import Final, NamedTuple
 
@@ -13,6 +19,8 @@ from zmqraft.replicated.store.records import EMPTY, Space
 _PAUSE_SECONDS: Final = 0.25
 #: Seconds between reviews. A review tries each waiting timer once.
 _REVIEW_INTERVAL: Final = 60.0
+#: After this many consecutive failures, the timers of a command no longer hold up those of other commands.
+_FAILURES_MAX: Final = 32
 
 
 class TimerQueue(NamedTuple):
@@ -20,6 +28,8 @@ class TimerQueue(NamedTuple):
 
     index_name: str
     object_name: str
+    #: A command that keeps failing, if these are only its timers. The queue without a command then omits them.
+    command: str = ""
 
 
 class Scheduler:
@@ -34,8 +44,10 @@ class Scheduler:
         # By paused object: the command that could not run.
         self._paused: dict[str, str] = {}
         self._resume_at = math.inf
-        # By index: the space that was last searched, and the due time of each queue. Most rounds change no timer.
-        self._heads: dict[str, tuple[Space, list[tuple[int, TimerQueue]]]] = {}
+        # By command: how many of its timers have failed since one has succeeded.
+        self._failures: Counter[str] = Counter()
+        # By index: the space that was last searched, and the first item of each queue. Most rounds change no timer.
+        self._heads: dict[str, tuple[Space, list[timers.QueueItem]]] = {}
 
     @property
     def poll_at(self) -> float:
@@ -56,24 +68,30 @@ class Scheduler:
             self._paused = {name: command for name, command in self._paused.items() if command not in ready}
         if now >= self._review_at:
             self._start_reviews(spaces, now)
-        return [queue for due_us, queue in self._queues(spaces) if due_us <= time_us]
+        return [*dict.fromkeys(queue for due_us, queue in self._queues(spaces) if due_us <= time_us)]
 
     def peek(self, queue: TimerQueue, spaces: Mapping[str, Space], time_us: int) -> timers.QueueItem | None:
         """Return the next due timer of a queue, or None. Call `advance` or `pause` after trying it."""
-        index_name, name = queue
+        index_name, name, _ = queue
         if name in self._paused:
             return None
         index = spaces.get(index_name, EMPTY)
-        if index_name != timers.WAITING:
+        if index_name == timers.SCHEDULE:
+            heads = timers.queue_heads(index, f"{name}.")
+            item = min((each for each in heads if self._queue_of(index_name, each) == queue), default=None)
+        elif index_name != timers.WAITING:
             item = timers.next_in_queue(index, name)
-            return item if item is not None and _due_us(index_name, item) <= time_us else None
-        if (item := timers.next_in_queue(index, name, self._reviews[name])) is None:
+        elif (item := timers.next_in_queue(index, name, self._reviews[name])) is None:
             del self._reviews[name]
             self._catching_up.discard(name)
-        return item
+        return item if item is not None and _due_us(index_name, item) <= time_us else None
 
-    def advance(self, queue: TimerQueue, item: timers.QueueItem) -> None:
+    def advance(self, queue: TimerQueue, item: timers.QueueItem, command: str, has_succeeded: bool) -> None:
         """Move past a timer that was tried. Only a waiting one can still be in its queue."""
+        if has_succeeded:
+            del self._failures[command]
+        elif queue.index_name == timers.SCHEDULE:
+            self._failures[command] += 1
         if queue.index_name == timers.WAITING:
             self._reviews[queue.object_name] = item
 
@@ -85,7 +103,7 @@ class Scheduler:
     def _start_reviews(self, spaces: Mapping[str, Space], now: float) -> None:
         self._review_at = now + _REVIEW_INTERVAL
         for item in timers.queue_heads(spaces.get(timers.WAITING, EMPTY)):
-            self._reviews.setdefault(item.object_name, None)
+            self._reviews.setdefault(item.name, None)
 
     def _queues(self, spaces: Mapping[str, Space]) -> Iterator[tuple[int, TimerQueue]]:
         """Iterate over the queues that may run, with their due times."""
@@ -97,13 +115,17 @@ class Scheduler:
                 continue
             searched, heads = self._heads.get(index_name, (None, []))
             if searched is not index:
-                items = timers.queue_heads(index)
-                heads = [(_due_us(index_name, item), TimerQueue(index_name, item.object_name)) for item in items]
+                heads = [*timers.queue_heads(index)]
                 self._heads[index_name] = (index, heads)
-            for due_us, queue in heads:
+            for item in heads:
+                queue = self._queue_of(index_name, item)
                 if queue.object_name not in self._paused and queue.object_name not in self._catching_up:
-                    yield due_us, queue
+                    yield _due_us(index_name, item), queue
+
+    def _queue_of(self, index_name: str, item: timers.QueueItem) -> TimerQueue:
+        is_failing = self._failures.get(item.name, 0) >= _FAILURES_MAX
+        return TimerQueue(index_name, item.name.partition(".")[0], item.name if is_failing else "")
 
 
 def _due_us(index_name: str, item: timers.QueueItem) -> int:
-    return 0 if index_name == timers.ENDED else item.position
+    return 0 if index_name in (timers.ENDED, timers.WAITING) else item.position

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from zmqraft.replicated.node.executor import Request
 from zmqraft.replicated.node.messages import WATCH_WAIT, Wait
-from zmqraft.replicated.store.records import QUEUE, Store
+from zmqraft.replicated.store.records import QUEUE, TABLE, Store
 from zmqraft.replicated.store.schema import record_of
 
 #: Seconds after which the next caller is woken for an item, if the previous one has not reported back.
@@ -58,7 +58,7 @@ class Waiters:
         for queue in wait.queues:
             insort(self._lines.setdefault(queue, []), (ticket, waiter))
         # After an upgrade has removed a queue, the command may use another one.
-        if not wait.queues or any(record_of(store.spaces, queue) != QUEUE for queue in wait.queues):
+        if not wait.queues or any(record_of(store.spaces, queue) not in (QUEUE, TABLE) for queue in wait.queues):
             self._end_poll(waiter, is_woken=True)
         self.serve(store, now)
 

@@ -1,4 +1,4 @@
-"""A durable job queue, and the loop of its workers. The queue's commands use only the public API."""
+"""A durable job queue, and the loop of its workers."""
 
 from __future__ import annotations
 
@@ -26,11 +26,14 @@ from zmqraft.errors import (
 )
 from zmqraft.replicated.calls import BlockingCaller, check_wait
 from zmqraft.replicated.client import ClientBase
-from zmqraft.replicated.locks import TTL, LeaseBase
+from zmqraft.replicated.locks import TTL, LeaseBase, process_label
 from zmqraft.replicated.node.call_queue import REPLICA_LAG
 from zmqraft.replicated.peer import PeerBase
-from zmqraft.replicated.store.collections import Queue, Table, awaited_queues
-from zmqraft.replicated.store.objects import Replicated, Timer, command, query
+from zmqraft.replicated.store.collections import Table, awaited_queues, empty_error
+from zmqraft.replicated.store.jobs import JobRecord
+from zmqraft.replicated.store.objects import Replicated, Timer, command, query, source_of, steady_time_us
+from zmqraft.replicated.store.timers import microseconds
+from zmqraft.replicated.store.transaction import Transaction
 
 if TYPE_CHECKING:
     from builtins import classmethod as instance_or_class_method
@@ -47,7 +50,8 @@ logger = get_logger(__name__)
 
 #: The longest delay between two attempts, in seconds.
 _BACKOFF_MAX: Final = 3600
-_ERROR_LENGTH_MAX: Final = 2000
+#: The stored characters of a traceback, of an error, and of a label or an error while space is short.
+_TRACEBACK_LENGTH, _ERROR_LENGTH, _SHORT_LENGTH = 3000, 500, 100
 #: Seconds after which an idle worker calls `take` again. A call that has timed out may have given it a job since.
 _TAKE_INTERVAL: Final = 60.0
 #: The errors after which a worker retries a call, and the seconds before it does.
@@ -68,20 +72,14 @@ class Job(Generic[_T]):
         payload: The value that was passed to `JobQueue.put`.
         attempts: The number of attempts so far, including a running one.
         error: Why the last attempt has failed, or None.
+        traceback: The end of its traceback, or None. None is stored while the disk or the quota is full.
     """
 
     id: int
     payload: _T
     attempts: int
     error: str | None
-
-
-@dataclass
-class _Retries:
-    attempts_max: int
-    backoff: float
-    attempts: int = 0
-    error: str | None = None
+    traceback: str | None
 
 
 class JobQueue(Replicated, Generic[_T]):
@@ -100,16 +98,17 @@ class JobQueue(Replicated, Generic[_T]):
     """
 
     def __init__(self) -> None:
+        # `zmqraft.replicated.store.jobs` reads these tables by name.
         #: By job id. They are separate, so that a job can fail even if its payload cannot be decoded.
         self._payloads: Table[int, _T] = Table()
-        #: The jobs that are delayed, ready or running.
-        self._jobs: Table[int, _Retries] = Table()
-        self._ready: Queue[int] = Queue()
-        #: The ready jobs that a worker could not decode. ``zmqraft doctor`` finds them by this name.
-        self._undecodable: Queue[int] = Queue()
+        #: All jobs but the dead letters.
+        self._jobs: Table[int, JobRecord] = Table()
+        self._dead: Table[int, JobRecord] = Table()
+        #: The jobs that a worker can take, and those that one could not decode. The keys are ``(ready_us, job id)``.
+        self._ready: Table[tuple[int, int], None] = Table()
+        self._undecodable: Table[tuple[int, int], None] = Table()
         #: By lease: the id of its job, and the timer that retries the job if the lease ends.
         self._running: Table[int, tuple[int, Timer]] = Table()
-        self._dead: Table[int, _Retries] = Table()
         self._last_id = 0
 
     if not TYPE_CHECKING:
@@ -121,7 +120,9 @@ class JobQueue(Replicated, Generic[_T]):
             return type(cls.__name__, (cls,), {"__module__": cls.__module__, "__annotations__": {"_payload": payload}})
 
     @command
-    def put(self, payload: _T, *, delay: float = 0, attempts: int = 5, backoff: float = 1) -> int:
+    def put(
+        self, payload: _T, *, delay: float = 0, attempts: int = 5, backoff: float = 1, timeout: float | None = None
+    ) -> int:
         """Add a job.
 
         Args:
@@ -129,20 +130,23 @@ class JobQueue(Replicated, Generic[_T]):
             delay: Seconds before a worker can take the job.
             attempts: The number of failed attempts after which the job becomes a dead letter.
             backoff: Seconds before the first retry. The delay doubles with each further one, up to an hour.
+            timeout: Seconds after which an attempt has failed, or None for no limit. Its worker is not interrupted.
 
         Returns:
             The id of the job.
 
         Raises:
-            ValueError: ``delay``, ``attempts`` or ``backoff`` is invalid.
+            ValueError: ``delay``, ``attempts``, ``backoff`` or ``timeout`` is invalid.
         """
         if type(attempts) is not int or attempts < 1:
             raise ValueError(f"attempts must be a positive integer, not {attempts!r}")
         if type(backoff) not in (int, float) or not 0 <= backoff <= _BACKOFF_MAX:
             raise ValueError(f"backoff must be a number of seconds from 0 to {_BACKOFF_MAX}, not {backoff!r}")
+        if timeout is not None and not microseconds("timeout", timeout):
+            raise ValueError(f"timeout must be None or a positive number of seconds, not {timeout!r}")
         # Revisions do not repeat after a restore, but one transaction can add several jobs.
         self._last_id = job_id = max(self._last_id + 1, self.revision)
-        self._payloads[job_id], self._jobs[job_id] = payload, _Retries(attempts, backoff)
+        self._payloads[job_id], self._jobs[job_id] = payload, JobRecord(attempts, backoff, timeout)
         self._schedule(job_id, delay)
         return job_id
 
@@ -154,6 +158,7 @@ class JobQueue(Replicated, Generic[_T]):
         wait: float | None = None,
         stop: threading.Event | asyncio.Event | None = None,
         ttl: float = TTL,
+        label: str | None = None,
     ) -> Consumer[_T]:
         """Iterate over jobs as a worker: ``jobs.consume(peer)``, or ``JobQueue.consume(client)``.
 
@@ -167,6 +172,7 @@ class JobQueue(Replicated, Generic[_T]):
             stop: End the loop once this event is set: after the current job, or within about two seconds if idle.
             ttl: Seconds after which the job of a dead worker counts as failed. A job may take longer, unless it holds
                 the GIL or blocks the event loop all that time.
+            label: The name of this worker in ``zmqraft jobs list``. Defaults to ``host:pid``.
 
         Returns:
             An iterable for ``for`` or ``async for``. It raises the errors of ``apply``, but those of an outage or a
@@ -179,16 +185,17 @@ class JobQueue(Replicated, Generic[_T]):
             raise TypeError(
                 "with a peer, call jobs.consume(peer) on its queue; with a client, JobQueue.consume(client)"
             )
-        return Consumer(self, caller, math.inf if wait is None else check_wait(wait), stop, ttl)
+        return Consumer(self, caller, math.inf if wait is None else check_wait(wait), stop, ttl, label)
 
     @command
-    def take(self, lease: int, *, skip_undecodable: bool = False) -> Job[_T]:
+    def take(self, lease: int, *, label: str = "", skip_undecodable: bool = False) -> Job[_T]:
         """Start an attempt at the next job. Workers usually call this through `consume`.
 
         A lease holds one job, and gets the same one until it is `done`. So the call is safe to retry.
 
         Args:
             lease: The id of the worker's lease. If the lease ends first, the attempt has failed.
+            label: The name of the worker, for operators.
             skip_undecodable: Whether to pass over the jobs that a worker has set aside because it cannot decode them.
 
         Returns:
@@ -198,33 +205,36 @@ class JobQueue(Replicated, Generic[_T]):
             IndexError: No job is ready. With ``options(wait=...)``, the call waits for one.
             LeaseLostError: The lease has ended.
         """
-        job_id = self._claim(lease, skip_undecodable)
+        job_id = self._claim(lease, label, skip_undecodable)
         return self._describe(job_id, self._jobs[job_id])
 
     @command
-    def done(self, lease: int, job_id: int, error: str | None = None) -> bool:
+    def done(self, lease: int, job_id: int, error: str | None = None, traceback: str | None = None) -> bool:
         """End an attempt. Workers usually call this through `consume`.
 
         Args:
             lease: The id of the lease that has taken the job.
             job_id: The id of the job.
             error: Why the attempt has failed, or None to delete the job.
+            traceback: Where it has failed.
 
         Returns:
             False if the lease does not hold the job, in which case nothing changes.
         """
         if lease not in self._running or self._running[lease][0] != job_id:
             return False
-        self._running.pop(lease)[1].cancel()
+        job = self._withdraw(job_id)
         if error is None:
             del self._jobs[job_id], self._payloads[job_id]
             return True
-        job = self._jobs[job_id]
-        job.error = error
+        job.error, job.traceback = str(error)[:_ERROR_LENGTH], str(traceback or "")[-_TRACEBACK_LENGTH:] or None
+        # This command ignores the quota, so a backlog of failing jobs could otherwise multiply the state.
+        if isinstance(transaction := source_of(self), Transaction) and transaction.context.is_full:
+            job.error, job.traceback = job.error[:_SHORT_LENGTH], None
         if job.attempts < job.attempts_max:
             self._schedule(job_id, min(job.backoff * 2 ** min(job.attempts - 1, 64), _BACKOFF_MAX))
         else:
-            self._dead[job_id] = self._jobs.pop(job_id)
+            job.state, self._dead[job_id] = "dead", self._jobs.pop(job_id)
         return True
 
     @query
@@ -244,17 +254,34 @@ class JobQueue(Replicated, Generic[_T]):
         return [self._describe(*item) for item in islice(self._dead.range(after + 1), limit)]
 
     @command
-    def retry(self, job_id: int) -> None:
-        """Queue a dead letter again, with all of its attempts. Raises KeyError if there is none with this id."""
-        self._jobs[job_id] = job = self._pop_dead(job_id)
-        job.attempts = 0
-        self._enqueue(job_id)
+    def retry(self, job_id: int) -> bool:
+        """Make a job ready now, with all of its attempts. It may be a dead letter, or be waiting for its next attempt.
+
+        Args:
+            job_id: The id of the job.
+
+        Returns:
+            False if the job is running or does not exist, in which case nothing changes.
+        """
+        if is_idle := self._is_idle(job_id):
+            self._withdraw(job_id).attempts = 0
+            self._schedule(job_id, 0)
+        return is_idle
 
     @command
-    def discard(self, job_id: int) -> None:
-        """Delete a dead letter. Raises KeyError if there is none with this id."""
-        self._pop_dead(job_id)
-        del self._payloads[job_id]
+    def cancel(self, job_id: int) -> bool:
+        """Delete a job that is delayed, ready or a dead letter, even if its payload cannot be decoded.
+
+        Args:
+            job_id: The id of the job.
+
+        Returns:
+            False if the job is running or does not exist, in which case nothing changes.
+        """
+        if is_idle := self._is_idle(job_id):
+            self._withdraw(job_id)
+            del self._jobs[job_id], self._payloads[job_id]
+        return is_idle
 
     def migrate(self, convert: Callable[[Any], _T]) -> None:
         """Replace the payload of every job, including running ones and dead letters, in ``upgrade()``.
@@ -270,53 +297,90 @@ class JobQueue(Replicated, Generic[_T]):
                 raise ValueError(f"migrate() needs a function that returns the payload, but got None for job {job_id}")
             self._payloads[job_id] = new
 
-    def _pop_dead(self, job_id: int) -> _Retries:
-        if job_id not in self._dead:
-            raise KeyError(f"job {job_id!r} is not a dead letter")
-        return self._dead.pop(job_id)
+    def _is_idle(self, job_id: int) -> bool:
+        return job_id in self._dead or (job_id in self._jobs and self._jobs[job_id].state != "running")
 
-    def _describe(self, job_id: int, retries: _Retries) -> Job[_T]:
-        return Job(job_id, self._payloads[job_id], retries.attempts, retries.error)
+    def _describe(self, job_id: int, job: JobRecord) -> Job[_T]:
+        return Job(job_id, self._payloads[job_id], job.attempts, job.error, job.traceback)
+
+    def _withdraw(self, job_id: int) -> JobRecord:
+        """Take a job out of its current state, so that it is only in `_jobs`, and has no timer."""
+        if job_id in self._dead:
+            self._jobs[job_id] = self._dead.pop(job_id)
+        job = self._jobs[job_id]
+        if job.state == "running":
+            _, on_lease_end = self._running.pop(job.lease)
+            on_lease_end.cancel()
+        elif job.state in ("ready", "undecodable"):
+            del (self._ready if job.state == "ready" else self._undecodable)[job.ready_us, job_id]
+        if job.timer is not None:
+            job.timer.cancel()
+            job.timer = None
+        return job
 
     @command
-    def _claim(self, lease: int, skip_undecodable: bool) -> int:
+    def _claim(self, lease: int, label: str, skip_undecodable: bool) -> int:
         """Like `take`, but return only the id."""
-        if lease not in self._running:
-            job_id = (self._ready if skip_undecodable else self._undecodable or self._ready).popleft()
-            self._jobs[job_id].attempts += 1
-            error = "the worker has died, lost its lease, or left its loop during the job"
-            self._running[lease] = (job_id, self.call_on_lease_end(lease, self.done, lease, job_id, error))
-        return self._running[lease][0]
+        if lease in self._running:
+            return self._running[lease][0]
+        tables = [self._ready] if skip_undecodable else [self._undecodable, self._ready]
+        if (job_id := _first_id(*tables)) is None:
+            raise empty_error(*tables)
+        job = self._withdraw(job_id)
+        job.state, job.attempts, job.started_us = "running", job.attempts + 1, steady_time_us(self)
+        job.lease, job.worker = lease, str(label)[:_SHORT_LENGTH]
+        error = "the worker has died, lost its lease, or left its loop during the job"
+        self._running[lease] = (job_id, self.call_on_lease_end(lease, self.done, lease, job_id, error))
+        if job.timeout is not None:
+            error = f"timed out after {job.timeout:g} s; the worker {job.worker} may still be running it"
+            job.timer = self.call_later(job.timeout, self.done, lease, job_id, error)
+        return job_id
 
     @command
-    def _advance(self, lease: int, job_id: int, error: str | None) -> tuple[bool, Job[_T] | None]:
+    def _advance(
+        self, lease: int, job_id: int, error: str | None, traceback: str | None, label: str
+    ) -> tuple[bool, Job[_T] | None]:
         """Return the result of `done`, and take the next job in the same transaction, if it is safe to take early."""
-        was_held = self.done(lease, job_id, error)
-        # A worker that exits between two jobs may fail to give this one back, which must not make it a dead letter.
-        if was_held and self._ready and not self._undecodable and self._ready[0] != job_id:
-            upcoming = self._jobs[self._ready[0]]
-            if upcoming.attempts + 1 < upcoming.attempts_max:
-                return True, self.take(lease)
+        next_id, was_held = _first_id(self._ready), self.done(lease, job_id, error, traceback)
+        if was_held and next_id is not None and next_id == _first_id(self._undecodable, self._ready):
+            # A worker that exits between two jobs may fail to give this one back, which must not make it a dead letter.
+            # Nor must a timeout start before its job.
+            upcoming = self._jobs[next_id]
+            if upcoming.attempts + 1 < upcoming.attempts_max and upcoming.timeout is None:
+                return True, self.take(lease, label=label)
         return was_held, None
 
     @command
     def _give_back(self, lease: int, is_undecodable: bool) -> None:
         """Undo the attempt of a lease, if it has one, because its worker cannot start the job."""
         if lease in self._running:
-            job_id, timer = self._running.pop(lease)
-            timer.cancel()
-            self._jobs[job_id].attempts -= 1
-            (self._undecodable.append if is_undecodable else self._ready.appendleft)(job_id)
+            job_id, _ = self._running[lease]
+            job = self._withdraw(job_id)
+            job.attempts -= 1
+            if is_undecodable:
+                # It goes last, because this worker may be able to decode the others.
+                last_us, _ = next(reversed(self._undecodable), (0, 0))
+                job.state, job.ready_us = "undecodable", max(steady_time_us(self), last_us + 1)
+                self._undecodable[job.ready_us, job_id] = None
+            else:
+                job.state, self._ready[job.ready_us, job_id] = "ready", None
 
     def _schedule(self, job_id: int, delay: float) -> None:
+        job = self._jobs[job_id]
+        job.state, job.ready_us = "delayed", steady_time_us(self) + microseconds("delay", delay)
         if delay:
-            self.call_later(delay, self._enqueue, job_id)
+            job.timer = self.call_later(delay, self._enqueue, job_id)
         else:
             self._enqueue(job_id)
 
     @command
     def _enqueue(self, job_id: int) -> None:
-        self._ready.append(job_id)
+        job = self._withdraw(job_id)
+        job.state, self._ready[job.ready_us, job_id] = "ready", None
+
+
+def _first_id(*tables: Table[tuple[int, int], None]) -> int | None:
+    return next((job_id for table in tables for (_, job_id), _ in table.range()), None)
 
 
 class Delivery(Generic[_T]):
@@ -372,8 +436,15 @@ class Consumer(Generic[_T]):
     """The result of `JobQueue.consume`. Each loop over it is one worker, with a lease of its own."""
 
     def __init__(
-        self, queue: Any, caller: Any, wait: float, stop: threading.Event | asyncio.Event | None, ttl: float
+        self,
+        queue: Any,
+        caller: Any,
+        wait: float,
+        stop: threading.Event | asyncio.Event | None,
+        ttl: float,
+        label: str | None,
     ) -> None:
+        self._label = label or process_label()
         self._queue, self._wait, self._acquire = queue, wait, caller._lease(ttl)
         self._is_stopped: Callable[[], bool] = bool if stop is None else stop.is_set
         self._caller = caller.options(wait=0)
@@ -466,7 +537,7 @@ class Consumer(Generic[_T]):
         """Return the next job, or None if its payload cannot be delivered."""
         skips = (now := self._now()) < self._skips_until
         wait = max(min(deadline, self._skips_until if skips else now + _TAKE_INTERVAL) - now, 0)
-        options = {"skip_undecodable": skips}
+        options = {"label": self._label, "skip_undecodable": skips}
         try:
             return await self._taker.options(wait=wait)._apply(self._queue.take, (lease.id,), options)
         except SchemaError:
@@ -475,7 +546,7 @@ class Consumer(Generic[_T]):
             # Such a job would block the queue. Another one may be first by now, so claim it before blaming it.
             job_id = await self._taker._apply(self._queue._claim, (lease.id,), options)
         try:
-            return await self._taker._apply(self._queue.take, (lease.id,), {})
+            return await self._taker._apply(self._queue.take, (lease.id,), options)
         except SchemaError:
             raise
         except DecodeError as error:
@@ -488,14 +559,16 @@ class Consumer(Generic[_T]):
 
     async def _report(self, lease: LeaseBase, job_id: int, failure: BaseException | None, takes_next: bool) -> Any:
         """End an attempt. Return the next job, if that could be taken in the same call."""
-        reason, deadline = None, self._now() + self._wait
+        reason, trace, deadline = None, None, self._now() + self._wait
         if failure is not None:
             logger.error("job %d has failed", job_id, exc_info=failure)
-            reason = "".join(traceback.format_exception_only(failure)).strip()[:_ERROR_LENGTH_MAX]
-        arguments, was_held, successor = (lease.id, job_id, reason), None, None
+            reason = "".join(traceback.format_exception_only(failure)).strip()[:_ERROR_LENGTH]
+            # A long message must not displace the frames.
+            trace = "".join(each[:_ERROR_LENGTH] for each in traceback.format_exception(failure))[-_TRACEBACK_LENGTH:]
+        arguments, was_held, successor = (lease.id, job_id, reason, trace), None, None
         try:
             if takes_next and not self._is_stopped():
-                was_held, successor = await self._taker._apply(self._queue._advance, arguments, {})
+                was_held, successor = await self._taker._apply(self._queue._advance, (*arguments, self._label), {})
         except (CommandError, LeaseLostError, *_OUTAGES) as error:
             # `done` passes the version gate, and needs no payload. If the lease has got a job, `take` returns it again.
             if getattr(error, "problem", None) == REPLICA_LAG:
@@ -507,7 +580,9 @@ class Consumer(Generic[_T]):
             except (SchemaError, *_OUTAGES) as error:
                 await self._back_off(error, deadline)
         if not was_held:
-            logger.warning("job %d may run again: its worker no longer holds it; consider a longer ttl", job_id)
+            logger.warning(
+                "job %d may run again: its timeout, the worker's ttl or an admin has ended this attempt", job_id
+            )
         return successor
 
     async def _back_off(self, error: Exception, deadline: float) -> None:

@@ -14,7 +14,7 @@ from typing import Any, Concatenate, Final, Generic, NamedTuple, ParamSpec, Type
 from zmqraft.replicated.client import ClientBase
 from zmqraft.replicated.peer import PeerBase
 from zmqraft.replicated.store.collections import Table
-from zmqraft.replicated.store.objects import Replicated, Timer, command, query, source_of
+from zmqraft.replicated.store.objects import Replicated, Timer, command, query, source_of, steady_time_us
 from zmqraft.replicated.store.timers import microseconds
 from zmqraft.replicated.watch import Change, Watch
 
@@ -26,10 +26,9 @@ _DELETE_COUNT_MAX: Final = 10_000
 #: The number of expired keys that one transaction deletes. Even the longest keys then fit in its size limit.
 _EXPIRE_COUNT_MAX: Final = 40
 
-#: A value, its revision, and its deadline if it has one. Deadlines are in microseconds, by `KeyValue._time_us`.
+#: A value, its revision, and its deadline if it has one. Deadlines are in microseconds, by `steady_time_us`.
 _Row: TypeAlias = tuple[Any, ...]
-#: A deadline, followed by the one under which its key is indexed, if that is earlier. So moving the key in the index
-#: shrinks the state, as a timer must on a full disk.
+#: A deadline, followed by the one under which its key is indexed, if that is earlier.
 _Deadline: TypeAlias = tuple[int, ...]
 
 
@@ -92,9 +91,9 @@ class KeyValue(Replicated):
         self._items: Table[str, _Row] = Table()
         #: The deadline of a key, or the timer for its lease. So replacing or deleting a value need not decode it.
         self._expiry: Table[str, _Deadline | Timer] = Table()
-        #: An index of the keys by deadline. An entry is stale if `_expiry` disagrees.
+        #: An index of the keys by deadline.
         self._due: Table[tuple[int, str], None] = Table()
-        #: The first deadline in `_due`, and the timer for it.
+        #: A time that is not after the first deadline in `_due`, and the timer for it.
         self._timer: tuple[int, Timer] | None = None
 
     # --- reads --------------------------------------------------------------------------------------------------------
@@ -103,27 +102,27 @@ class KeyValue(Replicated):
     def get(self, key: str, default: Any = None) -> Any:
         """Return the value of a key, or ``default`` if it does not exist."""
         row = self._items.get(key)
-        return default if row is None or (len(row) > 2 and row[2] <= self._time_us()) else row[0]
+        return default if row is None or (len(row) > 2 and row[2] <= steady_time_us(self)) else row[0]
 
     @query
     def get_many(self, keys: list[str]) -> dict[str, Any]:
         """Return a dict of those keys that exist, and their values. Raises TypeError for a single string."""
         if isinstance(cast(object, keys), str):
             raise TypeError(f"get_many() needs a list of keys, not the string {keys!r}")
-        items, now = self._items, self._time_us()
+        items, now = self._items, steady_time_us(self)
         return {key: row[0] for key in keys if (row := items.get(key)) is not None and _is_live(row, now)}
 
     @query
     def get_with_revision(self, key: str) -> tuple[Any, int]:
         """Return ``(value, revision)`` for a key, or ``(None, 0)`` if it does not exist."""
         row = self._items.get(key)
-        return (None, 0) if row is None or (len(row) > 2 and row[2] <= self._time_us()) else (row[0], row[1])
+        return (None, 0) if row is None or (len(row) > 2 and row[2] <= steady_time_us(self)) else (row[0], row[1])
 
     @query
     def ttl(self, key: str) -> float | None:
         """Return the seconds until a key expires: 0 if it does not exist, and None if it was set without a ``ttl``."""
         if isinstance(expiry := self._expiry.get(key), tuple):
-            return max(expiry[0] - self._time_us(), 0) / 1e6
+            return max(expiry[0] - steady_time_us(self), 0) / 1e6
         return None if key in self._items else 0.0
 
     @query
@@ -132,7 +131,7 @@ class KeyValue(Replicated):
 
         Through a `Client`, it must fit in the limits of one result, such as 100,000 keys. For more, use `scan`.
         """
-        now = self._time_us()
+        now = steady_time_us(self)
         return {key: row[0] for key, row in self._items.prefix(prefix) if _is_live(row, now)}
 
     @query
@@ -157,7 +156,7 @@ class KeyValue(Replicated):
         if limit < 1:
             raise ValueError(f"limit must be positive, not {limit!r}")
         items: list[Item] = []
-        now = self._time_us()
+        now = steady_time_us(self)
         for key, row in self._items.range(max(prefix, start), stop):
             if not key.startswith(prefix):
                 break
@@ -201,7 +200,7 @@ class KeyValue(Replicated):
 
     def __getitem__(self, key: str) -> Any:
         row = self._items[key]
-        if len(row) > 2 and row[2] <= self._time_us():
+        if len(row) > 2 and row[2] <= steady_time_us(self):
             raise KeyError(key)
         return row[0]
 
@@ -215,23 +214,19 @@ class KeyValue(Replicated):
 
     def __contains__(self, key: Any) -> bool:
         expiry = self._expiry.get(key)
-        return expiry[0] > self._time_us() if isinstance(expiry, tuple) else key in self._items
+        return expiry[0] > steady_time_us(self) if isinstance(expiry, tuple) else key in self._items
 
     def __len__(self) -> int:
         with self._reading():
             return len(self._items) - len(self._expired_keys())
 
     def _expired_keys(self) -> set[str]:
-        expiry, now = self._expiry, self._time_us()
+        expiry, now = self._expiry, steady_time_us(self)
         keys = (key for (_, key), _ in self._due.range(None, (now + 1,)))
         return {key for key in keys if isinstance(each := expiry.get(key), tuple) and each[0] <= now}
 
     def _reading(self) -> AbstractContextManager[object]:
         return nullcontext() if (source := source_of(self)) is None else source.reading()
-
-    def _time_us(self) -> int:
-        # Deadlines by `now` would become too late when an admin sets the cluster time back.
-        return int(self.now.timestamp() * 1e6) if (source := source_of(self)) is None else source.steady_time_us
 
     # --- writes -------------------------------------------------------------------------------------------------------
 
@@ -427,7 +422,7 @@ class KeyValue(Replicated):
     # --- expiry -------------------------------------------------------------------------------------------------------
 
     def _schedule(self, key: str, ttl: float, old: _Deadline | Timer | None) -> int:
-        now = self._time_us()
+        now = steady_time_us(self)
         deadline = now + _ttl_us(ttl)
         if isinstance(old, tuple) and now < old[-1] <= deadline:
             # Most overwrites only postpone the deadline. The timer moves the entry of the index when it gets there.
@@ -444,8 +439,7 @@ class KeyValue(Replicated):
     def _unschedule(self, key: str, expiry: _Deadline | Timer) -> None:
         if isinstance(expiry, Timer):
             expiry.cancel()
-        # The first entry is left to the timer. On a full disk, a timer only runs if it deletes something.
-        elif self._timer is None or expiry[-1] != self._timer[0] or (expiry[-1], key) != next(self._due.range())[0]:
+        else:
             del self._due[expiry[-1], key]
 
     def _reset_timer(self) -> None:
@@ -453,7 +447,7 @@ class KeyValue(Replicated):
             self._timer[1].cancel()
         self._timer = None
         for (deadline, _), _ in islice(self._due.range(), 1):
-            self._timer = (deadline, self.call_later((deadline - self._time_us()) / 1e6, self._delete_expired))
+            self._timer = (deadline, self.call_later((deadline - steady_time_us(self)) / 1e6, self._delete_expired))
 
     @command
     def _release(self, key: str) -> None:
@@ -461,11 +455,10 @@ class KeyValue(Replicated):
 
     @command
     def _delete_expired(self) -> None:
-        now = self._time_us()
+        now = steady_time_us(self)
         for (indexed, key), _ in islice(self._due.range(None, (now + 1,)), _EXPIRE_COUNT_MAX):
             del self._due[indexed, key]
-            if not isinstance(expiry := self._expiry.get(key), tuple) or expiry[-1] != indexed:
-                continue
+            expiry = cast(_Deadline, self._expiry[key])
             if expiry[0] <= now:
                 del self._expiry[key], self._items[key]
             else:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Iterable, Mapping
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from zmqraft.errors import shown
 from zmqraft.replicated.store.codec import Codec
@@ -16,6 +16,22 @@ from zmqraft.replicated.store.transaction import initial_state
 
 #: One object, several objects that are named after their classes, or a mapping from name to object.
 Objects: TypeAlias = Replicated | Iterable[Replicated] | Mapping[str, Replicated]
+
+#: Like those of locks and leases, these commands may make the state grow although the disk or the quota is full. They
+#: add a bounded amount to each job or key, on the way to deleting it.
+_DRAINING: Final = frozenset(
+    f"zmqraft.replicated.recipes.{name}"
+    for name in (
+        "job_queue.JobQueue.take",
+        "job_queue.JobQueue.done",
+        "job_queue.JobQueue.retry",
+        "job_queue.JobQueue._claim",
+        "job_queue.JobQueue._advance",
+        "job_queue.JobQueue._give_back",
+        "job_queue.JobQueue._enqueue",
+        "key_value.KeyValue._delete_expired",
+    )
+)
 
 
 class Target(NamedTuple):
@@ -29,13 +45,15 @@ class Target(NamedTuple):
     #: The names and paths of the attributes that start as a `Table`, and that the function mentions. A command loads
     #: them in advance, because that is faster than a miss in `Replicated.__getattr__`.
     tables: tuple[tuple[str, str], ...] = ()
+    #: True for locks and leases, and for the commands in `_DRAINING`.
+    ignores_shortage: bool = False
 
 
 def _target(definition: Definition, path: str, function: Any) -> Target:
     names = function.__code__.co_names if inspect.isfunction(function) else ()
-    tables = [name for name in names if definition.initial_record(path, name.encode()) == TABLE]
-    is_gated = f"{function.__module__}.{getattr(function, '__qualname__', '')}" not in UNGATED
-    return Target(definition, path, function, is_gated, tuple((name, f"{path}.{name}") for name in tables))
+    tables = [(name, f"{path}.{name}") for name in names if definition.initial_record(path, name.encode()) == TABLE]
+    name = f"{function.__module__}.{getattr(function, '__qualname__', '')}"
+    return Target(definition, path, function, name not in UNGATED, tuple(tables), path == LOCKS or name in _DRAINING)
 
 
 def named(objects: Objects) -> dict[str, Replicated]:
@@ -51,7 +69,7 @@ def named(objects: Objects) -> dict[str, Replicated]:
     for name, each in pairs:
         if not isinstance(each, Replicated):
             raise TypeError(f"expected an instance of a Replicated subclass, such as Counter(), not {shown(each)}")
-        if not isinstance(name, str) or not name or name.startswith("#") or "." in name:
+        if not isinstance(name, str) or not name or name.startswith("#") or {".", "\0"} & {*name}:
             raise ValueError(f"the name of an object must be a string without '.' or a leading '#', not {shown(name)}")
     if len(by_name := dict(pairs)) < len(pairs):
         raise ValueError("two objects have the same class name; pass a dict that gives each one a name")

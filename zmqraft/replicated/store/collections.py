@@ -301,19 +301,13 @@ class Queue(_Serializable, MutableSequence[_V]):
 
     def __len__(self) -> int:
         if not (length := len(self._items)):
-            self._note_empty()
+            _note_empty(self._items)
         return length
-
-    def _note_empty(self) -> tuple[str, ...]:
-        note = getattr(self._items.owner, "note_empty", None)
-        return () if note is None else note(self._items.path)
 
     def _key(self, index: int) -> bytes:
         index, length = operator.index(index), len(self._items)
         if not length:
-            error = IndexError("the queue is empty")
-            setattr(error, _AWAITED_QUEUES, self._note_empty())
-            raise error
+            raise empty_error(self)
         if not -length <= index < length:
             raise IndexError("queue index out of range")
         return _position_key(self._first + index % length)
@@ -401,6 +395,19 @@ class Queue(_Serializable, MutableSequence[_V]):
     def copy(self) -> deque[_V]:
         """Return a shallow copy as a deque."""
         return deque(self)
+
+
+def _note_empty(items: Items) -> tuple[str, ...]:
+    note = getattr(items.owner, "note_empty", None)
+    return () if note is None else note(items.path)
+
+
+def empty_error(*collections: Table[Any, Any] | Queue[Any]) -> IndexError:
+    """Return the error with which a command lets its caller wait for an item in one of some empty collections."""
+    error = IndexError("the queue is empty")
+    for each in collections:
+        setattr(error, _AWAITED_QUEUES, _note_empty(each._items))
+    return error
 
 
 def awaited_queues(error: IndexError) -> tuple[str, ...]:

@@ -299,6 +299,12 @@ def source_of(instance: Replicated) -> Source | None:
     return instance._zmqraft_source
 
 
+def steady_time_us(instance: Replicated) -> int:
+    """Return the time for a deadline. One by `Replicated.now` would be too late once an admin sets the time back."""
+    source = instance._zmqraft_source
+    return int(instance.now.timestamp() * 1e6) if source is None else source.steady_time_us
+
+
 def path_of(instance: Replicated) -> str:
     """Return the name under which a view or a draft is stored."""
     return instance._zmqraft_path

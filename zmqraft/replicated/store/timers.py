@@ -3,10 +3,13 @@
 A timer is due at a cluster time, or when a lease ends. A lease expires by `Store.uptime_us`, so neither an outage nor a
 step of the wall clock ends it.
 
-Each top-level object has its own *queue* in each of four indexes, so that one backlog does not delay the other timers.
-The keys of a queue are the name of the object, a dot, a position (8 bytes), and the timer id. A pending timer is in
-exactly one queue, unless it is bound to a lease. Of those, only the first one for each object and ended lease is
-queued, and it queues the next one when it leaves. So a lease of any size ends at once, and ended leases take turns.
+Four indexes hold *queues* of timers, so that one backlog does not delay the other timers. `SCHEDULE` has a queue for
+each command, and the others one for each top-level object. The keys of a queue are its name, a zero byte, a position
+(8 bytes), and the timer id.
+
+A pending timer is in exactly one queue, unless it is bound to a lease. Of those, only the first one for each object and
+ended lease is queued, and it queues the next one when it leaves. So a lease of any size ends at once, and ended leases
+take turns.
 """
 
 from __future__ import annotations
@@ -29,7 +32,7 @@ SCHEDULE: Final = "#timers.schedule"
 ENDED: Final = "#timers.ended"
 #: The queues of the timers whose command has raised an exception, by the time of the next attempt.
 RETRYING: Final = "#timers.retrying"
-#: The queues of the timers that wait for other code, by due time.
+#: The queues of the timers that wait for other code or for space, by due time.
 WAITING: Final = "#timers.waiting"
 #: `TimerRecord` by timer id, for the timers that are no longer retried. Keeps the order in which they failed.
 FAILED: Final = "#timers.failed"
@@ -41,7 +44,7 @@ SET_BACK: Final = "#timers.set-back"
 LEASES: Final = "#leases"
 #: Keys: expiry time and lease id.
 EXPIRY: Final = "#leases.expiry"
-#: Keys: lease id, name of the object, a dot, and timer id. The record is the timer's key in `ENDED`, or empty.
+#: Keys: lease id, name of the object, a zero byte, and timer id. The record is the timer's key in `ENDED`, or empty.
 BINDINGS: Final = "#leases.timers"
 
 #: The spaces of the timers that did not run when they were due, by the state that operators see.
@@ -79,17 +82,23 @@ class TimerRecord(NamedTuple):
     #: Whether the timer is in `WAITING`.
     is_waiting: bool = False
 
+    @property
+    def object_name(self) -> str:
+        """The top-level object that has the command."""
+        return self.name.partition(".")[0]
+
     def with_error(self, error: str, summary: str) -> TimerRecord:
         """Return the record with the error of its last attempt."""
         return self._replace(error=error[:_ERROR_LENGTH_MAX], summary=summary[:_ERROR_LENGTH_MAX])
 
 
 class QueueItem(NamedTuple):
-    """A key of a queue."""
+    """A key of a queue. Items sort in the order in which they are due."""
 
-    object_name: str
     position: int
     timer_id: int
+    #: The name of the queue: that of a command, or of a top-level object.
+    name: str
 
 
 class LeaseRecord(NamedTuple):
@@ -113,9 +122,9 @@ def _first_key(index: Space, start: bytes, stop: bytes | None = None, *, reverse
 
 
 def _key_range(name: str, lease_key: bytes = b"") -> tuple[bytes, bytes]:
-    """Return the range of the keys of the top-level object that ``name`` belongs to."""
-    prefix = lease_key + name.partition(".")[0].encode()
-    return prefix + b".", prefix + b"/"
+    """Return the range of the keys of a queue, or of the bindings of a lease to an object."""
+    prefix = lease_key + name.encode()
+    return prefix + b"\0", prefix + b"\1"
 
 
 # --- queues -----------------------------------------------------------------------------------------------------------
@@ -126,22 +135,23 @@ def _queue_key(name: str, position: int, timer_id: int) -> bytes:
 
 
 def _queue_item(key: bytes) -> QueueItem:
-    name, _, rest = key.partition(b".")
-    return QueueItem(name.decode(), int.from_bytes(rest[:_SIZE]), int.from_bytes(rest[_SIZE:]))
+    name, _, rest = key.partition(b"\0")
+    return QueueItem(int.from_bytes(rest[:_SIZE]), int.from_bytes(rest[_SIZE:]), name.decode())
 
 
-def queue_heads(index: Space) -> Iterator[QueueItem]:
-    """Iterate over the first item of each queue in an index."""
-    start = b""
-    while (key := _first_key(index, start)) is not None:
+def queue_heads(index: Space, prefix: str = "") -> Iterator[QueueItem]:
+    """Iterate over the first item of each queue whose name starts with a prefix."""
+    # No name in UTF-8 contains the byte 0xff.
+    start, stop = prefix.encode(), prefix.encode() + b"\xff"
+    while (key := _first_key(index, start, stop)) is not None:
         yield (item := _queue_item(key))
-        start = _key_range(item.object_name)[1]
+        start = _key_range(item.name)[1]
 
 
-def next_in_queue(index: Space, object_name: str, after: QueueItem | None = None) -> QueueItem | None:
-    """Return the first item of an object's queue, or the first one after another."""
-    start, stop = _key_range(object_name)
-    key = _first_key(index, start if after is None else _queue_key(*after) + b"\0", stop)
+def next_in_queue(index: Space, name: str, after: QueueItem | None = None) -> QueueItem | None:
+    """Return the first item of a queue, or the first one after another."""
+    start, stop = _key_range(name)
+    key = _first_key(index, start if after is None else _queue_key(name, after.position, after.timer_id + 1), stop)
     return None if key is None else _queue_item(key)
 
 
@@ -176,10 +186,13 @@ def list_timers(spaces: Mapping[str, Space], name: str) -> Iterator[tuple[int, T
 def _index_entry(timer_id: int, timer: TimerRecord) -> tuple[str, bytes]:
     if timer.due_us is None:
         assert timer.lease is not None
-        return BINDINGS, _key_range(timer.name, timer.lease.to_bytes(_SIZE))[0] + timer_id.to_bytes(_TIMER_ID_SIZE)
+        prefix, _ = _key_range(timer.object_name, timer.lease.to_bytes(_SIZE))
+        return BINDINGS, prefix + timer_id.to_bytes(_TIMER_ID_SIZE)
     if timer.retry_us is not None:
-        return RETRYING, _queue_key(timer.name, timer.retry_us, timer_id)
-    return WAITING if timer.is_waiting else SCHEDULE, _queue_key(timer.name, timer.due_us, timer_id)
+        return RETRYING, _queue_key(timer.object_name, timer.retry_us, timer_id)
+    if timer.is_waiting:
+        return WAITING, _queue_key(timer.object_name, timer.due_us, timer_id)
+    return SCHEDULE, _queue_key(timer.name, timer.due_us, timer_id)
 
 
 def add_timer(writes: WriteSet, timer_id: int, timer: TimerRecord) -> None:
@@ -199,7 +212,7 @@ def remove_timer(writes: WriteSet, timer_id: int) -> TimerRecord | None:
         writes.put(index, key, None)
         if queue_key:
             writes.put(ENDED, queue_key, None)
-            _queue_next_bound(writes, timer.name, key[:_SIZE])
+            _queue_next_bound(writes, timer.object_name, key[:_SIZE])
     elif (timer := read_timer(writes.space(FAILED), timer_id)) is not None:
         writes.put(FAILED, timer_id.to_bytes(_TIMER_ID_SIZE), None)
     return timer
@@ -247,7 +260,7 @@ def _take(writes: WriteSet, timer_id: int, now_us: int) -> TimerRecord:
 
 
 def keep_waiting(writes: WriteSet, timer_id: int, now_us: int, error: str, summary: str) -> None:
-    """Set a timer aside that this code cannot run. That is not a failed attempt."""
+    """Set a timer aside that cannot run for now. That is not a failed attempt."""
     timer = read_timer(writes.space(TIMERS), timer_id)
     if timer is not None and not (timer.is_waiting and timer == timer.with_error(error, summary)):
         timer = _take(writes, timer_id, now_us).with_error(error, summary)
@@ -323,7 +336,7 @@ def write_lease(writes: WriteSet, lease_id: int, lease: LeaseRecord | None) -> N
         writes.put(EXPIRY, lease.expires_us.to_bytes(_SIZE) + key, b"")
         return
     while (binding := _next_binding(writes.space(BINDINGS), key, start)) is not None:
-        name = binding[_SIZE:].partition(b".")[0].decode()
+        name = binding[_SIZE:].partition(b"\0")[0].decode()
         _queue_next_bound(writes, name, key)
         start = _key_range(name, key)[1]
 

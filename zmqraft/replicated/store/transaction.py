@@ -42,6 +42,8 @@ class Context:
     caller_name: str = ""
     is_admin: bool = True
     versioning: Versioning = Versioning()  # noqa: RUF009
+    #: Whether the disk or the quota is full.
+    is_full: bool = False
 
 
 def is_convertible(value: object, marker: bytes | None, *, is_exact: bool = False) -> bool:

@@ -289,6 +289,7 @@ class ObjectLimits(Section):
     """Time and size limits for replicated objects. Give all members the same ones: those of the leader apply.
 
     Attributes:
+        state_size: The quota for the encoded state, in bytes. Beyond it, commands that make the state grow are refused.
         command_timeout: Seconds after which a command or query is aborted.
         upgrade_timeout: Seconds after which `~zmqraft.Replicated.upgrade` is aborted.
         upgrade_size: The size limit for the writes of an upgrade, in bytes. A command may write 8 MiB.
@@ -305,6 +306,7 @@ class ObjectLimits(Section):
 
     _PREFIX = "objectLimits."
 
+    state_size: int = setting(256 * _MIB, _count)
     command_timeout: float = duration(5.0)
     upgrade_timeout: float = duration(60.0)
     upgrade_size: int = setting(100 * _MIB, _count)

@@ -1,0 +1,159 @@
+"""Every recipe with a full disk and with a full quota. tests/integration/faults/test_full_disk.py fills a real disk."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+from django.test import override_settings
+
+from support.django_settings import configure_django
+from support.executors import Leader
+from support.local_cluster import wait_for
+from zmqraft import DiskFullError, JobQueue, KeyValue, ObjectLimits, QuotaExceededError, Replicated, Table, command
+from zmqraft.connection import Connection
+from zmqraft.django import RaftCache, SessionStore
+from zmqraft.limits import RaftStorage
+from zmqraft.testing import MemoryPeer
+
+QUOTA = 100_000
+
+configure_django()
+
+
+class Shop(Replicated):
+    def __init__(self) -> None:
+        self.jobs = JobQueue()
+        self.keys = KeyValue()
+        self.blobs: Table[str, bytes] = Table()
+
+    @command
+    def store(self, key: str, size: int) -> None:
+        self.blobs[key] = bytes(size)
+
+    @command
+    def remove(self, key: str) -> None:
+        del self.blobs[key]
+
+    @command
+    def plan(self) -> None:
+        self.call_later(1, self.store, "by a timer", 1000)
+
+
+@pytest.fixture
+def shop() -> Shop:
+    return Shop()
+
+
+@pytest.fixture
+def peer(shop: Shop) -> Iterator[MemoryPeer]:
+    with MemoryPeer([shop, KeyValue()], limits=ObjectLimits(state_size=QUOTA), timeout=None) as peer:
+        yield peer
+
+
+@pytest.fixture(params=["disk", "quota"])
+def fill(request: pytest.FixtureRequest, peer: Any, shop: Shop) -> Callable[[], object]:
+    def fill_disk() -> None:
+        member = peer._node.member
+        member.peer.engine.log.spare_size = lambda: 1 << 30
+        member.peer.engine.log.shortage = lambda _: "1 KiB is free"
+        wait_for(member.executor.shortage, "the shortage")
+
+    return fill_disk if request.param == "disk" else lambda: peer.apply(shop.store, "filler", 2 * QUOTA)
+
+
+def test_workers_drain_the_queue(peer: MemoryPeer, shop: Shop, fill: Callable[[], object]) -> None:
+    jobs, runs = shop.jobs, []
+    ids = {name: peer.apply(jobs.put, name, attempts=2, timeout=5) for name in ("ok", "fail", "hang", "unwanted")}
+    fill()
+    with pytest.raises(DiskFullError):
+        peer.apply(jobs.put, "new")
+    assert peer.apply(jobs.cancel, ids["unwanted"])
+    for _ in range(2):
+        for job in jobs.consume(peer, wait=0, ttl=600):
+            with job:
+                runs.append(job.payload)
+                if job.payload == "fail":
+                    raise ValueError("long" * 1000)
+                if job.payload == "hang" and job.attempts == 1:
+                    peer.pass_time(5)
+        peer.pass_time(1)
+    assert runs == ["ok", "fail", "hang", "fail", "hang"]
+    assert [(len(job.error), job.traceback) for job in jobs.dead_letters()] == [(100, None)]
+    assert peer.apply(jobs.retry, ids["fail"])
+
+
+def test_keys_locks_and_leases(peer: MemoryPeer, shop: Shop, fill: Callable[[], object]) -> None:
+    with peer.lease(ttl=600) as lease:
+        for key, options in {"deleted": {}, "expired": {"ttl": 5}, "leased": {"lease": lease.id}}.items():
+            peer.apply(shop.keys.put, key, 1, **options)
+        fill()
+    with peer.lock("name", ttl=600), pytest.raises(DiskFullError):
+        peer.apply(shop.keys.put, "new", 1)
+    peer.apply(shop.keys.delete, "deleted")
+    peer.pass_time(5)
+    assert not shop.keys._items
+
+
+def test_cache_sessions_and_rate_limits(
+    peer: MemoryPeer, fill: Callable[[], object], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    caches = {"default": {"BACKEND": "zmqraft.django.RaftCache", "LOCATION": "env"}}
+    with peer.client() as client, override_settings(CACHES=caches):
+        monkeypatch.setattr(Connection, "client", client)
+        cache, session, limits = RaftCache("env", {}), SessionStore(), RaftStorage("zmqraft://env")
+        cache.set("key", "value")
+        session["user"] = "ada"
+        session.save()
+        limits.incr("ada", 60)
+        fill()
+        for grow in (lambda: cache.set("new", 1), SessionStore().create, lambda: limits.incr("new", 60)):
+            with pytest.raises(DiskFullError):
+                grow()
+        key = session.session_key
+        assert (cache.get("key"), SessionStore(key)["user"], limits.get("ada")) == ("value", "ada", 1)
+        session.flush()
+        assert not session.exists(key)
+        cache.clear()
+        limits.reset()
+        assert client.query(KeyValue.items) == {}
+
+
+def test_quota_refuses_only_growth(shop: Shop) -> None:
+    leader = Leader(shop, state_size=QUOTA)
+    leader.apply(shop.keys.put, "count", 1)
+    leader.apply(shop.plan)
+    leader.apply(shop.store, "filler", QUOTA)
+    with pytest.raises(QuotaExceededError, match=r"100,000 bytes. The largest parts are Shop.blobs \(100,0"):
+        leader.apply(shop.store, "new", 1)
+    assert leader.apply(shop.keys.incr, "count") == 2
+    leader.pass_time(1)
+    assert [*shop.blobs] == ["filler", "by a timer"]
+    leader.apply(shop.remove, "filler")
+    leader.apply(shop.store, "new", 1)
+
+
+def test_timer_that_waits_for_space_holds_up_no_other(shop: Shop) -> None:
+    leader = Leader(shop, state_size=QUOTA)
+    leader.apply(shop.plan)
+    leader.apply(shop.keys.put, "key", 1, ttl=2)
+    leader.apply(shop.jobs.put, "job", delay=2)
+    leader.apply(shop.store, "filler", 2 * QUOTA)
+    leader.pass_time(3600)
+    assert ([*shop.blobs], len(shop.keys._items), shop.jobs.counts()["ready"]) == (["filler"], 0, 1)
+    leader.apply(shop.remove, "filler")
+    leader.pass_time(1)
+    assert [*shop.blobs] == ["by a timer"]
+
+
+def test_deploys_and_upgrades_ignore_the_quota(peer: MemoryPeer, shop: Shop) -> None:
+    class Upgraded(Shop):
+        version = 2
+
+        def upgrade(self, old_version: int) -> None:
+            self.store("upgrade", 1000)
+
+    peer.apply(shop.store, "filler", 2 * QUOTA)
+    peer.deploy({"Shop": (shop := Upgraded()), "KeyValue": KeyValue(), "New": JobQueue()})
+    assert "upgrade" in shop.blobs

@@ -1,0 +1,167 @@
+"""``zmqraft jobs``: list, retry and cancel the jobs of every `JobQueue`, without the application's code."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, Final
+
+import click
+
+from zmqraft.cli.archive import backup_option, open_history, state_before
+from zmqraft.cli.kv import CliClient
+from zmqraft.cli.options import ClusterAddress, OrderedGroup, cluster_options, json_option
+from zmqraft.cli.output import Output, to_json
+from zmqraft.cli.state import render_time, render_value
+from zmqraft.replicated import Client, JobQueue
+from zmqraft.replicated.store.jobs import STATES, list_jobs, queue_paths
+from zmqraft.replicated.store.timers import set_back_us
+
+#: The number of concurrent calls, which share their entries in the log.
+_CONCURRENCY: Final = 32
+#: The characters of a payload that are printed without ``--json``.
+_PAYLOAD_LENGTH: Final = 200
+
+_force_option = click.option("--force", is_flag=True, help="Also running jobs. Their workers are not interrupted.")
+_yes_option = click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
+
+
+def _selection(command: Callable[..., None]) -> Callable[..., None]:
+    states = click.option("--state", "states", type=click.Choice(STATES), multiple=True, help="Only in this state.")
+    queue = click.option("--queue", metavar="PATH", help="Only in this queue, such as Shop.emails.")
+    return queue(states(click.argument("ids", metavar="[ID]...", type=int, nargs=-1)(command)))
+
+
+@click.group(cls=OrderedGroup)
+def jobs() -> None:
+    """List, retry and cancel the jobs of job queues."""
+
+
+@jobs.command("list")
+@_selection
+@json_option
+@backup_option
+@cluster_options
+def list_command(cluster: ClusterAddress, backup: str | None, as_json: bool, **selection: Any) -> None:
+    """List the jobs, with the traceback of each one's last failure.
+
+    Prints the id, the queue, the state, the attempts, and the start of the payload; --json has all of it. A job is
+    "delayed" until its first or next attempt is due, and "dead" once it has no attempts left. It is "undecodable" if a
+    worker lacks the class of its payload. Requires the reader role.
+    """
+    output = Output()
+    for job in _select(cluster, backup, **selection):
+        if as_json:
+            output.json(job)
+        else:
+            output.line(_describe(job))
+
+
+@jobs.command()
+@_selection
+@_force_option
+@_yes_option
+@cluster_options
+def retry(cluster: ClusterAddress, **options: Any) -> None:
+    """Make jobs ready now, with all of their attempts.
+
+    Pass ids, or --state for all jobs in a state. Requires the writer role. Exits with 1 if a job is running or gone.
+    """
+
+    def change(queue: Client, job_id: int, lease: int | None) -> bool:
+        was_running = lease is not None and queue.apply(JobQueue.done, lease, job_id, "an admin has ended the attempt")
+        return queue.apply(JobQueue.retry, job_id) or was_running
+
+    _change(cluster, change, "queued again", **options)
+
+
+@jobs.command()
+@_selection
+@_force_option
+@_yes_option
+@cluster_options
+def cancel(cluster: ClusterAddress, **options: Any) -> None:
+    """Delete jobs, so that they never run again.
+
+    Pass ids, or --state for all jobs in a state. Requires the writer role. Exits with 1 if a job is running or gone.
+    """
+
+    def change(queue: Client, job_id: int, lease: int | None) -> bool:
+        return (lease is not None and queue.apply(JobQueue.done, lease, job_id)) or queue.apply(JobQueue.cancel, job_id)
+
+    _change(cluster, change, "cancelled", **options)
+
+
+def _select(
+    cluster: ClusterAddress, backup: str | None, queue: str | None, states: Sequence[str], ids: Sequence[int]
+) -> Iterator[dict[str, Any]]:
+    """Yield the JSON fields of the matching jobs."""
+    with open_history(cluster, backup) as steps:
+        store = state_before(steps, None)
+        paths, offset_us, wanted, found = queue_paths(store), set_back_us(store.spaces), {*ids}, set()
+        if queue is not None and queue not in paths:
+            raise click.ClickException(f"no job queue {queue!r}; the queues are: {', '.join(paths) or 'none'}")
+        for path in paths if queue is None else [queue]:
+            for job_id, job, payload in list_jobs(store, path):
+                if (not wanted or job_id in wanted) and (not states or job.state in states):
+                    found.add(job_id)
+                    yield {
+                        # As a number, it could exceed the precision of jq and JavaScript.
+                        "id": str(job_id),
+                        "queue": path,
+                        "state": job.state,
+                        "attempts": job.attempts,
+                        "attemptsMax": job.attempts_max,
+                        "timeout": job.timeout,
+                        "ready": render_time(job.ready_us - offset_us),
+                        "started": render_time(job.started_us - offset_us) if job.started_us else None,
+                        "worker": job.worker or None,
+                        "lease": job.lease if job.state == "running" else None,
+                        "payload": render_value(payload),
+                        "error": job.error,
+                        "traceback": job.traceback,
+                    }
+    if unknown := ", ".join(map(str, sorted(wanted - found))):
+        raise click.ClickException(f"no matching job has the id {unknown}; see zmqraft jobs list")
+
+
+def _describe(job: dict[str, Any]) -> str:
+    times = {"delayed": "until {ready}", "running": "since {started} on {worker}", "dead": "after {started}"}
+    state, payload = f"{job['state']} {times.get(job['state'], 'since {ready}').format(**job)}", to_json(job["payload"])
+    payload = payload[:_PAYLOAD_LENGTH] + "..." * (len(payload) > _PAYLOAD_LENGTH)
+    line = f"{job['id']}  {job['queue']}  {state}  attempts {job['attempts']}/{job['attemptsMax']}  {payload}"
+    return "\n    ".join([*line.splitlines(), *(job["traceback"] or job["error"] or "").splitlines()])
+
+
+def _change(
+    cluster: ClusterAddress,
+    change: Callable[[Client, int, int | None], bool],
+    outcome: str,
+    *,
+    force: bool,
+    yes: bool,
+    **selection: Any,
+) -> None:
+    """Call ``change`` for each selected job, with a client of its queue, its id, and its lease if it is running."""
+    if not selection["ids"] and not selection["states"]:
+        raise click.UsageError("pass the ids of jobs, or --state")
+    selected = [*_select(cluster, None, **selection)]
+    queues = ", ".join(sorted({job["queue"] for job in selected}))
+    if selection["ids"] and len(selected) > len({*selection["ids"]}):
+        raise click.ClickException(f"several queues have a job with the same id; pass --queue with one of {queues}")
+    running = [job for job in selected if job["state"] == "running"]
+    if running and not force:
+        raise click.ClickException(
+            f"nothing was changed, because job {running[0]['id']} is running on {running[0]['worker']}. If it is "
+            "stuck, pass --force, and then restart that worker"
+        )
+    if selected and not selection["ids"] and not yes:
+        click.confirm(f"{len(selected):,} job(s) of {queues} will be {outcome}. Continue?", abort=True)
+    with CliClient.connect(cluster) as client, ThreadPoolExecutor(_CONCURRENCY) as pool:
+        results = pool.map(lambda job: change(client.at(job["queue"]), int(job["id"]), job["lease"]), selected)
+        missed = [job for job, is_changed in zip(selected, results, strict=True) if not is_changed]
+    Output().line(f"{len(selected) - len(missed):,} job(s) {outcome}")
+    for job in running:
+        Output().line(f"the worker {job['worker']} may still be running job {job['id']}; restart it if it is stuck")
+    if missed:
+        raise click.ClickException(f"{len(missed):,} job(s) have started or ended meanwhile, such as {missed[0]['id']}")

@@ -1,0 +1,77 @@
+"""How a `JobQueue` is stored, so that the status and ``zmqraft jobs`` can read it without the application's code."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any, Final
+
+from zmqraft.replicated.store import timers
+from zmqraft.replicated.store.codec import Codec
+from zmqraft.replicated.store.keys import decode_key, encode_key
+from zmqraft.replicated.store.objects import Timer
+from zmqraft.replicated.store.records import Store
+
+STATES: Final = ("delayed", "ready", "undecodable", "running", "dead")
+
+
+@dataclass
+class JobRecord:
+    """Everything about a job but its payload."""
+
+    attempts_max: int
+    backoff: float
+    timeout: float | None
+    #: One of `STATES`.
+    state: str = "delayed"
+    attempts: int = 0
+    #: When the job became ready or is due to, and when its last attempt started, by the steady cluster time.
+    ready_us: int = 0
+    started_us: int = 0
+    #: Ends the delay of a delayed job, or the attempt of a running one that has a timeout.
+    timer: Timer | None = None
+    #: The lease and the label of the worker that made the last attempt.
+    lease: int = 0
+    worker: str = ""
+    #: Of the last failed attempt.
+    error: str | None = None
+    traceback: str | None = None
+
+
+_CODEC: Final = Codec((), [JobRecord, Timer])
+
+
+def queue_paths(store: Store) -> list[str]:
+    """Return the paths of all job queues, including nested ones."""
+    paths = (name.removesuffix("._undecodable") for name in store.spaces if name.endswith("._undecodable"))
+    return sorted(path for path in paths if f"{path}._payloads" in store.spaces)
+
+
+def list_jobs(store: Store, path: str) -> Iterator[tuple[int, JobRecord, bytes]]:
+    """Iterate over the ids, records and encoded payloads of the jobs in a queue, by id."""
+    pending, dead = store.space(f"{path}._jobs"), store.space(f"{path}._dead")
+    for key, payload in store.space(f"{path}._payloads").items():
+        yield decode_key(key), _CODEC.decode(pending.get(key) or dead.get(key) or b""), payload
+
+
+def summarize(store: Store, path: str, wall_seconds: float) -> dict[str, Any]:
+    """Return the status of a queue, in constant time. It has no application data."""
+    now_us = max(wall_seconds * 1e6, store.time_us) + timers.set_back_us(store.spaces)
+    pending, tables = store.space(f"{path}._jobs"), {state: store.space(f"{path}._{state}") for state in STATES}
+    counts = {state: table.length for state, table in tables.items()}
+    counts["delayed"] = pending.length - counts["ready"] - counts["undecodable"] - counts["running"]
+    ready_us = started_us = now_us
+    is_unlimited = False
+    if counts["ready"]:
+        key, _ = next(tables["ready"].items())
+        ready_us, _ = decode_key(key)
+    if counts["running"]:
+        job_id, _ = _CODEC.decode(tables["running"].get(next(tables["running"].keys())) or b"")
+        job = _CODEC.decode(pending.get(encode_key(job_id)) or b"")
+        started_us, is_unlimited = job.started_us, job.timeout is None
+    return {
+        "counts": counts,
+        "oldestReadySeconds": (now_us - ready_us) / 1e6,
+        "oldestRunningSeconds": (now_us - started_us) / 1e6,
+        "oldestRunningLacksTimeout": is_unlimited,
+    }
