@@ -21,7 +21,7 @@ from bench.harness.processes import BenchError, Worker
 from bench.harness.report import DOCS, markdown_table, progress, replace_table
 from bench.systems.zmqraft import Embedded, Member
 from support.process import resident_kib
-from zmqraft import KeyValue, Observer, Peer
+from zmqraft import KeyValue, ObjectLimits, Observer
 from zmqraft.asyncio import Client
 from zmqraft.storage import SnapshotFile
 
@@ -83,7 +83,7 @@ def _run_peer(connection: Connection, member: Member) -> None:
         return elapsed * 1000
 
     store = KeyValue()
-    with Peer(member.id, member.peers, store, data_dir=member.data_dir, secret=SECRET, timeout=_TIMEOUT_S):
+    with member.peer(store, limits=ObjectLimits(state_size=1 << 40), timeout=_TIMEOUT_S):
         while True:
             reads = connection.recv()
             connection.send(median(read_ms() for _ in range(reads)) if reads else len(store))
