@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
-import json
-import shutil
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
@@ -16,54 +12,15 @@ import pytest
 from support.applications import ScriptCluster
 from support.command import WAIT_TIMEOUT_S, free_ports
 from support.local_cluster import wait_for
-from support.process_cluster import SECRET
+from support.web import DJANGO, EXAMPLES, Browser, django_site, gunicorn, three_hosts
 
 pytestmark = pytest.mark.slow
-
-EXAMPLES = Path(__file__).parents[2] / "examples"
-DJANGO = {"DJANGO_SETTINGS_MODULE": "settings", "SECRET_KEY": "example"}
 
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[ScriptCluster]:
-    for path in (EXAMPLES / "django_site").glob("*.py"):
-        shutil.copy(path, tmp_path)
-    with ScriptCluster(tmp_path) as cluster:
+    with django_site(tmp_path) as cluster:
         yield cluster
-
-
-def gunicorn(cluster: ScriptCluster, name: str, *arguments: str, **env: str) -> int:
-    """Start two workers, and return their port."""
-    (port,) = free_ports(1)
-    options = "--bind", f"127.0.0.1:{port}", "--workers", "2", "--timeout", "0"
-    cluster.python(name, "-m", "gunicorn", *arguments, *options, **env).wait_logged("Listening at")
-    return port
-
-
-def three_hosts(cluster: ScriptCluster, *arguments: str, **env: str) -> dict[str, int]:
-    peers = ",".join(f"{name}={address}" for name, address in cluster.peers.items())
-    env |= {"ZMQRAFT_PEERS": peers, "ZMQRAFT_SECRET": SECRET, "ZMQRAFT_DATA_DIR": "data"}
-    ports = {name: gunicorn(cluster, name, *arguments, ZMQRAFT_ID=name, **env) for name in cluster.peers}
-    cluster.client().read_index()
-    return ports
-
-
-class Browser:
-    """An HTTP client that keeps a cookie."""
-
-    cookie = ""
-
-    def request(self, port: int, method: str, path: str) -> tuple[int, bytes]:
-        with contextlib.closing(HTTPConnection("127.0.0.1", port, timeout=WAIT_TIMEOUT_S)) as connection:
-            connection.request(method, path, headers={"Cookie": self.cookie})
-            response = connection.getresponse()
-            self.cookie = response.getheader("Set-Cookie", self.cookie).partition(";")[0]
-            return response.status, response.read()
-
-    def visit(self, port: int) -> dict[str, int]:
-        status, body = self.request(port, "GET", "/")
-        assert status == 200
-        return json.loads(body)
 
 
 def test_django_on_a_laptop(cluster: ScriptCluster) -> None:
