@@ -11,6 +11,7 @@ from urllib.parse import quote
 from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.contrib.sessions.backends import cache as cache_sessions
+from django.contrib.sessions.backends.base import UpdateError
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.utils.crypto import salted_hmac
 
@@ -131,6 +132,19 @@ class RaftCache(BaseCache):
                 return False
         return True
 
+    def _replace(self, key: str, value: Any, timeout: float) -> bool:
+        """Atomically set an entry only if it exists, and return whether it did."""
+        if (ttl := self.get_backend_timeout(timeout)) == 0:
+            return self.delete(key)
+        name = self._key(key, None)
+        encoded = _encode(name, value)
+        while True:
+            stored, revision = self._client.query(KeyValue.get_with_revision, name)
+            if not _is_valid(name, stored):
+                return False
+            if self._client.apply(KeyValue.put, name, encoded, ttl=ttl, revision=revision):
+                return True
+
     def touch(self, key: str, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         if (ttl := self.get_backend_timeout(timeout)) == 0:
             return self.delete(key, version)
@@ -178,7 +192,7 @@ class RaftCache(BaseCache):
 
 
 class SessionStore(cache_sessions.SessionStore):
-    """Django's cache session engine, except that an outage raises an error instead of logging the user out.
+    """Django's cache session engine, except that an outage logs nobody out, and no request can undo a logout.
 
     Select it with ``SESSION_ENGINE = "zmqraft.django"``.
     """
@@ -197,3 +211,13 @@ class SessionStore(cache_sessions.SessionStore):
 
     async def aload(self) -> Any:
         return await sync_to_async(self.load)()
+
+    def save(self, must_create: bool = False) -> None:
+        """Store the session. Raises Django's ``UpdateError`` if it has been deleted, as by a concurrent logout."""
+        if must_create or self.session_key is None or not isinstance(self._cache, RaftCache):
+            super().save(must_create)
+        elif not self._cache._replace(self.cache_key, self._get_session(), self.get_expiry_age()):
+            raise UpdateError
+
+    async def asave(self, must_create: bool = False) -> None:
+        await sync_to_async(self.save)(must_create)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from django.contrib.sessions.backends.base import UpdateError
 from django.test import override_settings
 from limits.errors import StorageError
 from limits.strategies import MovingWindowRateLimiter, SlidingWindowCounterRateLimiter
@@ -15,7 +17,7 @@ from limits.strategies import MovingWindowRateLimiter, SlidingWindowCounterRateL
 from support.command import free_url
 from support.django_settings import configure_django
 from support.process import run_python
-from zmqraft import KeyValue, Replicated, RequestError, command
+from zmqraft import Client, KeyValue, Replicated, RequestError, command
 from zmqraft.connection import Connection
 from zmqraft.django import RaftCache, SessionStore
 from zmqraft.errors import ConfigurationError
@@ -194,6 +196,28 @@ def test_readers_of_the_cluster_see_no_session_cookie(cache: RaftCache) -> None:
     session.create()
     assert session.exists(session.session_key)
     assert session.session_key not in repr(cache.connection.client.query(KeyValue.items))
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize(("rival", "stored"), [("flush", {}), ("cycle_key", {}), ("save", {"user": 1, "seen": 1})])
+def test_concurrent_save_does_not_undo_a_logout(
+    rival: str, stored: dict[str, int], is_async: bool, cache: RaftCache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def apply_after_rival(client: Client, *args: object, **kwargs: object) -> object:
+        patch.undo()
+        getattr(first, rival)()
+        return client.apply(*args, **kwargs)
+
+    monkeypatch.setattr("django.contrib.sessions.backends.cache.caches", {"default": cache})
+    (first := SessionStore())["user"] = 1
+    first.create()
+    (second := SessionStore(key := first.session_key))["seen"] = 1
+    with monkeypatch.context() as patch, contextlib.nullcontext() if stored else pytest.raises(UpdateError):
+        patch.setattr(Client, "apply", apply_after_rival)
+        asyncio.run(second.asave()) if is_async else second.save()
+    assert SessionStore(key).load() == stored
+    cache.connection.pass_time(second.get_expiry_age())
+    assert not second.exists(key)
 
 
 @pytest.mark.filterwarnings("ignore:Cache key will cause errors")
