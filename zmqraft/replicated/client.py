@@ -178,7 +178,7 @@ class ClientBase(CallerBase):
         Raises:
             ConfigurationError: `Peer.local` has never used the directory, or would refuse it or the environment.
         """
-        return cls.from_config(local_config(data_dir, create=False), types=types, timeout=timeout)
+        return local_config(data_dir, lambda path: cls.from_config(path, types=types, timeout=timeout), create=False)
 
     def options(
         self,

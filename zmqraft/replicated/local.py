@@ -8,8 +8,9 @@ import os
 import secrets
 import socket
 import time
+from collections.abc import Callable
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol.url import host_and_port
@@ -21,15 +22,21 @@ _FILE_NAME: Final = "zmqraft.json"
 _CLUSTER_VARIABLES: Final = ("ZMQRAFT_CONFIG", "ZMQRAFT_PEERS", "ZMQRAFT_ID")
 #: Below the ephemeral ports, which any outgoing connection could take while the peer is stopped.
 _PORTS: Final = range(28_000, 32_768)
-#: Seconds to wait for other processes that are checking the file, and between attempts.
-_LOCK_TIMEOUT, _LOCK_INTERVAL = 30.0, 0.005
+#: Seconds to wait for other processes that are checking the file or starting the peer, and between attempts.
+_WAIT_TIMEOUT, _WAIT_INTERVAL = 30.0, 0.02
+_CONTAINER_REMEDY: Final = "stop it first, or use from_env() to share the state between containers"
+
+_T = TypeVar("_T")
 
 
-def local_config(data_dir: str | Path, *, create: bool) -> Path:
-    """Return the configuration file in a directory, after replacing its port if that can no longer be used.
+def local_config(data_dir: str | Path, load: Callable[[Path], _T], *, create: bool) -> _T:
+    """Return what ``load`` makes of a directory's configuration file, after replacing a port that is unusable.
+
+    ``load`` runs under a lock, because a process that has another path to the directory would rewrite the file.
 
     Raises:
-        ConfigurationError: The directory is unusable, or it or the environment belongs to a real cluster.
+        ConfigurationError: The directory is unusable or in use in another container, or it or the environment belongs
+            to a real cluster.
     """
     directory = Path(data_dir).expanduser().resolve()
     path = directory / _FILE_NAME
@@ -44,12 +51,18 @@ def local_config(data_dir: str | Path, *, create: bool) -> Path:
         _check_directory(path)
         if not create and not path.exists():
             raise ConfigurationError(f"{directory} has no {_FILE_NAME}; check the path, or start Peer.local() first")
-        with _lock(directory):
-            if not path.exists() or _must_move(path):
-                _write(path)
+        deadline = time.monotonic() + _WAIT_TIMEOUT
+        while time.monotonic() < deadline:
+            if (lock := _try_lock(directory)) is not None:
+                with lock:
+                    if _prepare(path):
+                        return load(path)
+            time.sleep(_WAIT_INTERVAL)
     except OSError as error:
         raise ConfigurationError(f"cannot use the data directory {directory}: {error}") from error
-    return path
+    raise ConfigurationError(
+        f"the process that uses {directory} was not reachable on 127.0.0.1 for {_WAIT_TIMEOUT:g} s; {_CONTAINER_REMEDY}"
+    )
 
 
 def _check_directory(path: Path) -> None:
@@ -64,31 +77,33 @@ def _check_directory(path: Path) -> None:
         )
 
 
-def _lock(directory: Path) -> contextlib.ExitStack:
-    deadline = time.monotonic() + _LOCK_TIMEOUT
-    while True:
-        try:
-            return lock_directory(directory)
-        except ConfigurationError as error:
-            if not isinstance(error.__cause__, BlockingIOError) or time.monotonic() > deadline:
-                raise
-        time.sleep(_LOCK_INTERVAL)
-
-
-def _must_move(path: Path) -> bool:
-    """Return whether the port belongs to another program, or to the directory of which this one is a copy."""
-    settings = load_settings(path)
-    is_copy, (_, port) = Path(settings.data.path) != path.parent, host_and_port(settings.url)
-    if not is_copy and not _is_listening(port):
-        return False
+def _try_lock(directory: Path) -> contextlib.ExitStack | None:
     try:
-        with lock_directory(path.parent / _PEER_ID):
-            # The listener may have been this peer, just before it stopped.
-            return is_copy or _is_listening(port)
+        return lock_directory(directory)
     except ConfigurationError as error:
         if isinstance(error.__cause__, BlockingIOError):
-            return False
+            return None
         raise
+
+
+def _prepare(path: Path) -> bool:
+    """Create or update the file. Return False if a peer has the data but is not listening, as while it starts."""
+    if not path.exists():
+        _write(path)
+        return True
+    settings = load_settings(path)
+    has_moved, (_, port) = Path(settings.data.path) != path.parent, host_and_port(settings.url)
+    if (lock := _try_lock(path.parent / _PEER_ID)) is None:
+        if has_moved:
+            raise ConfigurationError(
+                f"a peer is using {path.parent} under another path, {settings.data.path}; {_CONTAINER_REMEDY}"
+            )
+        return _is_listening(port)
+    with lock:
+        # The port may belong to another program, or to the directory of which this one is a copy.
+        if has_moved or _is_listening(port):
+            _write(path)
+    return True
 
 
 def _is_listening(port: int) -> bool:

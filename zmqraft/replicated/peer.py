@@ -189,11 +189,11 @@ class PeerBase(CallerBase):
             A peer that has not been started.
 
         Raises:
-            ConfigurationError: The directory is unusable or holds the data of a real cluster, or ``ZMQRAFT_ID``,
-                ``ZMQRAFT_PEERS`` or ``ZMQRAFT_CONFIG`` configures one.
+            ConfigurationError: The directory is unusable, is in use in another container, or holds the data of a real
+                cluster, or ``ZMQRAFT_ID``, ``ZMQRAFT_PEERS`` or ``ZMQRAFT_CONFIG`` configures one.
         """
         catalog = catalog_of(objects, types)
-        return cls._from_settings(load_settings(local_config(data_dir, create=True)), catalog, True, timeout)
+        return cls._from_settings(local_config(data_dir, load_settings, create=True), catalog, True, timeout)
 
     @classmethod
     def _from_settings(cls, settings: Settings, catalog: Catalog, wait: bool, timeout: float | None) -> Self:

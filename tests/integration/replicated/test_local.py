@@ -20,6 +20,7 @@ from zmqraft.errors import ConfigurationError
 from zmqraft.protocol.url import host_and_port
 from zmqraft.replicated.hosting import RealPlatform
 from zmqraft.server.config.loading import load_settings
+from zmqraft.storage import lock_directory
 
 
 def url_of(directory: Path) -> str:
@@ -71,6 +72,24 @@ def test_copy_is_independent(used: Path) -> None:
         client.apply(KeyValue.put, "key", "new")
         peer.refresh()
         assert (kv.get("key"), url_of(used)) == ("old", url)
+
+
+def test_refuses_directory_that_is_in_use_under_another_path(used: Path) -> None:
+    # To the newcomer, this looks like a container's mount: the lock is held, and the recorded path does not exist.
+    with lock_directory(used / "local"), socket.create_server(host_and_port(url_of(used))):
+        mounted = used.rename(used.with_name("mounted"))
+        for connect in (lambda: Peer.local(KeyValue(), mounted), lambda: Client.local(mounted)):
+            with pytest.raises(ConfigurationError, match="under another path"):
+                connect()
+    with Peer.local(kv := KeyValue(), mounted):
+        assert kv.get("key") == "old"
+    assert not used.exists()
+
+
+def test_refuses_peer_in_another_network(used: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zmqraft.replicated.local._WAIT_TIMEOUT", 0.05)
+    with lock_directory(used / "local"), pytest.raises(ConfigurationError, match="not reachable"):
+        Peer.local(KeyValue(), used)
 
 
 def test_refuses_directory_of_real_cluster(tmp_path: Path) -> None:
