@@ -85,9 +85,11 @@ class Connection:
     def start_peer(self) -> None:
         """Make this process a member of the cluster, without waiting for a quorum. Idempotent.
 
-        Call this where the web server loads the application. If the peer fails, as after a disk error, the process
-        sends itself SIGTERM, so that its supervisor restarts it. This has an effect only at ``"env"``, because the
-        other locations start their peer on first use.
+        Call this where the web server loads the application, and run gunicorn with ``--preload``, so that the peer
+        outlives the workers. If the peer fails, as after a disk error, the process sends itself SIGTERM, so that its
+        supervisor restarts it.
+
+        This has an effect only at ``"env"``, because the other locations start their peer on first use.
 
         Raises:
             ConfigurationError: A variable of `Peer.from_env` is missing or invalid.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -12,7 +13,7 @@ import pytest
 from support.applications import ScriptCluster
 from support.command import WAIT_TIMEOUT_S, free_ports
 from support.local_cluster import wait_for
-from support.web import DJANGO, EXAMPLES, Browser, django_site, gunicorn, three_hosts
+from support.web import DJANGO, EXAMPLES, Browser, django_site, documented_arguments, gunicorn, three_hosts
 
 pytestmark = pytest.mark.slow
 
@@ -75,10 +76,20 @@ def test_django_stays_exact_while_the_leader_is_killed(cluster: ScriptCluster, o
     assert sorted(totals) == [*range(1, len(totals) + 1)]
 
 
+def test_recycled_workers_never_run_the_peer(cluster: ScriptCluster) -> None:
+    """Each takeover would load the whole state, and two at a time would leave no quorum."""
+    arguments = *documented_arguments("django.md"), "--max-requests", "1"
+    browser, ports = Browser(), three_hosts(cluster, *arguments, CACHE_LOCATION="env", **DJANGO)
+    assert [browser.visit(port)["yours"] for port in [*ports.values()] * 3] == [*range(1, 10)]
+    for name in ports:
+        cluster.wait_for_lines(name, ".*Autorestarting worker.*", 3)
+        assert json.loads((cluster.data(name) / "owner.json").read_bytes())["pid"] == cluster.running[name].pid
+
+
 def test_rate_limits(cluster: ScriptCluster) -> None:
     source = (EXAMPLES / "rate_limits.py").read_text(encoding="utf-8")
     (cluster.directory / "rate_limits.py").write_text(source.replace("5/minute", "5/day"), encoding="utf-8")
-    ports = three_hosts(cluster, "rate_limits:app", LIMITS_URI="zmqraft://env")
+    ports = three_hosts(cluster, *documented_arguments("rate-limits.md"), LIMITS_URI="zmqraft://env")
     with ThreadPoolExecutor(6) as pool:
         codes = pool.map(lambda port: Browser().request(port, "POST", "/login/ada")[0], [*ports.values()] * 6)
     assert sorted(codes) == [200] * 5 + [429] * 13

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 import shutil
 from http.client import HTTPConnection
 from pathlib import Path
@@ -31,15 +32,19 @@ def gunicorn(cluster: ScriptCluster, name: str, *arguments: str, **env: str) -> 
     return port
 
 
-def start_host(cluster: ScriptCluster, name: str, *arguments: str, **env: str) -> int:
-    """Start gunicorn as a member of the cluster, and return its port."""
+def documented_arguments(page: str) -> list[str]:
+    """Return the arguments of the last gunicorn command on a page of the documentation."""
+    text = (EXAMPLES.parent / "docs" / page).read_text(encoding="utf-8")
+    return re.findall(r"^gunicorn (.*)", text, re.MULTILINE)[-1].split()
+
+
+def cluster_env(cluster: ScriptCluster, name: str) -> dict[str, str]:
     peers = ",".join(f"{name}={address}" for name, address in cluster.peers.items())
-    env |= {"ZMQRAFT_ID": name, "ZMQRAFT_PEERS": peers, "ZMQRAFT_SECRET": SECRET, "ZMQRAFT_DATA_DIR": "data"}
-    return gunicorn(cluster, name, *arguments, **env)
+    return {"ZMQRAFT_ID": name, "ZMQRAFT_PEERS": peers, "ZMQRAFT_SECRET": SECRET, "ZMQRAFT_DATA_DIR": "data"}
 
 
 def three_hosts(cluster: ScriptCluster, *arguments: str, **env: str) -> dict[str, int]:
-    ports = {name: start_host(cluster, name, *arguments, **env) for name in cluster.peers}
+    ports = {name: gunicorn(cluster, name, *arguments, **cluster_env(cluster, name), **env) for name in cluster.peers}
     cluster.client().read_index()
     return ports
 
