@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import csv
 import math
 import time
@@ -16,7 +15,7 @@ import click
 from bench.harness.options import POSITIVE, scenario
 from bench.harness.report import COLORS, svg, svg_text
 from bench.systems.zmqraft import Embedded, Member
-from support.process import resident_kib
+from support.process import disk_usage_mib, resident_kib
 from zmqraft import KeyValue, RequestError
 
 IDS = "123"
@@ -55,19 +54,11 @@ async def _run_peer(connection: Connection, member: Member, rate: float) -> None
         await asyncio.gather(respond(), generate_load())
 
 
-def _disk_usage_mib(directory: Path) -> float:
-    size = 0
-    for path in directory.rglob("*"):
-        with contextlib.suppress(FileNotFoundError):
-            size += path.stat().st_blocks * 512
-    return size / (1 << 20)
-
-
 def _sample(cluster: Embedded, started: float) -> dict[str, float]:
     succeeded, failed = map(sum, zip(*(server.request() for server in cluster.servers), strict=True))
     row = {"seconds": time.monotonic() - started, "commands": succeeded, "failed": failed}
     for peer_id, server in zip(IDS, cluster.servers, strict=True):
-        row[f"{peer_id} disk MiB"] = _disk_usage_mib(cluster.directory / "data" / peer_id)
+        row[f"{peer_id} disk MiB"] = disk_usage_mib(cluster.directory / "data" / peer_id)
         row[f"{peer_id} memory MiB"] = resident_kib(server.pid) / 1024
     return {name: round(value, 1) for name, value in row.items()}
 

@@ -171,6 +171,14 @@ def run_python(code: str, cwd: Path, **env: str) -> subprocess.CompletedProcess[
     return run_process(sys.executable, "-c", code, cwd=cwd, env=unset | env)
 
 
+def disk_usage_mib(directory: Path) -> float:
+    size = 0
+    for path in directory.rglob("*"):
+        with contextlib.suppress(FileNotFoundError):
+            size += path.stat().st_blocks * 512
+    return size / (1 << 20)
+
+
 def resident_kib(pid: int, *, peak: bool = False) -> int:
     """Return the current or peak resident memory of a process, in KiB."""
     status = Path(f"/proc/{pid}/status").read_text()
