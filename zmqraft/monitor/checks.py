@@ -631,10 +631,23 @@ def _log_size(cluster: Cluster) -> Iterator[Finding]:
 def _lag(cluster: Cluster) -> Iterator[Finding]:
     if cluster.leader is None:
         return
-    commit_index = cluster.leader[1].commit_index
+    leader, commit_index = cluster.leader[0], cluster.leader[1].commit_index
+    lagging = leader.status.get("laggingReaders", {})
+    for name, cause in lagging.items():
+        if cause == "disk":
+            reason, remedy = f"{leader.id} lacks the disk space to retain the log", f"Free disk space on {leader.id}."
+        else:
+            reason = "it copies the log less than twice as fast as the cluster writes"
+            remedy = f"Check its CPU, its disk and its link to {leader.id}, or write less until it has caught up."
+        yield Finding(
+            "cannot catch up",
+            (name,) if name in cluster.members else (),
+            f"At this rate, {name} may never catch up: {reason}.",
+            remedy,
+        )
     for peer in cluster.up:
         log = peer.log
-        if log is not None and commit_index - log.last_applied > _LAG_MAX:
+        if log is not None and peer.id not in lagging and commit_index - log.last_applied > _LAG_MAX:
             yield Finding(
                 "behind",
                 (peer.id,),

@@ -693,7 +693,13 @@ class Leader:
                 transfers[index] = (self._state, 0.0)
         if index in transfers:
             transfers[index] = (transfers[index][0], self._services.now() + _TRANSFER_TTL)
+            self._retain_log(request, index)
         self._in_background(request, start)
+
+    def _retain_log(self, request: Request, index: int) -> None:
+        if request.route is not None:
+            now, is_copying = self._services.now(), isinstance(request.operation, ReadState)
+            self._engine.clients.log_readers.record(request.route[0], "an observer", index, now, is_copying=is_copying)
 
     def _serve_polls(self, polls: deque[tuple[float, Request]]) -> None:
         """Respond to requests that have waited for entries. Thousands at once would delay the heartbeats."""
@@ -710,6 +716,7 @@ class Leader:
         assert isinstance(request.operation, ReadEntries)
         (index, term), position, log = request.operation, self._state.position, self._engine.log
         value: Any = ()
+        self._retain_log(request, index)
         # The terms differ if a recovery has discarded the replica's last entry.
         if index > position.log_index or log.term_at(index) != term:
             value = None

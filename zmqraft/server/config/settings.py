@@ -353,6 +353,8 @@ class Limits:
     apply_size_max: int = 1024 * 1024
     #: The longest pause between writes of a snapshot, in seconds. The pauses leave disk bandwidth for the log.
     snapshot_pause_max: float = 0.1
+    #: The bytes by which the log may always grow while compaction waits for a reader; see `LogReaders`.
+    catch_up_margin: int = 32 * 1024 * 1024
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -284,6 +284,7 @@ class Engine:
             "dropped": dict(self.dropped),
             "logRecordsDropped": LOG_QUEUE.dropped,
             "compactionWaitsFor": clients.compaction_waits_for,
+            "laggingReaders": clients.log_readers.lagging,
             "diskShortage": self._disk.shortage,
             "copies": self._identities.duplicate_ids,
             "clusterId": self.cluster_id,

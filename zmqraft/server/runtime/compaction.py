@@ -7,7 +7,7 @@ The peer keeps serving clients during all steps:
    For an external snapshot, it copies the file instead.
 3. If a member may be a zmq-raft peer, the compaction is deferred unless forced, even across restarts, until all request
    ids up to its index have expired (the prune index). A zmq-raft peer does not receive the ids with a snapshot, and
-   could apply a retried update twice.
+   could apply a retried update twice. A leader also waits for the readers that are catching up (`LogReaders`).
 4. The snapshot is renamed into place in the background, and then the first index of the log advances.
 5. Obsolete files are deleted in the background, according to the retention settings.
 
@@ -140,6 +140,7 @@ class Compactor:
         self._external_path = settings.data.compact_install_path
         self._engine = engine
         self._log = engine.log
+        self._readers = engine.clients.log_readers
         # The configuration in effect before the first log entry, and its index.
         index, configuration = engine.raft.configurations.base
         self._base = (configuration, index)
@@ -204,6 +205,7 @@ class Compactor:
         """Start a job if one is due, and return the deadline for the next call. Also call this after `request`."""
         if not self._engine.raft.is_admitted:
             return math.inf  # A snapshot includes the configuration, which is unknown before admission.
+        self._readers.tick(now)
         if self._job is None and (self._requests or now >= self._next_check):
             self._next_check = now + _CHECK_INTERVAL
             self._engine.set_compaction_blocker(self._blocking_reason())
@@ -283,7 +285,12 @@ class Compactor:
         if index > self._log.prune_index and (legacy := self._engine.zmq_raft_members()):
             names = " and ".join(legacy)
             return f"the request ids up to entry {index} must expire first, because {names} might be running zmq-raft"
-        return self._retention_reason(index) if self._engine.spare_size == math.inf else None
+        has_space = self._engine.spare_size == math.inf
+        if has_space and (reason := self._retention_reason(index)) is not None:
+            return reason
+        # Followers copy the old snapshot, and observers a recent state.
+        size = max(self._log.snapshot.size, 0 if self._deferred is None else self._deferred.size)
+        return self._readers.retention_reason(index, size, has_space=has_space)
 
     def _is_due(self, now: float) -> bool:
         compact, log, applied = self._compact, self._log, self._engine.last_applied

@@ -368,7 +368,8 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
         If any member may be a zmq-raft peer, the future completes as soon as the snapshot is on disk, and the
         compaction is deferred until all request ids up to its index have expired (``requestIdTtl``). Otherwise that
         peer could receive the snapshot without the ids, and apply a retried update twice. A deferred snapshot survives
-        restarts, and no other snapshot is taken in the meantime.
+        restarts, and no other snapshot is taken in the meantime. A leader likewise defers it while a follower or a
+        client is still reading those entries.
 
         Args:
             force: Do not defer the compaction.

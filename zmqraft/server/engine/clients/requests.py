@@ -23,10 +23,11 @@ from zmqraft.server.config.settings import Limits, Settings
 from zmqraft.server.engine.clients.backpressure import UnreadReplies
 from zmqraft.server.engine.clients.config_updates import ConfigUpdates, check_request_id
 from zmqraft.server.engine.clients.entry_streams import EntryStreams
+from zmqraft.server.engine.clients.log_readers import LogReaders
 from zmqraft.server.engine.clients.quotas import ClientQuotas
 from zmqraft.server.engine.clients.router import ReplyQueue, RequestReader, WaitingUpdates
 from zmqraft.server.engine.clients.wall_clock import WallClock
-from zmqraft.server.engine.peers.identities import Identities
+from zmqraft.server.engine.peers.identities import Identities, is_peer_connection
 from zmqraft.server.engine.peers.snapshot_transfer import requests_up_to
 from zmqraft.storage.fs.token_file import iso_date
 
@@ -113,6 +114,7 @@ class ClientRequests:
         self.replies = ReplyQueue()
         self.unread = UnreadReplies(settings.max_log_entry_data_size)
         self.streams = EntryStreams(log, settings, self.unread, dropped)
+        self.log_readers = LogReaders(raft, log, limits.catch_up_margin)
         self._waiting = WaitingUpdates()
         self._quotas = ClientQuotas()
         #: Collects new updates. It sees every message before `handle` does; see `open_reader`.
@@ -555,7 +557,8 @@ class ClientRequests:
             encode = Protocols.REQUEST_ENTRIES.encode_response
             self._reply(identity, message_id, encode(constants.ENTRIES_NOT_LEADER, self._raft.known_leader_id))
             return
-        route = (identity, message_id)
+        route, name = (identity, message_id), "a joining peer" if is_peer_connection(identity) else "a client"
+        self.log_readers.record(identity, name, previous_index, now)
         for reply, entries in self.streams.request(
             route, previous_index, count, offset, self.last_applied, now, use_packing=bool(accepts_packed)
         ):

@@ -1,0 +1,146 @@
+"""Replicas that copy a large state over a slow link, while the leader keeps writing and compacting."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+from random import Random
+
+import pytest
+
+from simulator.applications import _RaftPeer
+from simulator.callers import SimulatedObjectPeer
+from simulator.cluster import SECRET, SimulatedCluster
+from simulator.peer import SimulatedPeer
+from simulator.runner import Process
+from zmqraft import KeyValue
+from zmqraft.replicated.hosting import catalog_of
+from zmqraft.replicated.node.member import Member
+from zmqraft.replicated.node.node import Node, NodeConfig
+from zmqraft.server.config.settings import ObjectLimits
+
+VALUE_SIZE, KEY_COUNT = 50_000, 60
+STATE_SIZE = VALUE_SIZE * KEY_COUNT
+#: In bytes per second.
+WRITE_RATE = 150_000
+KINDS = ["follower", "learner", "observer"]
+
+
+class Cluster(SimulatedCluster):
+    """Three members with a key-value store that is overwritten at `WRITE_RATE`. One of them is down."""
+
+    def __init__(self) -> None:
+        super().__init__(3)
+        self.limits.catch_up_margin = 0
+        self.callers: dict[str, SimulatedObjectPeer] = {}
+        self.processes: list[Process] = []
+        self.make_machine = self._make_member
+        self.start()
+        self.run(1.0)
+        self.source, self.behind, healthy = sorted(self.alive, key=lambda peer: peer.role != "leader")
+        # The healthy follower has a fast link of its own, so commits do not slow down.
+        transmit = self.network._transmit
+        self.network._transmit = lambda sender, link, frames: (
+            self.now if link.receiver == healthy.id else transmit(sender, link, frames)
+        )
+        self.kill(self.behind.id)
+        self._numbers = itertools.count()
+        self._write()
+        self.run(4.0)
+
+    def _add_node(self, host: SimulatedPeer, config: NodeConfig) -> Node:
+        self.processes.append(process := Process(self, host, f"process {len(self.processes)}", Random(1)))
+        process.incarnation = host.incarnation if config.open_peer else None
+        node = Node(config, catalog_of({"KeyValue": KeyValue()}, []), process)
+        self.callers[config.id] = SimulatedObjectPeer(process, node)
+        process.call_later(0.0, node.start)
+        return node
+
+    def _make_member(self, peer: SimulatedPeer) -> Member:
+        urls, limits = dict(peer.settings.peer_urls), ObjectLimits(history_size=2 * VALUE_SIZE)
+        config = NodeConfig(peer.id, urls, SECRET, lambda *_: _RaftPeer(peer, lambda: None), limits=limits)
+        node = self._add_node(peer, config)
+        node.open_peer(lambda: False)
+        return node._opened[0]
+
+    def _write(self) -> None:
+        number, caller = next(self._numbers), self.callers[self.source.id]
+        values = {str(number % KEY_COUNT): Random(number).randbytes(VALUE_SIZE)}
+        caller.process.spawn(caller._apply(caller._node.catalog.instances["KeyValue"].update, (values,), {}))
+        self.call_at(self.now + (0.01 if number < KEY_COUNT else VALUE_SIZE / WRITE_RATE), self._write)
+
+    @property
+    def status(self) -> dict:
+        return self.source.running.status(self.source.now())
+
+    def set_link(self, rate: float) -> None:
+        """Limit the bytes per second from the leader to the reader."""
+        self.network.bandwidth[self.source.id] = rate
+
+    def start_reader(self, kind: str) -> Node:
+        if kind == "observer":
+            return self._add_node(self.source, NodeConfig(kind, dict(self.source.settings.peer_urls), SECRET))
+        if kind == "learner":
+            self.wipe(self.behind.id)
+        self.start(self.behind.id)
+        return self.callers[self.behind.id]._node
+
+    def await_catch_up(self, node: Node) -> None:
+        self.run_until(lambda: node.replica.state.position.log_index >= self.source.log.last_index - 1, 60.0)
+
+
+@pytest.fixture
+def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
+    monkeypatch.setattr("zmqraft.replicated.node.leader.BATCH_SIZE", VALUE_SIZE)
+    monkeypatch.setattr("zmqraft.replicated.store.records._PART_SIZE", VALUE_SIZE)
+    yield (cluster := Cluster())
+    for process in cluster.processes:
+        process.close()
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_one_snapshot_is_enough_at_twice_the_write_rate(cluster: Cluster, kind: str) -> None:
+    cluster.set_link(2 * WRITE_RATE)
+    started_at = cluster.now
+    cluster.await_catch_up(cluster.start_reader(kind))
+    written_size = (cluster.now - started_at) * WRITE_RATE
+    assert cluster.network.sent_sizes[cluster.source.id] - written_size < 1.4 * STATE_SIZE
+    assert cluster.status["laggingReaders"] == {}
+    cluster.run_until(lambda: cluster.source.log.last_index - cluster.source.log.first_index < KEY_COUNT / 2, 10.0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", KINDS)
+def test_slow_reader_is_reported_until_it_catches_up(cluster: Cluster, kind: str) -> None:
+    cluster.set_link(WRITE_RATE / 2)
+    node = cluster.start_reader(kind)
+    cluster.run(12.0)
+    index = cluster.source.log.snapshot.index
+    cluster.run_until(lambda: cluster.source.log.snapshot.index > index, 30.0, "the end of the wait")
+    assert node.replica.state.store.size < STATE_SIZE
+    name = {"follower": cluster.behind.id, "learner": "a joining peer", "observer": "an observer"}[kind]
+    assert cluster.status["laggingReaders"] == {name: "slow"}
+    cluster.set_link(100 * WRITE_RATE)
+    cluster.await_catch_up(node)
+    cluster.run(12.0)
+    assert cluster.status["laggingReaders"] == {}
+
+
+def test_dead_reader_releases_the_log(cluster: Cluster) -> None:
+    cluster.set_link(WRITE_RATE)
+    cluster.start_reader("follower")
+    cluster.run(8.0)
+    assert cluster.status["compactionWaitsFor"].startswith(f"{cluster.behind.id} is catching up")
+    index = cluster.source.log.snapshot.index
+    cluster.kill(cluster.behind.id)
+    cluster.run_until(lambda: cluster.source.log.snapshot.index > index, 12.0)
+    assert cluster.status["laggingReaders"] == {}
+
+
+def test_full_disk_releases_the_log(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster.set_link(WRITE_RATE)
+    cluster.start_reader("follower")
+    cluster.run(8.0)
+    monkeypatch.setattr(type(cluster.source.running), "spare_size", 2 * STATE_SIZE)
+    cluster.run(4.0)
+    assert cluster.status["laggingReaders"] == {cluster.behind.id: "disk"}
