@@ -1,9 +1,13 @@
-"""Binds listening sockets to URLs that may contain host names. See docs/configuration.md, "Host names"."""
+"""Creates and binds listening sockets. URLs may contain host names; see docs/configuration.md, "Host names"."""
 
 from __future__ import annotations
 
+import contextlib
+import ctypes
 import errno
+import secrets
 import socket
+import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 
@@ -31,6 +35,30 @@ _BIND_ERRORS = {
     "(router.bind in a file) to 0.0.0.0 and the port",
     errno.ENODEV: "unknown host name",
 }
+#: Stands in for the state of the C library's random number generator. The lock protects the swap.
+_RAND_STATE = ctypes.create_string_buffer(128)
+_RAND_LOCK = threading.RLock()
+
+
+def new_router(context: zmq.Context[zmq.Socket[bytes]]) -> zmq.Socket[bytes]:
+    """Create a ROUTER whose routing ids are unpredictable, because a client that guesses one can abort libzmq.
+
+    libzmq takes the first id from ``rand()``, which is the application's to seed, so that is only borrowed.
+
+    Returns:
+        The unbound socket.
+    """
+    libc = ctypes.CDLL(None)
+    with _RAND_LOCK, contextlib.ExitStack() as stack:
+        if hasattr(libc, "gnu_get_libc_version"):
+            libc.initstate.restype = ctypes.c_void_p
+            previous = libc.initstate(1, _RAND_STATE, ctypes.c_size_t(len(_RAND_STATE)))
+            stack.callback(libc.setstate, ctypes.c_void_p(previous))
+        else:
+            # Only glibc can save the state of rand(). This way, the application's seed still determines what follows.
+            stack.callback(libc.srand, libc.rand())
+        libc.srand(ctypes.c_uint(secrets.randbits(32)))
+        return context.socket(zmq.ROUTER)
 
 
 def bind(

@@ -28,7 +28,7 @@ from zmqraft.server.engine.peers.remote_peer import Message
 from zmqraft.server.engine.queues import Wakeup
 from zmqraft.server.transport import connection_limits as limits
 from zmqraft.server.transport.auth import Access, ZapAuthenticator
-from zmqraft.server.transport.binding import bind
+from zmqraft.server.transport.binding import bind, new_router
 from zmqraft.server.transport.read_scheduler import ReadScheduler
 from zmqraft.server.transport.rpc_socket import ZmqRpcSocket
 
@@ -154,7 +154,7 @@ class PeerSockets:
         self.io_threads = IoThreads(self._context)
         if self._access is not None:
             self._authenticator = stack.enter_context(ZapAuthenticator(self._context, self._access, settings.id))
-        self.router = router = self._context.socket(zmq.ROUTER)
+        self.router = router = new_router(self._context)
         stack.callback(lambda: router.close(self.linger_ms))
         stack.callback(self._close_links)
         # This limits the frame size. `RequestReader` limits the total message size.
