@@ -103,6 +103,10 @@ OBJECT_TYPES: Final = frozenset({OBJECT_QUERY, OBJECT_CALL, OBJECT_ANNOUNCE})
 #: Extension: the first frame of the response to a request that the sender's key does not authorize. The second frame is
 #: the reason.
 DENIED: Final = b"zmqraft.denied"
+#: Extension: like `DENIED`, for a custom message on which the state machine has raised an exception. It is sent only if
+#: the message id starts with the prefix, because a zmq-raft client would take it for the state machine's reply.
+FAILED: Final = b"zmqraft.failed"
+CUSTOM_ID_PREFIX: Final = b"zmqraft"
 #: Extension: the prefix of the only frame of the response to a raw update that an exclusive state machine refuses. The
 #: reason follows. zmq-raft reads the frame as false, a permanent rejection.
 UPDATE_REFUSED: Final = b"\0"

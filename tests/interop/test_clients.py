@@ -65,6 +65,12 @@ def test_config(served: Served) -> None:
         assert (one.is_leader, one.leader_id) == (peer_id == info.leader_id, info.leader_id)
 
 
+def test_peers_echo_the_id_of_a_custom_message(served: Served) -> None:
+    """zmq-raft passes the request for the broadcast URL to its state machine, like any custom message."""
+    with served.cluster.client() as client:
+        assert client.request_message(b"*")[0].startswith(b"tcp://")
+
+
 def test_log_info(served: Served) -> None:
     index = served.client.request_update(None, b"data")
     infos = served.cluster.wait_applied(index)

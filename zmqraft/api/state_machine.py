@@ -128,8 +128,9 @@ class StateMachineBase(ABC):
     def on_message(self, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes]) -> None:
         """Handle a client message of an application-defined type. Reply with `PeerHandle.send`.
 
-        Any client with the secret can send a message, so validate it. If this method raises, the message is dropped,
-        counted and logged. Only a `ZmqRaftError` other than `RemoteProtocolError` stops the peer.
+        Any client with the secret can send a message, so validate it. If this method raises, the exception is logged,
+        and a zmqraft client gets a `RequestError` that names only its type. A zmq-raft client gets no reply.
+        Only a `ZmqRaftError` other than `RemoteProtocolError` stops the peer.
 
         Args:
             route: ``(routing id, message id)``, which addresses the reply.

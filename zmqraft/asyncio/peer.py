@@ -19,6 +19,7 @@ from zmqraft.errors import ConfigurationError
 from zmqraft.protocol import EntryBatch
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.runtime.builder import make_state_machine, open_log, open_parts, open_persistence
+from zmqraft.server.runtime.host import report_failed_message
 from zmqraft.server.runtime.peer import PeerProperties
 from zmqraft.server.runtime.peer import ZmqRaft as ThreadedPeer
 
@@ -78,7 +79,7 @@ class StateMachineBase(ABC):
     async def on_message(
         self, peer: PeerHandle, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes]
     ) -> None:
-        """Handle a custom message from a client. If this raises, the message is dropped.
+        """Handle a custom message from a client. If this raises, a zmqraft client gets a `RequestError`.
 
         Args:
             peer: The peer. Reply with ``peer.send(route, frames)``.
@@ -131,7 +132,13 @@ class _LoopAdapter(zmqraft.api.StateMachineBase):
             raise
 
     def on_message(self, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes]) -> None:
-        self._loop.call_soon_threadsafe(self._spawn, self._machine.on_message, self._peer, route, message_type, frames)
+        self._loop.call_soon_threadsafe(self._spawn, self._handle_message, route, message_type, frames)
+
+    async def _handle_message(self, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes]) -> None:
+        try:
+            await self._machine.on_message(self._peer, route, message_type, frames)
+        except Exception as error:
+            report_failed_message(self._peer, route, message_type, error)
 
     def on_role_change(self, role: str, term: int) -> None:
         self._loop.call_soon_threadsafe(self._spawn, self._machine.on_role_change, role, term)

@@ -172,6 +172,7 @@ class BlockingClient(ClientBase):
 
         Raises:
             LocalProtocolError: The type is empty, or a frame is not bytes.
+            RequestError: The state machine raised an exception. The peer's log has the traceback.
             RequestTimeoutError: The timeout expired.
             ClosedError: The client is closed.
         """

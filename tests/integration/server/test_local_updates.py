@@ -22,7 +22,7 @@ from support.local_cluster import cluster_settings, wait_for
 from zmqraft import ClosedError, PeerFailedError, RequestTimeoutError, ResultForgottenError
 from zmqraft.api import PeerHandle, SnapshotBase, StateMachineBase
 from zmqraft.client import ZmqRaftClient
-from zmqraft.errors import LocalProtocolError
+from zmqraft.errors import LocalProtocolError, RequestError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, new_request_id
 from zmqraft.server import ZmqRaft, build_peer
 from zmqraft.server.runtime.local_updates import InternalClient, LocalUpdates
@@ -291,7 +291,7 @@ class Log(zmqraft.asyncio.StateMachineBase):
     async def on_message(
         self, peer: PeerHandle, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes]
     ) -> None:
-        peer.send(route, [b"%d" % len(self.data)])
+        peer.send(route, [b"%d" % {b"count": len(self.data)}[message_type]])
 
     async def on_role_change(self, role: str, term: int) -> None:
         self.roles.append(role)
@@ -310,6 +310,8 @@ def test_async_state_machine(tmp_path: Path) -> None:
                 peer.url, secret=settings.secret, timeout=WAIT_TIMEOUT_S
             ) as client:
                 assert await client.request_message(b"count") == [b"20"]
+                with pytest.raises(RequestError, match="raised KeyError"):
+                    await client.request_message(b"unknown", timeout=20)
             waiting = asyncio.ensure_future(peer.wait_closed())
             assert (peer.state, peer.leader_id, peer.error) == ("leader", "1", None)
             assert (peer.term, peer.commit_index, peer.last_applied, peer.prune_index) == (1, 21, 21, 1)

@@ -18,12 +18,13 @@ import zmq
 import zmqraft.asyncio
 from support.local_cluster import SECRET, RawClient, cluster_settings, running_cluster, wait_for
 from zmqraft.api import PeerHandle, StateMachineBase
-from zmqraft.client import ZmqRaftClient
+from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient
 from zmqraft.constants import LOCAL_IDENTITY, REQUEST_UPDATE
 from zmqraft.errors import (
     ConfigurationError,
     LocalProtocolError,
     PeerFailedError,
+    RequestError,
     StorageFailedError,
 )
 from zmqraft.protocol import EntryBatch, new_request_id
@@ -497,7 +498,9 @@ def test_learner_starts_no_election(tmp_path: Path) -> None:
             assert peer.engine.raft.next_deadline(0.0) == float("inf")
 
 
-def test_drops_message_that_crashes_handler(settings: Settings, caplog: pytest.LogCaptureFixture) -> None:
+def test_failed_handler_is_reported_only_to_zmqraft_clients(
+    settings: Settings, caplog: pytest.LogCaptureFixture
+) -> None:
     class Strict(Recorder):
         def on_message(self, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes]) -> None:
             self.peer.send(route, [b"%d" % int(frames[0])])
@@ -508,6 +511,12 @@ def test_drops_message_that_crashes_handler(settings: Settings, caplog: pytest.L
         client.send(b"\3", b"number", SECRET, b"4")
         assert client.receive() == [b"\3", b"4"]
         assert peer.engine.dropped["malformed message"] == 2
+        for client_type in (ZmqRaftClient, ZmqRaftPeerClient):
+            with client_type(peer.url, secret=SECRET, timeout=20) as ours:
+                with pytest.raises(RequestError, match="raised ValueError") as caught:
+                    ours.request_message(b"number", b"private")
+                assert "private" not in str(caught.value)
+                assert ours.request_message(b"number", b"4") == [b"4"]
     assert peer.error is None
     assert "the state machine failed on a message b'number'" in caplog.text
 

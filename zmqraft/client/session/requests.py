@@ -21,6 +21,8 @@ from zmqraft.constants import (
     CONFIG_IN_PROGRESS,
     CONFIG_NOT_LEADER,
     CONFIG_UPDATE,
+    CUSTOM_ID_PREFIX,
+    FAILED,
     REQUEST_UPDATE,
     UPDATE_REFUSED,
     UPDATES,
@@ -32,6 +34,7 @@ from zmqraft.errors import (
     LocalProtocolError,
     NotSupportedError,
     RemoteProtocolError,
+    RequestError,
     RequestExpiredError,
 )
 from zmqraft.protocol.frames import encode_request_id
@@ -215,6 +218,8 @@ class Request:
     )
 
     liveness: Liveness = Liveness.REPLIES
+    #: The start of the id that the session assigns.
+    id_prefix = b""
 
     def __init__(self, frames: list[bytes], sink: ResultSink = NO_SINK, deadline: float = math.inf) -> None:
         self.frames = frames
@@ -457,6 +462,7 @@ class MessageRequest(Request):
     __slots__ = ()
 
     liveness = Liveness.REPLIES_ONCE
+    id_prefix = CUSTOM_ID_PREFIX
 
     def __init__(
         self,
@@ -473,7 +479,10 @@ class MessageRequest(Request):
         super().__init__([b"", message_type, secret, *frames], sink, deadline)
 
     def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
-        session.finish(self, list(frames))
+        if len(frames) == 2 and frames[0] == FAILED:
+            session.fail(self, RequestError(frames[1].decode(errors="replace")))
+        else:
+            session.finish(self, list(frames))
 
     def timeout_message(self) -> str:
         return f"the message of type {self.frames[1]!r} timed out. The peer may have processed it."

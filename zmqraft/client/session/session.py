@@ -212,7 +212,7 @@ class ClientSession:
             self._add_duplicate(self._requests[request.id], request)
             return
         if not request.id:
-            request.id = request.frames[0] = self.new_id()
+            request.id = request.frames[0] = self.new_id(request.id_prefix)
         self._requests[request.id] = request
         if self._phase is _Phase.READY:
             self._send_request(request, now)
@@ -435,11 +435,11 @@ class ClientSession:
 
     # --- sending, called by requests --------------------------------------------------------------------------------
 
-    def new_id(self) -> bytes:
+    def new_id(self, prefix: bytes = b"") -> bytes:
         """Return an unused message id."""
         while True:
             self._next_id = self._next_id % CLIENT_MESSAGE_ID_MAX + 1
-            message_id = encode_uint(self._next_id)
+            message_id = prefix + encode_uint(self._next_id)
             if message_id not in self._requests and (self._probe is None or message_id != self._probe.id):
                 return message_id
 

@@ -15,7 +15,8 @@ from random import Random
 from typing import Any, Literal, NoReturn, Protocol, TypeVar
 
 from zmqraft._logging import get_logger
-from zmqraft.api import LogBase, PersistenceBase, SnapshotBase, StateMachineBase
+from zmqraft.api import LogBase, PeerHandle, PersistenceBase, SnapshotBase, StateMachineBase
+from zmqraft.constants import CUSTOM_ID_PREFIX, FAILED
 from zmqraft.errors import ConfigurationError, PeerFailedError, RemoteProtocolError, StorageError, ZmqRaftError, shown
 from zmqraft.protocol import EntryBatch
 from zmqraft.protocol.keys import Caller
@@ -601,10 +602,10 @@ class Host:
                 self.machine.on_request(route, message_type, frames, caller)
             elif not self._platform.on_message(route, message_type):
                 self.machine.on_message(route, message_type, frames)
-        except ZmqRaftError:
-            raise
         except Exception as error:
-            logger.warning("%s: the state machine failed on a message %r", self.id, message_type, exc_info=error)
+            if isinstance(error, ZmqRaftError) and not isinstance(error, RemoteProtocolError):
+                raise
+            report_failed_message(self, route, message_type, error)
             raise RemoteProtocolError(f"the state machine failed on a message: {error!r}") from error
 
     # --- the applier --------------------------------------------------------------------------------------------------
@@ -753,3 +754,15 @@ def _explain_failure(error: Exception, batch: EntryBatch) -> str:
         f"the state machine failed on entry {entry.index} (type {entry.type.name}, request id "
         f"{request_id_to_base64(entry.request_id)}): {shown(error)}. If this recurs, fix the state machine"
     )
+
+
+def report_failed_message(peer: PeerHandle, route: Route, message_type: bytes, error: Exception) -> None:
+    """Log an exception from a message handler, and tell the sender if it is a zmqraft client. Thread-safe."""
+    # A malformed message is the sender's fault, and must not flood the log.
+    is_malformed = isinstance(error, RemoteProtocolError)
+    if not is_malformed:
+        logger.warning("%s: the state machine failed on a message %r", peer.id, message_type, exc_info=error)
+    if route[1].startswith(CUSTOM_ID_PREFIX):
+        # The text of the exception may contain data that the sender must not see.
+        remedy = "check the type and the frames of the message" if is_malformed else "see that peer's log"
+        peer.send(route, [FAILED, f"the state machine of {peer.id} raised {type(error).__name__}; {remedy}".encode()])
