@@ -323,11 +323,7 @@ class Member(HostedMachine):
         if self._may_create_cluster and (is_alone or self._peer.engine.admission.record.founders):
             self._may_create_cluster = False
             # A warning, because servers hide lower levels, and a service that has lost its data looks healthy.
-            logger.warning(
-                "%s: created a new, empty cluster, because no peer has data. If you expected data, check the data "
-                "directories, or restore a backup",
-                self._id,
-            )
+            logger.warning("%s: created a new, empty cluster, as is normal on the first start", self._id)
 
     def _on_replica_change(self) -> None:
         if self.peer is not None and self._needs_update():
