@@ -118,6 +118,14 @@ def is_terminal() -> bool:
     return sys.stdout is not None and sys.stdout.isatty()
 
 
+def format_size(size: float) -> str:
+    """Return a number of bytes with a suitable unit."""
+    for unit, factor in (("GiB", 2**30), ("MiB", 2**20), ("KiB", 2**10)):
+        if size >= factor:
+            return f"{size / factor:.1f} {unit}"
+    return f"{size:.0f} B"
+
+
 def notice(text: str) -> None:
     """Print a message on standard error, after any pending output."""
     if sys.stdout is not None:

@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from zmqraft.cli.options import ClusterAddress, cluster_options, json_option
-from zmqraft.cli.output import Output, notice
+from zmqraft.cli.output import Output, format_size, notice
 from zmqraft.monitor.checks import run_checks
 from zmqraft.protocol.url import split_key
 from zmqraft.server.config.validation import camel_case
@@ -17,7 +17,7 @@ from zmqraft.utils import PeerResponse
 #: The kinds of the doctor's findings that the table would hide.
 _KEY_ERRORS = ("keys needed", "no keys", "wrong key")
 _CLUSTER_PROBLEMS = ("no quorum", "partial view", "other cluster", "unfinished restore")
-_COLUMNS = ("id", "url", "state", "term", "first", "applied", "commit", "last", "snapshot")
+_COLUMNS = ("id", "url", "state", "term", "first", "applied", "commit", "last", "snapshot size")
 
 
 @click.command()
@@ -57,8 +57,9 @@ def status(address: ClusterAddress, as_json: bool) -> int:
 def _cells(response: PeerResponse, is_member: bool) -> tuple[str, ...]:
     if (log := response.log) is None:
         return (response.error,)
-    numbers = (log.term, log.first_index, log.last_applied, log.commit_index, log.last_index, log.snapshot_size)
-    return ("leader" if log.is_leader else "follower" if is_member else "non-member", *map(str, numbers))
+    numbers = (log.term, log.first_index, log.last_applied, log.commit_index, log.last_index)
+    state = "leader" if log.is_leader else "follower" if is_member else "non-member"
+    return (state, *map(str, numbers), format_size(log.snapshot_size))
 
 
 def _record(response: PeerResponse, is_member: bool) -> dict[str, Any]:

@@ -22,7 +22,7 @@ from rich.table import Table
 from rich.text import Text
 
 from zmqraft.cli.options import ClusterAddress, cluster_options
-from zmqraft.cli.output import Output, is_terminal, literal
+from zmqraft.cli.output import Output, format_size, is_terminal, literal
 from zmqraft.monitor.dashboard import INTERVAL, TIMEOUT, Dashboard, role
 from zmqraft.monitor.probe import Cluster
 from zmqraft.protocol.url import split_key
@@ -94,7 +94,7 @@ class _Screen(Dashboard):
             _number(self.rate(old.log.commit_index, log.commit_index) if old and old.log else None),
             _number(peer.status.get("recentSyncSeconds"), _milliseconds),
             _number(follower.get("roundTripSeconds"), _milliseconds),
-            _number(peer.status.get("diskFree"), _size),
+            _number(peer.status.get("diskFree"), format_size),
         ]
 
     def on_key(self, key: str) -> None:
@@ -140,10 +140,6 @@ def _details(status: Mapping[str, Any]) -> Iterator[str]:
 
 def _number(value: float | None, show: Callable[[float], str] = lambda value: f"{value:,.0f}") -> tuple[float, str]:
     return (0.0, "") if value is None else (-value, show(value))
-
-
-def _size(size: float) -> str:
-    return f"{size / 2**30:.1f} GiB" if size >= 2**30 else f"{size / 2**20:.0f} MiB"
 
 
 def _milliseconds(seconds: float) -> str:

@@ -134,6 +134,7 @@ def test_status_lists_peers(config: Path) -> None:
     heading, row = printed("status", "-c", config).decode().splitlines()
     assert heading.split()[:4] == ["id", "url", "state", "term"]
     assert row.split()[:3] == ["a", url_of(config), "leader"]
+    assert (heading.split()[-2:], row.split()[-2:]) == (["snapshot", "size"], ["0", "B"])
     record = json.loads(printed("status", "-c", config, "--json"))
     assert (record["id"], record["leaderId"], record["isLeader"]) == ("a", "a", True)
     assert record["firstIndex"] == 1
