@@ -28,7 +28,7 @@ _KEY_SIZE_MAX: Final = 250
 
 
 @dataclass
-class _State:
+class _ProcessState:
     lock: threading.RLock = field(default_factory=threading.RLock)
     peer: Peer | None = None
     client: Client | None = None
@@ -38,7 +38,7 @@ class _State:
 
 # Django creates a backend per thread and per async request, so this cannot belong to an instance. The key includes the
 # process id, because a forked child can use neither the peer of its parent nor a lock that was held during the fork.
-_states: dict[tuple[int, str], _State] = {}
+_states: dict[tuple[int, str], _ProcessState] = {}
 # By location: the objects of all connections, because any of them may be the one that starts the peer.
 _objects: dict[str, dict[str, None]] = {}
 
@@ -117,11 +117,11 @@ class Connection:
                     each.close()
             state.client = state.peer = None
 
-    def _state(self) -> _State:
+    def _state(self) -> _ProcessState:
         key = os.getpid(), self.location
-        return _states.get(key) or _states.setdefault(key, _State())
+        return _states.get(key) or _states.setdefault(key, _ProcessState())
 
-    def _check_objects(self, state: _State) -> None:
+    def _check_objects(self, state: _ProcessState) -> None:
         if state.peer is not None and (missing := [each for each in self.objects if each not in state.objects]):
             raise ConfigurationError(
                 f"the peer at {self.location!r} was started without {', '.join(missing)}; create the rate limit "

@@ -28,7 +28,7 @@ from zmqraft.constants import PEER_STATUS
 from zmqraft.protocol import Protocols
 from zmqraft.protocol.keys import Keys, connect
 from zmqraft.replicated.hosting import catalog_of
-from zmqraft.replicated.node.messages import Operation, Queries, ReadState, ReadTable, Watch, encode_request
+from zmqraft.replicated.node.messages import Operation, Queries, ReadState, ReadTable, WatchTable, encode_request
 
 #: The connections of a flooding reader, and its requests in flight on each.
 _CONNECTIONS, _IN_FLIGHT = 4, 32
@@ -69,7 +69,7 @@ def _reader_requests(revision: int) -> dict[str, Callable[[int], list[bytes]]]:
         "small queries": query("get", key="missing"),
         "large arguments": query("get", key="missing", default=[[]] * 50_000),
         "large results": query("items"),
-        "watches": lambda number: _message(Watch(_TABLE, b"", b"\xff%d" % number, revision)),
+        "watches": lambda number: _message(WatchTable(_TABLE, b"", b"\xff%d" % number, revision)),
         "table pages": lambda _: _message(ReadTable(_TABLE, b"", None)),
         "state copies": lambda _: _message(ReadState(0, None)),
         "log reads": lambda _: Protocols.REQUEST_ENTRIES.encode_request(b"<", secret, 0, 100),

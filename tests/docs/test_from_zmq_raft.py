@@ -16,7 +16,7 @@ import zmqraft
 from support.command import printed
 from support.zmq_raft_page import Table, code_in, read_tables
 from zmqraft.client import ClientOptions
-from zmqraft.client.io.base import ClientBase
+from zmqraft.client.io.base import LogClientBase
 from zmqraft.common import StateMachineWriter
 from zmqraft.errors import OutOfOrderError
 from zmqraft.testing.entries import batch_of, make_entry
@@ -30,7 +30,7 @@ def members(target: object) -> set[str]:
     names = set(dir(target))
     if any(map(inspect.isfunction, (target, getattr(target, "__func__", None), getattr(target, "__init__", None)))):
         names.update(inspect.signature(target).parameters)  # type: ignore[arg-type]
-    if isinstance(target, type) and issubclass(target, ClientBase):
+    if isinstance(target, type) and issubclass(target, LogClientBase):
         names.update(dir(ClientOptions))
     return names
 

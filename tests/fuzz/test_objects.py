@@ -22,8 +22,8 @@ from zmqraft.errors import CorruptionError, DiskFullError, RemoteProtocolError, 
 from zmqraft.protocol.keys import KeyRole
 from zmqraft.replicated import KeyValue, Queue, Table
 from zmqraft.replicated.node import messages
-from zmqraft.replicated.node.call_queue import Call, Kind
-from zmqraft.replicated.node.member import Route
+from zmqraft.replicated.node.call_queue import Call, CallKind
+from zmqraft.replicated.node.member import Routing
 from zmqraft.replicated.node.messages import Announce, Commands, OpenSession, Position, Response, Status
 from zmqraft.replicated.node.requests import CallSession
 from zmqraft.replicated.store import entries
@@ -145,7 +145,7 @@ def test_no_request_stops_the_executor(seed: int, fuzz_seconds: float | None) ->
         messages.ReadEntries(1, b"id"),
         messages.ReadTable("Shop.stock", b"", None),
         messages.Wait(("Shop.orders", "Shop.stock"), 7, bytes(16)),
-        messages.Watch("Shop.stock", b"", None, 1, Position(b"id", 1, 1)),
+        messages.WatchTable("Shop.stock", b"", None, 1, Position(b"id", 1, 1)),
     ]
     # The second leader waits for an upgrade, so it consults the manifests.
     leaders = [Leader(each, first.store, members="ab") for each in (Shop(), {"Shop": NewShop()})]
@@ -192,14 +192,14 @@ def test_no_response_breaks_the_session(seed: int, fuzz_seconds: float | None) -
     ]
     codec = Leader(Shop()).services.catalog.definitions["Shop"].codec
 
-    def draw(random: Random) -> tuple[Kind, list[bytes]]:
+    def draw(random: Random) -> tuple[CallKind, list[bytes]]:
         frames = [*random.choice([[], [opened]]), damaged(random, random.choice(responses))]
-        return random.choice([Kind.COMMAND, Kind.QUERY]), frames
+        return random.choice([CallKind.COMMAND, CallKind.QUERY]), frames
 
     def check(case: Any) -> None:
         session, replies = CallSession([("a", "tcp://10.0.0.1:1"), ("b", "tcp://10.0.0.2:1")], b"", "a"), list[Any]()
         session.post, session.applied = lambda function: function(0), lambda: position
-        session.set_route(Route("a", "", {}, None, True, lambda _, reply: replies.append(reply)), 0)
+        session.set_route(Routing("a", "", {}, None, True, lambda _, reply: replies.append(reply)), 0)
         call = Call(case[0], "Shop.put", b"", None, 1)
         call.sink = future = Future[bytes]()
         session.submit(call)

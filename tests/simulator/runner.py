@@ -14,7 +14,7 @@ from simulator.cluster import SimulatedCluster
 from simulator.driver import WAKE_UP_SECONDS, SimulatedDriver
 from simulator.peer import SimulatedPeer
 from zmqraft.replicated.node.requests import CallSession
-from zmqraft.replicated.node.worker import Aborted, Job, Steps
+from zmqraft.replicated.node.worker import Aborted, Steps, TimedCall
 from zmqraft.server.engine.queues import Wakeup
 
 #: The durations of a job, in seconds. The longest one exceeds the executor's time slice.
@@ -218,7 +218,7 @@ class SimulatedWorker:
             step, outcome = self._steps.send(outcome), None
             if self._is_stopped:
                 self._generation += 1
-            elif isinstance(step, Job):
+            elif isinstance(step, TimedCall):
                 self._deadline, self.hangs = process.now() + step.timeout, False
                 token = current_worker.set(self)
                 outcome = step.function()

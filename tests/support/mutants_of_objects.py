@@ -20,7 +20,7 @@ from zmqraft.replicated.node.watches import Watches
 from zmqraft.replicated.store import entries, schema
 from zmqraft.replicated.store.codec import Codec, Scope
 from zmqraft.replicated.store.locks import Locks
-from zmqraft.replicated.watch import _Cursor, _Request
+from zmqraft.replicated.watch import _ChangeFeed, _SharedPoll
 from zmqraft.server.engine.clients.requests import ClientRequests
 from zmqraft.server.engine.engine import Engine
 
@@ -300,12 +300,12 @@ OBJECTS = (
     RareMutant(
         "objects: a watch misses that a response was lost",
         "",
-        changed(_Request, "set_result", "case (operation.revision,", "case (_,"),
+        changed(_SharedPoll, "set_result", "case (operation.revision,", "case (_,"),
         "unit/replicated/test_watches.py::test_stream_notices_lost_response",
     ),
     Mutant(
         "objects: a watch does not update the earlier pages of the contents",
         "",
-        changed(_Cursor, "_fetch", "self._position not in (None, page.position)", "False"),
+        changed(_ChangeFeed, "_fetch", "self._position not in (None, page.position)", "False"),
     ),
 )

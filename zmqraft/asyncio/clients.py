@@ -8,8 +8,8 @@ from typing import Any, Self, cast
 
 from zmqraft.asyncio.loop_driver import LoopDriver
 from zmqraft.client.arguments import Bytes
-from zmqraft.client.io.base import ClientBase, ClusterClientBase, PeerSubBase, SubscriberBase
-from zmqraft.client.io.streams import NOT_READY, EntriesStream, Source, UpdatesStream, iterate
+from zmqraft.client.io.base import ClusterClientBase, LogClientBase, PeerSubBase, SubscriberBase
+from zmqraft.client.io.streams import NOT_READY, EntriesStream, UpdateInput, UpdatesStream, iterate
 from zmqraft.client.session.entries_request import ReadIndexRequest
 from zmqraft.client.session.requests import (
     BroadcastUrlRequest,
@@ -28,7 +28,7 @@ from zmqraft.protocol.request_id import new_request_id
 from zmqraft.protocol.schema import FramesProtocol
 
 
-class AsyncioClient(ClientBase):
+class AsyncioClient(LogClientBase):
     """Base class of the clients that run in the current event loop."""
 
     _driver_type = LoopDriver
@@ -138,7 +138,7 @@ class RaftRequests(AsyncioClient):
         Returns:
             An async iterator over the log indexes, in the order of ``updates``.
         """
-        source = _AsyncSource(aiter(updates)) if isinstance(updates, AsyncIterable) else Source(iter(updates))
+        source = _AsyncSource(aiter(updates)) if isinstance(updates, AsyncIterable) else UpdateInput(iter(updates))
         return self._stream_updates(source, in_flight, timeout)
 
     def request_entries(
@@ -318,7 +318,7 @@ class ZmqRaftPeerSub(PeerSubBase, ZmqRaftPeerClient):
         return await self._read_or_stop(self._queue.get())
 
 
-class _AsyncSource(Source):
+class _AsyncSource(UpdateInput):
     """An async iterable of updates. A task awaits the next item, so that indexes can be yielded meanwhile."""
 
     def __init__(self, items: AsyncIterator[object]) -> None:

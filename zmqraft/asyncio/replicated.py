@@ -22,7 +22,7 @@ from zmqraft.client.arguments import deadline_after
 from zmqraft.errors import ClosedError
 from zmqraft.replicated.client import ClientBase
 from zmqraft.replicated.node.call_queue import Call
-from zmqraft.replicated.peer import Changes, ObserverBase, PeerBase
+from zmqraft.replicated.peer import ObserverBase, PeerBase, RevisionIterator
 from zmqraft.replicated.store.objects import BoundCommand, ClassCommand, ClassQuery, Replicated
 
 logger = get_logger(__name__)
@@ -261,7 +261,7 @@ class Peer(PeerBase, _AsyncCaller):
             after each change. It raises `~zmqraft.errors.ClosedError` when the peer closes, and
             `~zmqraft.errors.RequestTimeoutError` after the timeout. After a timeout, it can be iterated further.
         """
-        return Changes(self, target, timeout)
+        return RevisionIterator(self, target, timeout)
 
 
 class Observer(ObserverBase, Peer):

@@ -65,7 +65,7 @@ backup_option = click.option(
 )
 
 
-class Step(NamedTuple):
+class ReplayedEntry(NamedTuple):
     """The effect of one entry."""
 
     before: Store
@@ -146,7 +146,7 @@ def _digest(file: IO[bytes], size: int) -> bytes:
 
 
 @contextlib.contextmanager
-def open_history(cluster: ClusterAddress, backup: str | None) -> Iterator[Iterator[Step]]:
+def open_history(cluster: ClusterAddress, backup: str | None) -> Iterator[Iterator[ReplayedEntry]]:
     """`replay` a backup file, or else the history of the cluster.
 
     Decode records inside the context, which raises CorruptionError if they turn out to be malformed.
@@ -188,7 +188,7 @@ def _next_members(values: Iterator[Any], name: str) -> dict[str, str]:
         raise CorruptionError(f"{name} is invalid: it does not start with the members of its cluster") from error
 
 
-def replay(file: IO[bytes], name: str) -> Iterator[Step]:
+def replay(file: IO[bytes], name: str) -> Iterator[ReplayedEntry]:
     """Verify a backup. Then yield a step without transactions for its snapshot, and one for each entry.
 
     Raises:
@@ -208,14 +208,14 @@ def replay(file: IO[bytes], name: str) -> Iterator[Step]:
             while isinstance(value := next(values, None), bytes):
                 loader.feed(value)
             store = _checked(loader.finish())
-        yield Step(store, [], store)
+        yield ReplayedEntry(store, [], store)
         while value is not None:
             term, payload = value
             if (entry := entries.assemble(store.fragments, payload)[1]) is not None:
                 _check_complete(entry[len(entries.MAGIC) :])
             before, store = store, _checked(entries.apply(store, term, payload))
             if entry is not None:
-                yield Step(before, [*entries.decode(entry)[1]], store)
+                yield ReplayedEntry(before, [*entries.decode(entry)[1]], store)
             value = next(values, None)
 
 
@@ -252,7 +252,7 @@ def _read_values(file: IO[bytes], name: str) -> Iterator[Any]:
         yield from unpacker
 
 
-def state_before(steps: Iterator[Step], revision: int | None) -> Store:
+def state_before(steps: Iterator[ReplayedEntry], revision: int | None) -> Store:
     """Return the state just before a revision, or the last state."""
     store = next(steps).after
     if revision is not None and revision <= store.revision:

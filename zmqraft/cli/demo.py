@@ -111,7 +111,7 @@ def _directory(keep: bool) -> Iterator[Path]:
 
 def _replicate(directory: Path, lines: list[bytes], reporter: Reporter, signals: SignalGuard) -> dict[str, Any]:
     """Run the demo, and return a JSON-serializable summary."""
-    with _Cluster(directory, signals) as cluster:
+    with _DemoCluster(directory, signals) as cluster:
         urls, secret = list(cluster.urls.values()), cluster.secret
         received: list[LogEntry] = []
         with (
@@ -142,7 +142,7 @@ def _replicate(directory: Path, lines: list[bytes], reporter: Reporter, signals:
 
 
 def _append_with_failover(
-    cluster: _Cluster, client: ZmqRaftClient, lines: list[bytes], reporter: Reporter, signals: SignalGuard
+    cluster: _DemoCluster, client: ZmqRaftClient, lines: list[bytes], reporter: Reporter, signals: SignalGuard
 ) -> tuple[list[int], dict[str, Any]]:
     """Append all lines, killing the leader after half of them and restarting it after three quarters.
 
@@ -200,7 +200,7 @@ def _append_with_failover(
 
 def _show_dashboard(directory: Path, signals: SignalGuard) -> NoReturn:
     """Serve the dashboard of a busy cluster whose leader keeps failing, until a signal arrives."""
-    cluster, store = _Cluster(directory, signals, ("kv", "run")), KeyValue()
+    cluster, store = _DemoCluster(directory, signals, ("kv", "run")), KeyValue()
     www = WebMonitorSettings(enable=True, host=_HOST, port=cluster.spare_port)
     # An observer serves the dashboard, so that it survives the failure of any peer.
     observer = Observer(cluster.urls, store, secret=cluster.secret, timeout=_STEP_TIMEOUT_S)
@@ -260,7 +260,7 @@ def first_mismatch(entries: Iterable[LogEntry], lines: Sequence[bytes], indexes:
     return None
 
 
-class _Cluster:
+class _DemoCluster:
     """Three peer processes, started on entering the context and killed on leaving it.
 
     Methods raise DemoError if a peer exits unexpectedly or a step times out.
@@ -279,7 +279,7 @@ class _Cluster:
         self._config = directory / "zmqraft.json"
         self._config.write_text(json.dumps({"raft": {"secret": self.secret, "peers": peers, "data": data}}, indent=2))
 
-    def __enter__(self) -> _Cluster:
+    def __enter__(self) -> _DemoCluster:
         try:
             for peer_id in _IDS:
                 self.launch(peer_id)

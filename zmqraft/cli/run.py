@@ -25,7 +25,7 @@ from zmqraft.cli.options import peer_options
 from zmqraft.cli.output import notice
 from zmqraft.errors import ClosedError, CorruptionError, PeerFailedError, StorageError, ZmqRaftError
 from zmqraft.monitor import web_monitor
-from zmqraft.monitor.source import Source
+from zmqraft.monitor.source import PeerHealth
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.runtime.builder import build_peer
 from zmqraft.server.runtime.peer import ZmqRaft
@@ -156,7 +156,7 @@ class _Supervisor:
 
     def __init__(self, settings: Settings, make_objects: Callable[[], Sequence[Replicated]]) -> None:
         self.is_stopping = False
-        self.source = Source()
+        self.source = PeerHealth()
         self.peer: ZmqRaft | None = None
         self._settings = settings
         self._make_objects = make_objects
@@ -175,14 +175,14 @@ class _Supervisor:
         owner: ZmqRaft | Node
         try:
             if objects := self._make_objects():
-                from zmqraft.replicated.hosting import NodeSource, host
+                from zmqraft.replicated.hosting import NodeHealth, host
 
                 owner, peer = host(self._settings, objects, stopped=lambda: self.is_stopping)
                 owner.claim_start()
-                source: Source = NodeSource(owner)
+                source: PeerHealth = NodeHealth(owner)
             else:
                 owner = peer = build_peer(self._settings, stopped=lambda: self.is_stopping)
-                source = Source(lambda: peer)
+                source = PeerHealth(lambda: peer)
         except ClosedError:
             # A signal arrived during log repair.
             return None
@@ -208,7 +208,7 @@ class _Supervisor:
             if peer.error is None:
                 raise
         finally:
-            self.source, self.peer = Source(), None
+            self.source, self.peer = PeerHealth(), None
         return peer.error
 
     def wait_for_space(self) -> bool:

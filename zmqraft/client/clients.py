@@ -8,7 +8,7 @@ from typing import Any, Generic, Self, TypeVar, cast
 
 from zmqraft.client.arguments import Bytes
 from zmqraft.client.io import streams
-from zmqraft.client.io.base import ClientBase, ClusterClientBase, PeerSubBase, SubscriberBase
+from zmqraft.client.io.base import ClusterClientBase, LogClientBase, PeerSubBase, SubscriberBase
 from zmqraft.client.io.io_thread import IoThread, wait_result
 from zmqraft.client.io.waiting import iterate, next_item, run
 from zmqraft.client.session.entries_request import ReadIndexRequest
@@ -114,7 +114,7 @@ class UpdatesStream(_BlockingStream[int]):
         return super().__next__() if index is None else index
 
 
-class BlockingClient(ClientBase):
+class BlockingClient(LogClientBase):
     """Base class of the clients that have their own I/O thread."""
 
     _driver_type = IoThread
@@ -309,7 +309,7 @@ class RaftRequests(BlockingClient):
             ConfigurationError: ``in_flight`` or ``timeout`` is not positive.
             ClosedError: The client is closed.
         """
-        return UpdatesStream(self._stream_updates(streams.Source(iter(updates)), in_flight, timeout))
+        return UpdatesStream(self._stream_updates(streams.UpdateInput(iter(updates)), in_flight, timeout))
 
     def request_entries(
         self,

@@ -15,7 +15,7 @@ from zmqraft.errors import ConfigurationError
 if TYPE_CHECKING:
     from zmqraft.monitor.app import monitor
     from zmqraft.monitor.metrics import PeerCollector
-    from zmqraft.monitor.source import Source
+    from zmqraft.monitor.source import PeerHealth
     from zmqraft.server.config.settings import WebMonitorSettings
 
 __all__ = ["PeerCollector", "monitor"]
@@ -31,7 +31,7 @@ def __getattr__(name: str) -> Any:
 
 
 def web_monitor(
-    settings: WebMonitorSettings, get_source: Callable[[], Source]
+    settings: WebMonitorSettings, get_source: Callable[[], PeerHealth]
 ) -> contextlib.AbstractContextManager[object]:
     """Return a context manager that serves the monitor if that is enabled, or raise ConfigurationError."""
     if not settings.enable:

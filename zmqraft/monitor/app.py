@@ -24,7 +24,7 @@ from zmqraft._logging import get_logger
 from zmqraft.errors import RequestError, ZmqRaftError
 from zmqraft.monitor.dashboard import INTERVAL, TIMEOUT, Dashboard
 from zmqraft.monitor.metrics import PeerCollector
-from zmqraft.monitor.source import Monitored, Source, source_of
+from zmqraft.monitor.source import Monitored, PeerHealth, source_of
 from zmqraft.protocol import Protocols
 from zmqraft.server.runtime.peer import PeerProperties
 
@@ -75,7 +75,7 @@ def monitor(peer: PeerProperties | Monitored) -> Starlette:
     return make_app(lambda: source)
 
 
-def make_app(source: Callable[[], Source]) -> Starlette:
+def make_app(source: Callable[[], PeerHealth]) -> Starlette:
     """Like `monitor`, for a peer that can be replaced. ``source`` is called for each request."""
     # Endpoints that may block are plain functions, which Starlette runs in threads.
     return Starlette(
@@ -145,7 +145,7 @@ class _EventStream:
             await asyncio.sleep(1)
 
 
-async def _cluster(source: Callable[[], Source]) -> AsyncIterator[str]:
+async def _cluster(source: Callable[[], PeerHealth]) -> AsyncIterator[str]:
     """Yield the events for the dashboard."""
     dashboard = Dashboard()
     while True:
@@ -154,7 +154,7 @@ async def _cluster(source: Callable[[], Source]) -> AsyncIterator[str]:
         await asyncio.sleep(dashboard.cluster.probed_at + INTERVAL - time.monotonic())
 
 
-async def _peer_status(source: Callable[[], Source]) -> AsyncIterator[str]:
+async def _peer_status(source: Callable[[], PeerHealth]) -> AsyncIterator[str]:
     """Yield the status of the peer every second, in the format of zmq-raft's web monitor."""
     while True:
         with contextlib.suppress(ZmqRaftError):
@@ -164,11 +164,11 @@ async def _peer_status(source: Callable[[], Source]) -> AsyncIterator[str]:
         await asyncio.sleep(1)
 
 
-def _status(source: Callable[[], Source], request: Request) -> Response:
+def _status(source: Callable[[], PeerHealth], request: Request) -> Response:
     return JSONResponse({"peers": list(source().members().items())})
 
 
-async def _peer(source: Callable[[], Source], lookups: asyncio.Semaphore, request: Request) -> Response:
+async def _peer(source: Callable[[], PeerHealth], lookups: asyncio.Semaphore, request: Request) -> Response:
     if (peer_id := request.query_params.get("id")) is None:
         return PlainTextResponse("the parameter id is missing\n", 400)
     if (url := (await run_in_threadpool(source().members)).get(peer_id)) is None:
@@ -180,12 +180,12 @@ async def _peer(source: Callable[[], Source], lookups: asyncio.Semaphore, reques
         return PlainTextResponse(f"{peer_id} does not respond, or has no web monitor\n", 503)
 
 
-def _web_url(source: Source, peer_id: str, url: str) -> str:
+def _web_url(source: PeerHealth, peer_id: str, url: str) -> str:
     with source.connect(peer_id, url) as client:
         return str(client.request(Protocols.REQUEST_WEB_MONITOR_URL, timeout=TIMEOUT)[0])
 
 
-def _metrics(source: Callable[[], Source], request: Request) -> Response:
+def _metrics(source: Callable[[], PeerHealth], request: Request) -> Response:
     registry = CollectorRegistry()
     registry.register(PeerCollector(source()))
     encode, content_type = choose_encoder(request.headers.get("accept", ""))

@@ -66,7 +66,7 @@ _NOT_RUNNING: Final = (
     "{id} is not running, or is still starting: nothing is listening at {url}.",
     "Start it as before. If it crashed, the last line of its log has the reason. If it is up, check the network.",
 )
-#: The kind, message and remedy of the finding for a diagnosis of `Connection.diagnose`.
+#: The kind, message and remedy of the finding for a diagnosis of `OutgoingConnection.diagnose`.
 _CONNECTION_FAILURES: Final = {
     Failure.REFUSED: _NOT_RUNNING,
     Failure.LOST: _NOT_RUNNING,

@@ -11,7 +11,7 @@ from prometheus_client.registry import Collector
 
 from zmqraft.constants import VERSION
 from zmqraft.errors import ZmqRaftError
-from zmqraft.monitor.source import Monitored, Source, source_of
+from zmqraft.monitor.source import Monitored, PeerHealth, source_of
 from zmqraft.server.engine.status import ENTRIES, SECONDS
 from zmqraft.server.runtime.peer import PeerProperties
 
@@ -95,8 +95,8 @@ class PeerCollector(Collector):
         peer: A blocking or asyncio ``Peer``, ``Observer`` or ``ZmqRaft``. It need not be running yet.
     """
 
-    def __init__(self, peer: PeerProperties | Monitored | Source) -> None:
-        self._source = peer if isinstance(peer, Source) else source_of(peer)
+    def __init__(self, peer: PeerProperties | Monitored | PeerHealth) -> None:
+        self._source = peer if isinstance(peer, PeerHealth) else source_of(peer)
 
     def describe(self) -> list[Metric]:
         """Return no metrics, so that registration does not trigger a collection."""

@@ -21,7 +21,7 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 from zmqraft._logging import LOG_QUEUE, get_logger
 from zmqraft.errors import ConfigurationError
 from zmqraft.monitor.app import make_app
-from zmqraft.monitor.source import Source
+from zmqraft.monitor.source import PeerHealth
 from zmqraft.server.config.settings import WebMonitorSettings
 from zmqraft.storage.fs.file_system import call_after_fork
 
@@ -103,7 +103,7 @@ def _check_host(app: ASGIApp, public_host: str, bind_host: str) -> ASGIApp:
 
 
 @contextlib.contextmanager
-def serving(settings: WebMonitorSettings, get_source: Callable[[], Source]) -> Iterator[None]:
+def serving(settings: WebMonitorSettings, get_source: Callable[[], PeerHealth]) -> Iterator[None]:
     """Serve the monitor in a background thread while the context is active.
 
     Args:

@@ -23,7 +23,7 @@ _STALL_TIMEOUT_S: Final = 10.0
 NO_LEADER: Final = "no leader is known; a quorum may be unavailable"
 
 
-class Source:
+class PeerHealth:
     """Reports the status and health of a `ZmqRaft`. Methods may block for up to a second.
 
     `zmqraft.replicated.hosting.NodeSource` adds the replicated objects.
@@ -141,16 +141,16 @@ class Source:
 class Monitored(Protocol):
     """A peer of a higher layer: a blocking or asyncio ``Peer`` or ``Observer``."""
 
-    def _monitor_source(self) -> Source: ...
+    def _monitor_source(self) -> PeerHealth: ...
 
 
-def source_of(peer: PeerProperties | Monitored) -> Source:
+def source_of(peer: PeerProperties | Monitored) -> PeerHealth:
     """Return a new source for any kind of peer."""
     if not isinstance(peer, PeerProperties):
         return peer._monitor_source()
     raft = peer._threaded()
     # The state is also "closed" before the start, which must not fail the liveness check.
-    return Source(lambda: raft if raft.state != "closed" or raft.wait_closed(0) else None)
+    return PeerHealth(lambda: raft if raft.state != "closed" or raft.wait_closed(0) else None)
 
 
 def see_log(error: BaseException | None) -> str:

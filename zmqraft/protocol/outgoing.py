@@ -59,8 +59,8 @@ _TCP_INFO_RESOLUTION_S = 0.02
 _monitor_numbers = itertools.count()
 
 
-class State(enum.Enum):
-    """The state of a `Connection`."""
+class ConnectionState(enum.Enum):
+    """The state of an `OutgoingConnection`."""
 
     WAITING = "waiting"
     RESOLVING = "resolving"
@@ -102,17 +102,17 @@ class Problem(str):
     failure: Failure
 
 
-class Watcher(Protocol):
+class SocketPoller(Protocol):
     """Polls the sockets of connections."""
 
     def watch(self, socket: zmq.Socket[bytes], monitor_fd: int, /) -> None:
-        """Start polling a socket for messages, and ``monitor_fd`` for events to pass to `Connection.advance`."""
+        """Start polling a socket for messages, and ``monitor_fd`` for events to pass to `advance`."""
 
     def unwatch(self, socket: zmq.Socket[bytes], monitor_fd: int, /) -> None:
         """Stop polling a socket and its ``monitor_fd``, which are about to be closed."""
 
 
-class Connection:
+class OutgoingConnection:
     """A non-blocking connection to one URL that reconnects after failures. Not thread-safe.
 
     Call `advance` when `monitor_fd` is readable and at `deadline`. Times are in seconds on any monotonic clock.
@@ -141,13 +141,13 @@ class Connection:
         *,
         keys: Keys | None = None,
         options: Mapping[int, int | bytes] | None = None,
-        watcher: Watcher | None = None,
+        watcher: SocketPoller | None = None,
     ) -> None:
         if keys is not None:
             check_has_key(url)
         self.url = url
         self.endpoint = endpoint_of(parse_url(url))
-        self.state = State.WAITING
+        self.state = ConnectionState.WAITING
         self.deadline = -math.inf
         #: The socket of the latest attempt. After a connection has ended, it stays open until it is drained.
         self.socket: zmq.Socket[bytes] | None = None
@@ -179,9 +179,9 @@ class Connection:
         """Handle socket events and expired timers."""
         self._read_events(now)
         while now >= self.deadline:
-            if self.state is State.WAITING:
+            if self.state is ConnectionState.WAITING:
                 self._start(now)
-            elif self.state is State.RESOLVING:
+            elif self.state is ConnectionState.RESOLVING:
                 self._await_lookup(now)
             else:
                 self._time_out(now)
@@ -207,9 +207,9 @@ class Connection:
     def diagnose(self) -> Failure:
         """Return the most likely reason for a missing response."""
         return self.failure or {
-            State.RESOLVING: Failure.UNRESOLVED,
-            State.HANDSHAKE: Failure.NO_HANDSHAKE,
-            State.CONNECTED: Failure.NO_RESPONSE,
+            ConnectionState.RESOLVING: Failure.UNRESOLVED,
+            ConnectionState.HANDSHAKE: Failure.NO_HANDSHAKE,
+            ConnectionState.CONNECTED: Failure.NO_RESPONSE,
         }.get(self.state, Failure.TIMED_OUT)
 
     def progress_at(self, received_at: float, now: float) -> float:
@@ -222,12 +222,14 @@ class Connection:
         Returns:
             The time at which bytes were last transferred, or ``-inf`` if unknown.
         """
-        is_open = self.state is State.CONNECTED or (self.state is State.HANDSHAKE and not self.failures)
+        is_open = self.state is ConnectionState.CONNECTED or (
+            self.state is ConnectionState.HANDSHAKE and not self.failures
+        )
         if not is_open or (info := _tcp_info(self._tcp_fd)) is None:
             return -math.inf
         retransmits, sent_ms, arrived_ms, unsent_size = info
         sent_at, arrived_at = now - sent_ms / 1000, now - arrived_ms / 1000
-        if self.state is State.CONNECTED:
+        if self.state is ConnectionState.CONNECTED:
             received_at = max(received_at, self._started_at + self.setup_s)
         is_receiving = arrived_at > received_at + _TCP_INFO_RESOLUTION_S and not self._has_input()
         # The kernel of a frozen process still acknowledges small requests, so only a backlog counts.
@@ -237,13 +239,13 @@ class Connection:
         """Close the connection. If an attempt has stalled, the next connection to this URL tries another address."""
         if (
             self.address
-            and self.state in (State.CONNECTING, State.HANDSHAKE)
+            and self.state in (ConnectionState.CONNECTING, ConnectionState.HANDSHAKE)
             and now > self._started_at + _DEMOTION_THRESHOLD_S
         ):
             self.endpoint.demote(self.address)
         self.close()
 
-    def set_watcher(self, watcher: Watcher) -> None:
+    def set_watcher(self, watcher: SocketPoller) -> None:
         """Replace the watcher. The socket must be open."""
         assert self.socket is not None
         if self._watcher is not None:
@@ -253,7 +255,7 @@ class Connection:
 
     def close(self) -> None:
         """Close the socket and drop its unsent messages. Idempotent."""
-        self.state, self.deadline = State.CLOSED, math.inf
+        self.state, self.deadline = ConnectionState.CLOSED, math.inf
         self._close_socket()
 
     def _has_input(self) -> bool:
@@ -269,7 +271,7 @@ class Connection:
             self._attempt(self.endpoint.host, now)
         else:
             self.endpoint.refresh()
-            self.state, self._started_at = State.RESOLVING, now
+            self.state, self._started_at = ConnectionState.RESOLVING, now
 
     def _await_lookup(self, now: float) -> None:
         if self.endpoint.is_resolving and now < self._started_at + _CONNECT_TIMEOUT_S:
@@ -282,7 +284,7 @@ class Connection:
             self._back_off(Failure.UNRESOLVED, now)
 
     def _attempt(self, address: str, now: float) -> None:
-        self.state, self.address, self._started_at = State.CONNECTING, address, now
+        self.state, self.address, self._started_at = ConnectionState.CONNECTING, address, now
         self.deadline = now + (_NEXT_ADDRESS_TIMEOUT_S if self._untried else _CONNECT_TIMEOUT_S)
         try:
             self._open_socket(address)
@@ -325,16 +327,16 @@ class Connection:
     def _read_events(self, now: float) -> None:
         while self._monitor is not None and (messages := receive_messages(self._monitor, 1)):
             event = parse_monitor_message(messages[0])
-            if self.state is not State.WAITING:
+            if self.state is not ConnectionState.WAITING:
                 self._handle_event(event["event"], event["value"], now)
 
     def _handle_event(self, event: int, value: int, now: float) -> None:
         if event == zmq.EVENT_CONNECTED:
-            self.state, self.deadline, self._tcp_fd = State.HANDSHAKE, now + _HANDSHAKE_TIMEOUT_S, value
+            self.state, self.deadline, self._tcp_fd = ConnectionState.HANDSHAKE, now + _HANDSHAKE_TIMEOUT_S, value
         elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
             if self.failure is Failure.REFUSED:
                 self.failures = 0  # This is a new process, so the backoff says nothing about it.
-            self.state, self.deadline, self.failure = State.CONNECTED, math.inf, None
+            self.state, self.deadline, self.failure = ConnectionState.CONNECTED, math.inf, None
             self.established += 1
             self.setup_s = now - self._started_at
         elif event == zmq.EVENT_CONNECT_RETRIED:
@@ -343,7 +345,7 @@ class Connection:
             self._attempt_failed(Failure.KEY_REFUSED if self._keys else Failure.HUNG_UP, now)
         elif event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL and value == zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH:
             self._attempt_failed(Failure.NO_KEYS if self._keys else Failure.KEYS_NEEDED, now)
-        elif event == zmq.EVENT_DISCONNECTED and self.state is State.CONNECTED:
+        elif event == zmq.EVENT_DISCONNECTED and self.state is ConnectionState.CONNECTED:
             if now > self._started_at + self.setup_s + _BACKOFF_RESET_S:
                 self.failures = 0
             self._back_off(Failure.LOST, now)
@@ -358,7 +360,9 @@ class Connection:
         return Failure.NO_KEYS if mechanism == PLAIN and self._keys else Failure.HUNG_UP
 
     def _time_out(self, now: float) -> None:
-        self._attempt_failed(Failure.TIMED_OUT if self.state is State.CONNECTING else Failure.NO_HANDSHAKE, now)
+        self._attempt_failed(
+            Failure.TIMED_OUT if self.state is ConnectionState.CONNECTING else Failure.NO_HANDSHAKE, now
+        )
 
     def _attempt_failed(self, failure: Failure, now: float) -> None:
         assert self.address is not None
@@ -374,7 +378,7 @@ class Connection:
         limit_s = self._disconnect_backoff_max_s if failure in (Failure.HUNG_UP, Failure.LOST) else _BACKOFF_MAX_S
         if failure.is_key_error:
             limit_s = _KEY_ERROR_BACKOFF_MAX_S
-        self.state, self.failure = State.WAITING, failure
+        self.state, self.failure = ConnectionState.WAITING, failure
         self.deadline = now + min(self._backoff_min_s * 2 ** min(self.failures, 10), limit_s)
         self.failures += 1
 

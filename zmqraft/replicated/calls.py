@@ -24,7 +24,7 @@ from zmqraft.client.io.driver import Signal
 from zmqraft.client.io.io_thread import IoThread, ThreadSignal
 from zmqraft.errors import ClosedError, ConfigurationError, RequestTimeoutError, shown
 from zmqraft.replicated.direct import CallThread
-from zmqraft.replicated.node.call_queue import COMMAND, Call, Kind
+from zmqraft.replicated.node.call_queue import COMMAND, Call, CallKind
 from zmqraft.replicated.node.messages import (
     CALLS_MAX,
     KEY_SIZE,
@@ -196,12 +196,14 @@ class CallerBase(ABC):
         except ClosedError as error:
             call.sink.set_exception(error)
 
-    def _request(self, kind: Kind, name: str, key: bytes | None, arguments: bytes, code: bytes = b"") -> Awaitable[Any]:
+    def _request(
+        self, kind: CallKind, name: str, key: bytes | None, arguments: bytes, code: bytes = b""
+    ) -> Awaitable[Any]:
         channel = self._channel
         channel.check()
         return self._send(Call(kind, name, arguments, key, channel.driver.now() + self._timeout, code))
 
-    async def _call(self, kind: Kind, callee: Callee, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    async def _call(self, kind: CallKind, callee: Callee, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Run a command or query."""
         key, size_max = (self._key, SIZE_MAX) if kind is COMMAND else (None, QUERY_SIZE_MAX)
         invocation = callee.invocation(args, kwargs, key, size_max)
@@ -245,7 +247,7 @@ class CallerBase(ABC):
                 driver.post(partial(self._channel.session.submit, leave))
 
 
-class _Waiter:
+class _BlockingSink:
     """The `Sink` of a blocking call."""
 
     __slots__ = ("driver", "error", "is_done", "lock", "result")
@@ -278,7 +280,7 @@ class BlockingCaller(CallerBase):
         driver: CallThread = self._channel.driver  # type: ignore[assignment]
         if isinstance(outcome := await driver.direct_path.run(call), bytes):
             return outcome
-        call.sink = waiter = _Waiter(driver)
+        call.sink = waiter = _BlockingSink(driver)
         driver.call(outcome)
         try:
             waiter.lock.acquire()

@@ -29,7 +29,7 @@ from zmqraft.replicated.calls import (
 from zmqraft.replicated.direct import CallThread
 from zmqraft.replicated.local import local_config
 from zmqraft.replicated.locks import Locking
-from zmqraft.replicated.node.call_queue import COMMAND, QUERY, Kind
+from zmqraft.replicated.node.call_queue import COMMAND, QUERY, CallKind
 from zmqraft.replicated.node.messages import RESET_TIME, RETURNED, decode_refusal
 from zmqraft.replicated.node.requests import CallSession
 from zmqraft.replicated.store.catalog import codec_for
@@ -271,7 +271,7 @@ class ClientBase(CallerBase):
         return f"{self._object or root.__name__}{path and '.'}{path}", codec, encode_code(root.version, codec)
 
     def _invoke(
-        self, kind: Kind, owner: type[Any], method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]
+        self, kind: CallKind, owner: type[Any], method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Coroutine[Any, Any, Any]:
         if (callee := self._methods.get(key := (self._object, self._nesting, owner, method))) is None:
             path, codec, code = self._locate(owner)

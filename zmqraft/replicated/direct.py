@@ -32,7 +32,7 @@ from zmqraft.constants import CLIENT_MESSAGE_ID_MAX, DENIED
 from zmqraft.errors import RemoteProtocolError
 from zmqraft.protocol.frames import decode_uint, encode_uint
 from zmqraft.replicated.node.call_queue import COMMAND, QUERY, Call
-from zmqraft.replicated.node.member import Route
+from zmqraft.replicated.node.member import Routing
 from zmqraft.replicated.node.messages import (
     POSTPONED,
     Commands,
@@ -77,7 +77,7 @@ class DirectPath(ABC):
         self._submit: Callable[[Commands | Queries, Callable[[bytes], None]], None] | None = None
         # The session's link and route when the path was opened.
         self._link = 0
-        self._route: Route | None = None
+        self._route: Routing | None = None
         self._message_number, self._message_id = 0, b""
         self._streak, self._called_at = 0, -math.inf
         self._idle_timer: Task | None = None

@@ -17,7 +17,7 @@ from zmqraft.client.io.io_thread import IoThread
 from zmqraft.constants import PEER_STATUS
 from zmqraft.errors import ConfigurationError
 from zmqraft.monitor import web_monitor
-from zmqraft.monitor.source import NO_LEADER, Source, see_log
+from zmqraft.monitor.source import NO_LEADER, PeerHealth, see_log
 from zmqraft.protocol import Protocols
 from zmqraft.protocol.url import urls_with_keys
 from zmqraft.replicated.calls import (
@@ -49,7 +49,7 @@ _LOG_FILE_SIZE: Final = 32 * 1024 * 1024
 _ABANDONED_THREADS_MAX: Final = 8
 
 
-class RealPlatform:
+class RealNodePlatform:
     """The `Platform` with real clocks, threads and sockets."""
 
     now = staticmethod(time.monotonic)
@@ -73,7 +73,7 @@ class RealPlatform:
         return IoThread(session, self.options)
 
 
-class NodeSource(Source):
+class NodeHealth(PeerHealth):
     """What the monitor knows about a node. An observer or a standby worker has no `ZmqRaft` in its process."""
 
     def __init__(self, node: Node) -> None:
@@ -86,7 +86,7 @@ class NodeSource(Source):
         return self._node.id
 
     def _client_arguments(self, peer_id: str, url: str) -> tuple[str, dict[str, Any]]:
-        options = cast(RealPlatform, self._node.platform).options
+        options = cast(RealNodePlatform, self._node.platform).options
         return self._node.config.local_urls.get(peer_id, url), {"options": options}
 
     def _link_urls(self, members: dict[str, str]) -> dict[str, str]:
@@ -182,8 +182,8 @@ def member_node(settings: Settings, catalog: Catalog, limits: ObjectLimits | Non
     limits = limits or settings.object_limits
     config = NodeConfig(settings.id, urls, settings.secret, open_peer, settings.local_urls, limits)
     options = ClientOptions(secret=settings.secret, keys=settings.keys)
-    node = Node(config, catalog, RealPlatform(options))
-    source = NodeSource(node)
+    node = Node(config, catalog, RealNodePlatform(options))
+    source = NodeHealth(node)
     return node
 
 

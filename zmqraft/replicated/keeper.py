@@ -28,8 +28,8 @@ from zmqraft.errors import (
     ZmqRaftError,
 )
 from zmqraft.replicated.calls import Channel
-from zmqraft.replicated.node.call_queue import Call, Kind
-from zmqraft.replicated.node.messages import WATCH_WAIT, Watch, decode_result
+from zmqraft.replicated.node.call_queue import Call, CallKind
+from zmqraft.replicated.node.messages import WATCH_WAIT, WatchTable, decode_result
 from zmqraft.replicated.node.requests import Routine, Task
 from zmqraft.replicated.store.catalog import codec_for
 from zmqraft.replicated.store.codec import Codec
@@ -249,7 +249,7 @@ class LeaseKeeper:
     def _call(self, method: str, timeout: float, **arguments: Any) -> Routine[Any]:
         codec, deadline = locks_codec(), self._driver.now() + timeout
         data = codec.encode({"lease": self.id, **arguments})
-        self._latest_call = call = Call(Kind.COMMAND, f"{LOCKS}.{method}", data, None, deadline)
+        self._latest_call = call = Call(CallKind.COMMAND, f"{LOCKS}.{method}", data, None, deadline)
         # Local reads must include the handoff. After that, a lagging replica must not make the renewals late.
         call.awaits_replica = method != "renew" or not (self.request is None or self.request.is_held)
         return decode_result(codec, (yield call))
@@ -332,7 +332,7 @@ class LeaseKeeper:
         key, codec, renewer = encode_key(self.id), locks_codec(), self._tasks[0]
         revision, position = self._revision, None
         while self._error is None and self.request is not None and not self.request.is_held:
-            watch = partial(Watch, f"{LOCKS}.requests", key, key + b"\0", revision, position)
+            watch = partial(WatchTable, f"{LOCKS}.requests", key, key + b"\0", revision, position)
             try:
                 _, (_, revision, changes, _), position = yield Call.of(watch, self._driver.now() + 2 * WATCH_WAIT)
             except RequestTimeoutError:

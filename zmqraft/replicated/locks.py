@@ -14,7 +14,7 @@ from zmqraft.client.io.waiting import run
 from zmqraft.errors import LockTimeoutError, shown
 from zmqraft.replicated.calls import BlockingCaller, CallerBase
 from zmqraft.replicated.keeper import LeaseKeeper, Terms, acquire, locks_codec
-from zmqraft.replicated.node.call_queue import Kind
+from zmqraft.replicated.node.call_queue import CallKind
 from zmqraft.replicated.node.messages import decode_result
 from zmqraft.replicated.store.locks import (
     LEASE_ID_LIMIT,
@@ -231,7 +231,7 @@ class LockingBase(CallerBase):
     async def _grant_lease(self, ttl: float) -> int:
         check_ttl(ttl)
         lease = self._channel.random.randrange(1, LEASE_ID_LIMIT)
-        await self._call_locks(Kind.COMMAND, "grant", lease=lease, ttl=float(ttl))
+        await self._call_locks(CallKind.COMMAND, "grant", lease=lease, ttl=float(ttl))
         return lease
 
     def _lock(self, name: str, ttl: float, timeout: float | None, label: str | None) -> LeaseRequest:
@@ -245,13 +245,15 @@ class LockingBase(CallerBase):
     async def _locks(self, name: str | None) -> dict[str, LockInfo]:
         if name is not None:
             check_text("name", name)
-        return cast("dict[str, LockInfo]", await self._call_locks(Kind.QUERY, "describe", name=name))
+        return cast("dict[str, LockInfo]", await self._call_locks(CallKind.QUERY, "describe", name=name))
 
     async def _break_lock(self, name: str, force: bool) -> LockRequest | None:
         check_text("name", name)
-        return cast("LockRequest | None", await self._call_locks(Kind.COMMAND, "break_lock", name=name, force=force))
+        return cast(
+            "LockRequest | None", await self._call_locks(CallKind.COMMAND, "break_lock", name=name, force=force)
+        )
 
-    async def _call_locks(self, kind: Kind, method: str, **arguments: Any) -> Any:
+    async def _call_locks(self, kind: CallKind, method: str, **arguments: Any) -> Any:
         codec = locks_codec()
         return decode_result(codec, await self._request(kind, f"{LOCKS}.{method}", None, codec.encode(arguments)))
 

@@ -26,7 +26,7 @@ from zmqraft.replicated.calls import (
     client_options,
 )
 from zmqraft.replicated.direct import CallThread
-from zmqraft.replicated.hosting import NodeSource, RealPlatform, catalog_of, member_node
+from zmqraft.replicated.hosting import NodeHealth, RealNodePlatform, catalog_of, member_node
 from zmqraft.replicated.local import local_config
 from zmqraft.replicated.locks import Locking
 from zmqraft.replicated.node.call_queue import COMMAND, QUERY
@@ -203,10 +203,10 @@ class PeerBase(CallerBase):
 
     @property
     def _options(self) -> ClientOptions:
-        return cast(RealPlatform, self._node.platform).options
+        return cast(RealNodePlatform, self._node.platform).options
 
-    def _monitor_source(self) -> NodeSource:
-        return NodeSource(self._node)
+    def _monitor_source(self) -> NodeHealth:
+        return NodeHealth(self._node)
 
     def _attach(self, node: Node, wait: bool, timeout: float | None) -> None:
         CallerBase.__init__(self, timeout)
@@ -337,7 +337,7 @@ class PeerBase(CallerBase):
         await self._request(QUERY, "", None, b"")
 
 
-class Changes:
+class RevisionIterator:
     """The iterator behind `Peer.changes`. Unlike a generator, it survives a timeout or a cancellation."""
 
     def __init__(self, peer: PeerBase, target: Replicated, timeout: float | None) -> None:
@@ -392,7 +392,7 @@ class ObserverBase(PeerBase):
         _check_peers(peers)
         urls = {str(peer_id): url for peer_id, url in parse_urls(peers, options)}
         config = NodeConfig("observer", urls, options.secret_bytes)
-        self._attach(Node(config, catalog_of(objects, types), RealPlatform(options)), wait, timeout)
+        self._attach(Node(config, catalog_of(objects, types), RealNodePlatform(options)), wait, timeout)
 
     @classmethod
     def from_config(  # type: ignore[override]
@@ -584,7 +584,7 @@ class Peer(PeerBase, Locking):
             `~zmqraft.errors.SchemaError` if a read would, `~zmqraft.errors.ClosedError` when the peer closes, and
             `~zmqraft.errors.RequestTimeoutError` after the timeout. After a timeout, it can be iterated further.
         """
-        changes = Changes(self, target, timeout)
+        changes = RevisionIterator(self, target, timeout)
         return iter(lambda: run(changes.__anext__()), None)
 
 

@@ -16,7 +16,7 @@ from zmqraft.replicated.calls import (
     Channel,
     check_not_in_command,
 )
-from zmqraft.replicated.node.member import Route
+from zmqraft.replicated.node.member import Routing
 from zmqraft.replicated.node.messages import Position
 from zmqraft.replicated.node.node import Node, Phase, SessionDriver
 from zmqraft.replicated.store.records import Store
@@ -48,7 +48,7 @@ class ReplicaChannel(Channel):
         # The store that stepwise objects show until `advance`. While nobody reads them, a change needs no wakeup.
         self._shown: Store | None = None
         self._shown_lock = threading.RLock()
-        self._route: Route | None = None
+        self._route: Routing | None = None
         self._members = node.members
         self._is_posted = self._is_open = self._has_failed = False
         self.session.applied = self.advance

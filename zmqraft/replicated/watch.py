@@ -94,7 +94,7 @@ class _Reply:
         self.signals: list[Signal] = []
 
 
-class _Request:
+class _SharedPoll:
     """The `Sink` of a request. Until its first response, other watches can find it in ``shared``."""
 
     def __init__(self, operation: Operation, shared: dict[object, _Reply], key: object) -> None:
@@ -108,7 +108,7 @@ class _Request:
 
     def set_result(self, response: Response, /) -> None:
         reply, operation = self.reply, self.operation
-        if isinstance(operation, messages.Watch):
+        if isinstance(operation, messages.WatchTable):
             match response.value:
                 case (operation.revision, int(revision), _, _):
                     if response.status is Status.PARTIAL:
@@ -130,7 +130,7 @@ class _Request:
             signal.set()
 
 
-class _Cursor:
+class _ChangeFeed:
     """Fetches the changes of a selection. An interrupted `read` loses nothing, because its request stays in flight.
 
     The contents come in pages, each from the latest revision. Before a page is delivered, the keys of the earlier pages
@@ -196,14 +196,16 @@ class _Cursor:
         space, _, (start, stop, _), _, code = self._selection
         if self._rest is None:
             is_stream = self._response_count >= _STREAM_AFTER
-            watch = messages.Watch(space, start, stop, self._revision, self._position, is_stream=is_stream, code=code)
+            watch = messages.WatchTable(
+                space, start, stop, self._revision, self._position, is_stream=is_stream, code=code
+            )
             _, (_, self._revision, changes, _), self._position = await self._send(watch, deadline)
             self._add_changes(changes)
             self._response_count += 1
         elif (page := self._page) is None:
             await self._fetch_page(self._rest, deadline)
         elif self._position not in (None, page.position):
-            watch = messages.Watch(space, start, self._rest, self._revision, self._position, wait=False, code=code)
+            watch = messages.WatchTable(space, start, self._rest, self._revision, self._position, wait=False, code=code)
             _, (_, self._revision, changes, _), position = await self._send(watch, deadline)
             # The later changes are fetched again, together with those of the page.
             self._add_changes(change for change in changes if change[0] <= page.value[0])
@@ -269,10 +271,10 @@ class _Cursor:
 
     def _start(self, operation: Operation) -> _Reply:
         channel = self.caller._channel
-        waiting = operation if isinstance(operation, messages.Watch) and operation.wait else None
+        waiting = operation if isinstance(operation, messages.WatchTable) and operation.wait else None
         # The changes after a position are the same for every watcher. A page must be read after its watch has begun.
         shared = channel.watch_replies if waiting is not None and waiting.position is not None else {}
-        request = _Request(operation, shared, key := (self._process_id, operation))
+        request = _SharedPoll(operation, shared, key := (self._process_id, operation))
         reply: _Reply = shared.setdefault(key, request.reply)
         if reply is request.reply:
             timeout = _REQUEST_TIMEOUT if waiting is None else _WAIT_TIMEOUT
@@ -302,7 +304,7 @@ class Watch(Generic[_K, _V]):
     - `~zmqraft.errors.ClosedError`: The peer or client is closed.
     """
 
-    def __init__(self, cursor: _Cursor, convert: Callable[[Change[Any, Any]], Change[_K, _V]]) -> None:
+    def __init__(self, cursor: _ChangeFeed, convert: Callable[[Change[Any, Any]], Change[_K, _V]]) -> None:
         self._cursor = cursor
         self._convert = convert
 
@@ -343,4 +345,4 @@ def open_watch(caller: CallerBase, selection: Selection, revision: int, timeout:
     """Return a watch, which has not sent anything yet. Raises ValueError if an argument is invalid."""
     if type(revision) is not int or not 0 <= revision < 2**63:
         raise ValueError(f"revision must be that of a change, or 0 for the current contents, not {shown(revision)}")
-    return Watch(_Cursor(caller, selection, revision, deadline_after(timeout, 0.0)), lambda change: change)
+    return Watch(_ChangeFeed(caller, selection, revision, deadline_after(timeout, 0.0)), lambda change: change)

@@ -18,7 +18,7 @@ from zmqraft.client.io.waiting import run
 from zmqraft.errors import CommandError
 from zmqraft.replicated.calls import TIMEOUT, value_types
 from zmqraft.replicated.client import Client
-from zmqraft.replicated.hosting import RealPlatform, catalog_of
+from zmqraft.replicated.hosting import RealNodePlatform, catalog_of
 from zmqraft.replicated.node import compatibility
 from zmqraft.replicated.node.call_queue import COMMAND
 from zmqraft.replicated.node.executor import Executor
@@ -46,7 +46,7 @@ _TIMER_EVENTS: Final = {
 }
 
 
-class _FrozenPlatform(RealPlatform):
+class _FrozenPlatform(RealNodePlatform):
     """A platform whose wall clock stands still. Timeouts and leases use the monotonic clock, which remains real."""
 
     is_time_frozen = True

@@ -354,13 +354,18 @@ def test_history_accepts_dropped_object() -> None:
     apply_writes(spaces, [(SCHEMAS, b"Old", b"\0")], 1)
     old = Store(spaces)
     with mock.patch("zmqraft.cli.history.open_history") as opened:
-        opened.return_value.__enter__.return_value = iter([archive.Step(old, [], each) for each in (old, Store({}))])
+        opened.return_value.__enter__.return_value = iter(
+            [archive.ReplayedEntry(old, [], each) for each in (old, Store({}))]
+        )
         succeeds("history", "Old")
 
 
 def test_finds_state_in_the_middle_of_an_entry() -> None:
     transactions = [entries.Committed(n, "", "", [("s", b"k", b"%d" % n)]) for n in (1, 3, 0, 4)]
-    steps = [archive.Step(Store({}), [], Store({})), archive.Step(Store({}), transactions, Store({}, revision=4))]
+    steps = [
+        archive.ReplayedEntry(Store({}), [], Store({})),
+        archive.ReplayedEntry(Store({}), transactions, Store({}, revision=4)),
+    ]
     stores = [archive.state_before(iter(steps), revision) for revision in (1, 2, 3, 4)]
     assert [(each.revision, each.space("s").get(b"k")) for each in stores] == [
         (0, None),

@@ -29,7 +29,7 @@ from zmqraft import Replicated, command
 from zmqraft.monitor import PeerCollector, app
 from zmqraft.monitor import source as source_module
 from zmqraft.monitor.server import serving
-from zmqraft.monitor.source import Monitored, Source, source_of
+from zmqraft.monitor.source import Monitored, PeerHealth, source_of
 from zmqraft.replicated import hosting
 from zmqraft.server import ZmqRaft, build_peer
 from zmqraft.server.config.settings import WebMonitorSettings
@@ -40,7 +40,7 @@ ROOT = Path(__file__).parents[3]
 @pytest.fixture(autouse=True)
 def _wait_for_status(monkeypatch: pytest.MonkeyPatch) -> None:
     """By default, the monitor reports a peer that stalls for less than a second as down."""
-    monkeypatch.setattr(Source, "timeout", WAIT_TIMEOUT_S)
+    monkeypatch.setattr(PeerHealth, "timeout", WAIT_TIMEOUT_S)
 
 
 def get(url: str, **headers: str) -> tuple[int, str]:
@@ -57,7 +57,7 @@ def get(url: str, **headers: str) -> tuple[int, str]:
 def served(peer: ZmqRaft | Monitored | None) -> Iterator[str]:
     """Serve the monitor of a peer, and yield its URL."""
     settings = WebMonitorSettings(host="127.0.0.1", port=free_ports(1)[0])
-    source = Source() if peer is None else source_of(peer)
+    source = PeerHealth() if peer is None else source_of(peer)
     with serving(settings, lambda: source):
         yield settings.url
 
@@ -209,7 +209,7 @@ def test_live_but_not_ready_without_quorum(tmp_path: Path) -> None:
 
 def test_liveness_fails_when_stalled_or_stopped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(source_module, "_STALL_TIMEOUT_S", 0.1)
-    monkeypatch.setattr(Source, "timeout", 0.1)
+    monkeypatch.setattr(PeerHealth, "timeout", 0.1)
     end = threading.Event()
     with running_cluster(tmp_path, 1) as peers, served(peers[0]) as url:
         peers[0].call_soon(lambda: end.wait(WAIT_TIMEOUT_S) and None)
@@ -247,7 +247,7 @@ def test_run_serves_monitor(tmp_path: Path) -> None:
 def test_refuses_unknown_host_names(bind: str, metrics_status: int) -> None:
     settings = WebMonitorSettings(host="raft.example", port=free_ports(1)[0])
     url = f"http://127.0.0.1:{settings.port}"
-    with serving(replace(settings, bind=replace(settings.bind, host=bind)), Source):
+    with serving(replace(settings, bind=replace(settings.bind, host=bind)), PeerHealth):
         for host in ("localhost:1", "10.0.0.1:8050", "[::1]:8050", "[::1]", "Raft.example.:80", "raft.example"):
             assert get(url, Host=host)[0] == 200, host
         for host in ("evil.example", "127.0.0.1.evil.example:80", "localhost.evil.example"):

@@ -18,7 +18,7 @@ from support.process import run_process
 from zmqraft import Client, KeyValue, Observer, Peer
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol.url import host_and_port
-from zmqraft.replicated.hosting import RealPlatform
+from zmqraft.replicated.hosting import RealNodePlatform
 from zmqraft.server.config.loading import load_settings
 from zmqraft.storage import lock_directory
 
@@ -114,6 +114,6 @@ def test_misuse_creates_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 def test_keys_have_expired_after_a_long_pause(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with Peer.local(kv := KeyValue(), tmp_path) as peer:
         peer.apply(kv.put, "count", 5, ttl=600)
-    monkeypatch.setattr(RealPlatform, "wall_seconds", staticmethod(lambda: time.time() + 31 * 86400))
+    monkeypatch.setattr(RealNodePlatform, "wall_seconds", staticmethod(lambda: time.time() + 31 * 86400))
     with Peer.local(kv := KeyValue(), tmp_path) as peer:
         assert peer.apply(kv.incr, "count") == 1

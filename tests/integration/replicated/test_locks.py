@@ -36,8 +36,8 @@ from zmqraft import (
 )
 from zmqraft.cli.keys import create_key
 from zmqraft.replicated.locks import LeaseBase
-from zmqraft.replicated.node.executor import Request
-from zmqraft.replicated.node.messages import Watch
+from zmqraft.replicated.node.executor import PendingRequest
+from zmqraft.replicated.node.messages import WatchTable
 from zmqraft.replicated.node.watches import Watches
 from zmqraft.replicated.store.keys import encode_key
 from zmqraft.replicated.store.locks import LOCKS, Locks
@@ -273,7 +273,7 @@ def test_holder_keeps_no_read_pending(peer: Peer, name: str, monkeypatch: pytest
     keys: list[bytes] = []
     add = Watches.add
 
-    def record(watches: Watches, request: Request, watch: Watch) -> None:
+    def record(watches: Watches, request: PendingRequest, watch: WatchTable) -> None:
         keys.append(watch.start)
         add(watches, request, watch)
 

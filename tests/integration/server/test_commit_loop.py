@@ -17,7 +17,7 @@ from support.command import WAIT_TIMEOUT_S, free_url
 from support.local_cluster import SECRET, RawClient, admitted, wait_for
 from zmqraft.constants import REQUEST_UPDATE
 from zmqraft.protocol import decode_json
-from zmqraft.protocol.outgoing import State
+from zmqraft.protocol.outgoing import ConnectionState
 from zmqraft.server.config.settings import BroadcastSettings, DataSettings, PeerAddress, Settings
 from zmqraft.server.engine.peers.identities import NONCE_SIZE, Identities, routing_id
 from zmqraft.server.runtime import compaction, host
@@ -103,7 +103,7 @@ def test_follower_acknowledges_entries_while_another_thread_holds_the_gil(
         def is_steady() -> bool:
             """Send two entries, and return whether the loop wrote both, with no work left for the engine."""
             peer_host, link = follower._host, follower._opened._sockets.links.get("1")
-            is_idle = link is not None and link.state is State.CONNECTED and not peer_host.is_preallocating
+            is_idle = link is not None and link.state is ConnectionState.CONNECTED and not peer_host.is_preallocating
             count = peer_host.loop.entry_count
             requests.write(b"2\n")
             assert results.readline() == b"2\n"

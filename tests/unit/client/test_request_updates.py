@@ -88,7 +88,7 @@ class Harness:
 
         thread = cast(Any, self.thread)
         self.limit = InFlightLimit(thread, 1000, 1000_000)
-        source = streams.Source(iter(self.source))
+        source = streams.UpdateInput(iter(self.source))
         stream = streams.UpdatesStream(thread, self.driver.session, self.limit, source, make, in_flight)
         self.stream = UpdatesStream(stream)
         self.fill()

@@ -17,7 +17,7 @@ from zmqraft.errors import AccessDeniedError, CommandError, DiskFullError, Idemp
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated import ObjectLimits, Queue, Table, Timer
 from zmqraft.replicated.node import sessions
-from zmqraft.replicated.node.executor import Executor, Proposal, Request
+from zmqraft.replicated.node.executor import Executor, PendingRequest, Proposal
 from zmqraft.replicated.node.invoker import Invoker, Series
 from zmqraft.replicated.node.messages import (
     DROP,
@@ -30,7 +30,7 @@ from zmqraft.replicated.node.messages import (
     decode_refusal,
     decode_result,
 )
-from zmqraft.replicated.node.worker import Aborted, Job
+from zmqraft.replicated.node.worker import Aborted, TimedCall
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.transaction import Context, Transaction
 from zmqraft.replicated.store.view import QueryView
@@ -153,9 +153,9 @@ def test_abort_in_series_affects_only_running_call() -> None:
     leader = Leader(account := Account())
     calls = [leader.invocation(account.add, amount) for amount in (1, 10, -100, 1000)]
     batch = Commands(leader.request(OpenSession())[1], 1, None, calls)
-    leader.executor.inbox.append(Request(batch, Caller("", "test", KeyRole.PEER), None, print, 0))
+    leader.executor.inbox.append(PendingRequest(batch, Caller("", "test", KeyRole.PEER), None, print, 0))
     steps, outcome = leader.executor.steps(), None
-    while isinstance(step := steps.send(outcome), Job):
+    while isinstance(step := steps.send(outcome), TimedCall):
         # A call that fails stands for one that never ends.
         outcome = Aborted("") if (ending := step.function()).error else ending
     results = leader.proposals[-1].responses[0][2]
@@ -169,7 +169,7 @@ def test_expired_batch_is_skipped_unless_it_has_already_run() -> None:
     _, session_id = leader.request(OpenSession(), WRITER)
     batches = [Commands(session_id, number, None, [leader.invocation(account.add, 1)]) for number in (1, 2)]
     _, first = leader.request(batches[0], WRITER)
-    leader.executor.inbox.extend(Request(batch, WRITER, None, print, 0, leader.now() - 1) for batch in batches)
+    leader.executor.inbox.extend(PendingRequest(batch, WRITER, None, print, 0, leader.now() - 1) for batch in batches)
     leader.run()
     assert [results for _, _, results in leader.proposals[-1].responses] == [first, [SKIPPED]]
     assert account.balance == 1
@@ -180,7 +180,7 @@ def test_pauses_while_too_much_is_uncommitted() -> None:
     executor = Executor(leader.services, 1, leader.store, leader.clock, proposals.append)
     steps = executor.steps()
     for _ in range(300):
-        executor.inbox.append(Request(OpenSession(), WRITER, None, print, 0))
+        executor.inbox.append(PendingRequest(OpenSession(), WRITER, None, print, 0))
         wake_at = next(steps)
     assert (wake_at, executor.is_paused, len(proposals)) == (math.inf, True, 257)
     executor.committed_cost += proposals[0].cost
@@ -323,14 +323,14 @@ def test_endless_timers_leave_time_for_other_work() -> None:
     while not account.balance:
         step, outcome = steps.send(outcome), None
         # A job that fails stands for one that never ends.
-        if isinstance(step, Job) and (outcome := step.function()).error is not None:
+        if isinstance(step, TimedCall) and (outcome := step.function()).error is not None:
             leader.wall_us += round(step.timeout * 1e6)
             timeouts.append(step.timeout)
             outcome = Aborted("")
     assert timeouts[:50] == [5] + [0.1] * 49
     # A command that is merely slow gets its full time again.
     leader.wall_us += 60_000_000
-    assert next(step for step in steps if isinstance(step, Job)).timeout == 5
+    assert next(step for step in steps if isinstance(step, TimedCall)).timeout == 5
 
 
 def test_endless_timers_end_although_most_attempts_get_the_short_timeout() -> None:
@@ -340,8 +340,8 @@ def test_endless_timers_end_although_most_attempts_get_the_short_timeout() -> No
     steps, outcome, end_us = leader.executor.steps(), None, leader.wall_us + 1200_000_000
     while leader.wall_us < end_us:
         step = steps.send(outcome)
-        outcome = Aborted("") if isinstance(step, Job) else None
-        leader.wall_us += round(1e6 * (step.timeout if isinstance(step, Job) else max(step - leader.now(), 1e-6)))
+        outcome = Aborted("") if isinstance(step, TimedCall) else None
+        leader.wall_us += round(1e6 * (step.timeout if isinstance(step, TimedCall) else max(step - leader.now(), 1e-6)))
     assert leader.store.space(timers.FAILED).length == 50
 
 

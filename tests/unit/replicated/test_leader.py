@@ -16,7 +16,7 @@ from zmqraft import KeyValue
 from zmqraft.constants import REQUEST_ID_NONE
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
 from zmqraft.protocol.keys import Caller, KeyRole
-from zmqraft.replicated.node.executor import Request
+from zmqraft.replicated.node.executor import PendingRequest
 from zmqraft.replicated.node.leader import Leader
 from zmqraft.replicated.node.messages import (
     OpenSession,
@@ -67,7 +67,7 @@ class Harness:
 
 def test_poll_sees_the_entry_that_is_applied_while_it_awaits_read_index() -> None:
     harness, frames = Harness(), list[bytes]()
-    harness.leader.receive(Request(ReadEntries(2, TERM), executors.WRITER, None, frames.append, 0))
+    harness.leader.receive(PendingRequest(ReadEntries(2, TERM), executors.WRITER, None, frames.append, 0))
     harness.apply(2)
     harness.apply(3)
     (confirm,) = harness.engine.begin_read.call_args.args
@@ -77,7 +77,7 @@ def test_poll_sees_the_entry_that_is_applied_while_it_awaits_read_index() -> Non
 
 def test_pending_read_of_revoked_key_gets_no_data() -> None:
     harness, frames = Harness(), list[bytes]()
-    harness.leader.receive(Request(ReadEntries(1, TERM), executors.WRITER, (b"client", b"1"), frames.append, 0))
+    harness.leader.receive(PendingRequest(ReadEntries(1, TERM), executors.WRITER, (b"client", b"1"), frames.append, 0))
     harness.peer.identify.return_value = None
     harness.apply(2)
     assert [decode_response([frame]).status for frame in frames] == [Status.REFUSED]
@@ -105,8 +105,8 @@ def test_drops_a_command_after_any_decoding_error(monkeypatch: pytest.MonkeyPatc
     assert harness.engine.commands.next_proposal() is not None
 
 
-def remote(operation: Operation, key: str, number: int, reply: Callable[[bytes], None]) -> Request:
-    return Request(operation, Caller(key, key, KeyRole.READER), (key.encode(), b"%d" % number), reply, 0)
+def remote(operation: Operation, key: str, number: int, reply: Callable[[bytes], None]) -> PendingRequest:
+    return PendingRequest(operation, Caller(key, key, KeyRole.READER), (key.encode(), b"%d" % number), reply, 0)
 
 
 def test_pending_reads_of_one_key_leave_room_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -129,7 +129,9 @@ def test_waiters_leave_room_for_reads(monkeypatch: pytest.MonkeyPatch) -> None:
     harness, frames = Harness(), list[bytes]()
     harness.engine.raft.commit_index = 2
     for number, operation in enumerate([*[Wait(("Inbox.items",), each) for each in range(3)], ReadEntries(0, TERM)]):
-        harness.leader.receive(Request(operation, executors.WRITER, (b"client", b"%d" % number), frames.append, 0))
+        harness.leader.receive(
+            PendingRequest(operation, executors.WRITER, (b"client", b"%d" % number), frames.append, 0)
+        )
     assert (len(frames), harness.engine.dropped) == (1, {"too many pending calls": 1})
 
 

@@ -21,10 +21,10 @@ from zmqraft.replicated.calls import Channel
 from zmqraft.replicated.hosting import catalog_of
 from zmqraft.replicated.keeper import LeaseKeeper, Terms, acquire, locks_codec
 from zmqraft.replicated.node import executor
-from zmqraft.replicated.node.call_queue import Call, Kind
+from zmqraft.replicated.node.call_queue import Call, CallKind
 from zmqraft.replicated.node.executor import Proposal
 from zmqraft.replicated.node.inline import InlineLeader
-from zmqraft.replicated.node.member import Route
+from zmqraft.replicated.node.member import Routing
 from zmqraft.replicated.node.messages import (
     CALLS_MAX,
     Commands,
@@ -33,7 +33,7 @@ from zmqraft.replicated.node.messages import (
     Position,
     Response,
     Status,
-    Watch,
+    WatchTable,
     decode_result,
     refusal,
 )
@@ -141,7 +141,7 @@ class Process:
         self._responses: list[tuple[Callable[[bytes], None], bytes]] = []
         self.session = CallSession([("a", "tcp://127.0.0.1:1")], b"", "a")
         self.session.post = self.post
-        self.session.set_route(Route("a", "", {}, None, True, lambda *request: self._requests.append(request)), 0.0)
+        self.session.set_route(Routing("a", "", {}, None, True, lambda *request: self._requests.append(request)), 0.0)
         channel = Channel(self.session)
         channel.driver, channel.random = self, Random(len(cluster.processes))
         self._application: Coroutine[Any, Any, Any] | None = self._acquire(channel, terms)
@@ -194,7 +194,7 @@ class Process:
         self.resume()
         while self.can_send and self.cluster.has_leader and self._requests:
             operation, reply = self._requests.pop(0)
-            if not isinstance(operation, Watch):
+            if not isinstance(operation, WatchTable):
                 self._responses.append((reply, Response(*self.cluster.leader.request(operation, WRITER)).encode()))
                 if self.sends_one_per_step:
                     break
@@ -240,7 +240,7 @@ def test_renewal_overtakes_backlog_of_slow_commands(cluster: Cluster, monkeypatc
     monkeypatch.setattr(executor, "_SLICE_SECONDS", 0)
     futures = [Future[bytes]() for _ in range(8 * CALLS_MAX)]
     for future in futures:
-        call = Call(Kind.COMMAND, f"{LOCKS}.dequeue", locks_codec().encode({"lease": 1}), None, math.inf)
+        call = Call(CallKind.COMMAND, f"{LOCKS}.dequeue", locks_codec().encode({"lease": 1}), None, math.inf)
         call.sink = future
         holder.session.submit(call)
     cluster.run(0.15 * TTL)

@@ -23,7 +23,7 @@ from zmqraft.replicated import JobQueue, KeyValue, Queue, Table, timer_arguments
 from zmqraft.replicated.calls import Callee, hash_key
 from zmqraft.replicated.hosting import catalog_of
 from zmqraft.replicated.node import compatibility, manifests
-from zmqraft.replicated.node.executor import Proposal, Request
+from zmqraft.replicated.node.executor import PendingRequest, Proposal
 from zmqraft.replicated.node.messages import POSTPONED, Commands, OpenSession, decode_result
 from zmqraft.replicated.store import schema, timers
 from zmqraft.replicated.store.records import Store, WriteSet
@@ -120,7 +120,7 @@ def test_commands_and_timers_wait_for_conversion(caplog: pytest.LogCaptureFixtur
         def commit(self, proposal: Proposal) -> None:
             super().commit(proposal)
             if len(self.proposals) == 1:
-                self.executor.inbox.append(Request(batch, WRITER, None, print, 0))
+                self.executor.inbox.append(PendingRequest(batch, WRITER, None, print, 0))
 
     due = old_leader.store._replace(time_us=old_leader.store.time_us + 1_000_000)
     leader = Interrupted(new := app(run=run, data=Table()), due)

@@ -16,8 +16,8 @@ from support.session_driver import SECRET, URLS, Driver, Sent
 from zmqraft.constants import DENIED
 from zmqraft.errors import AccessDeniedError, ClosedError, DiskFullError, OutcomeUnknownError, RequestTimeoutError
 from zmqraft.protocol import Protocols
-from zmqraft.replicated.node.call_queue import Call, Kind
-from zmqraft.replicated.node.member import Route
+from zmqraft.replicated.node.call_queue import Call, CallKind
+from zmqraft.replicated.node.member import Routing
 from zmqraft.replicated.node.messages import (
     POSTPONED,
     RETURNED,
@@ -26,7 +26,7 @@ from zmqraft.replicated.node.messages import (
     Position,
     Response,
     Status,
-    Watch,
+    WatchTable,
     decode_request,
     refusal,
 )
@@ -45,7 +45,7 @@ class Caller(Driver):
         self.auto_reply_probes = True
         self.opened_count = 0
 
-    def call(self, name: str, timeout: float = 100, kind: Kind = Kind.COMMAND, size: int = 0) -> Future[bytes]:
+    def call(self, name: str, timeout: float = 100, kind: CallKind = CallKind.COMMAND, size: int = 0) -> Future[bytes]:
         call = Call(kind, name, bytes(size), None, self.now + timeout)
         call.sink = future = Future[bytes]()
         self.session.submit(call)
@@ -105,9 +105,9 @@ def test_calls_are_sequential_after_a_batch_of_one(caller: Caller) -> None:
         for name in calls:
             caller.call(name)
         batch = caller.batch()
-        assert not caller.session.is_sequential(Kind.COMMAND)
+        assert not caller.session.is_sequential(CallKind.COMMAND)
         caller.respond(batch, Status.OK, [RETURNED] * len(calls))
-        assert caller.session.is_sequential(Kind.COMMAND) is (len(calls) == 1)
+        assert caller.session.is_sequential(CallKind.COMMAND) is (len(calls) == 1)
 
 
 @pytest.mark.parametrize(
@@ -123,7 +123,7 @@ def test_calls_are_sequential_after_a_batch_of_one(caller: Caller) -> None:
 )
 def test_adopted_batch_is_retried(caller: Caller, response: Response | None, is_same_batch: bool, error: type) -> None:
     caller.finish_slow_call()
-    state, call = caller.session.lend_session(), Call(Kind.COMMAND, "a", b"", None, caller.now + 100)
+    state, call = caller.session.lend_session(), Call(CallKind.COMMAND, "a", b"", None, caller.now + 100)
     call.sink = future = Future[bytes]()
     assert state is not None
     first = caller.session.next_batch(state, [call], caller.now)
@@ -135,7 +135,7 @@ def test_adopted_batch_is_retried(caller: Caller, response: Response | None, is_
 
 
 def test_direct_result_waits_for_local_replica(caller: Caller) -> None:
-    position, call = Position(b"", 1, 4), Call(Kind.COMMAND, "a", b"", None, caller.now + 100)
+    position, call = Position(b"", 1, 4), Call(CallKind.COMMAND, "a", b"", None, caller.now + 100)
     call.sink = future = Future[bytes]()
     caller.session.applied = lambda: position
     caller.session.complete(call, Position(b"", 1, 5), RETURNED, caller.now)
@@ -156,8 +156,8 @@ def test_calls_of_one_iteration_share_a_batch(caller: Caller) -> None:
     assert operation(caller.batch())[:2] == (operation(batch).session_id, 2)
 
 
-@pytest.mark.parametrize("kind", [Kind.COMMAND, Kind.QUERY])
-def test_limits_size_and_number_of_batches(caller: Caller, kind: Kind) -> None:
+@pytest.mark.parametrize("kind", [CallKind.COMMAND, CallKind.QUERY])
+def test_limits_size_and_number_of_batches(caller: Caller, kind: CallKind) -> None:
     for size in [250_000] * 5 + [0] * 1000:
         caller.call("a", kind=kind, size=size)
     batches = caller.batches()
@@ -210,7 +210,7 @@ def test_lagging_replica_does_not_slow_down_a_stream(caller: Caller, monkeypatch
     position, responses, comparisons, covers = Position(b"", 1, 0), list[Response](), list[None](), Position.covers
     monkeypatch.setattr(Position, "covers", lambda *pair: comparisons.append(None) or covers(*pair))  # type: ignore[func-returns-value]
     caller.session.applied = lambda: position
-    call = Call.of(lambda: Watch("table", b"", None, 1, None, is_stream=True))
+    call = Call.of(lambda: WatchTable("table", b"", None, 1, None, is_stream=True))
     call.sink = SimpleNamespace(done=lambda: False, set_result=responses.append)
     caller.session.submit(call)
     request = caller.batch()
@@ -227,7 +227,7 @@ def test_local_leader_takes_over_without_a_socket(caller: Caller) -> None:
     future, submitted = caller.call("a"), []
     sent = caller.batch()
     caller.session.post = lambda function: function(caller.now)
-    caller.session.set_route(Route("1", "", {}, None, True, lambda *request: submitted.append(request)), caller.now)
+    caller.session.set_route(Routing("1", "", {}, None, True, lambda *request: submitted.append(request)), caller.now)
     ((batch, reply),) = submitted
     assert batch == operation(sent)
     reply(Response(Status.OK, [RETURNED]).encode())
@@ -266,8 +266,8 @@ def test_long_round_trip_only_delays_a_backlog(caller: Caller) -> None:
     assert {future.result(0) for future in futures} == {RETURNED}
 
 
-@pytest.mark.parametrize("kind", [Kind.COMMAND, Kind.QUERY])
-def test_batch_may_wait_for_half_of_the_first_timeout(caller: Caller, kind: Kind) -> None:
+@pytest.mark.parametrize("kind", [CallKind.COMMAND, CallKind.QUERY])
+def test_batch_may_wait_for_half_of_the_first_timeout(caller: Caller, kind: CallKind) -> None:
     caller.call("a", 8, kind)
     caller.call("b", 20, kind)
     assert operation(caller.batch()).wait_max == 4
@@ -323,7 +323,7 @@ def test_renewal_detects_a_frozen_leader_despite_a_slow_call(caller: Caller) -> 
     """A holder gives up 55% of the ttl after it has sent the renewal."""
 
     def renew() -> Routine[None]:
-        yield Call(Kind.COMMAND, "renew", b"", None, caller.now + 2)
+        yield Call(CallKind.COMMAND, "renew", b"", None, caller.now + 2)
 
     caller.finish_slow_call()
     caller.session.spawn(renew(), is_urgent=True)
@@ -418,8 +418,10 @@ def test_timeout_without_leader_is_definite(caller: Caller) -> None:
     assert names(caller.batch()) == "b"
 
 
-@pytest.mark.parametrize(("kind", "error"), [(Kind.COMMAND, OutcomeUnknownError), (Kind.QUERY, RequestTimeoutError)])
-def test_timeout_in_flight_frees_its_slot(caller: Caller, kind: Kind, error: type) -> None:
+@pytest.mark.parametrize(
+    ("kind", "error"), [(CallKind.COMMAND, OutcomeUnknownError), (CallKind.QUERY, RequestTimeoutError)]
+)
+def test_timeout_in_flight_frees_its_slot(caller: Caller, kind: CallKind, error: type) -> None:
     for _ in range(6):
         future = caller.call("a", 0.1, kind)
         caller.batch()
@@ -452,8 +454,8 @@ def test_routine_never_gets_late_result_of_its_previous_call(caller: Caller) -> 
 
     def routine() -> Routine[None]:
         with contextlib.suppress(OutcomeUnknownError):
-            yield Call(Kind.COMMAND, "a", b"", None, caller.now + 0.1)
-        results.append((yield Call(Kind.COMMAND, "c", b"", None, math.inf)))
+            yield Call(CallKind.COMMAND, "a", b"", None, caller.now + 0.1)
+        results.append((yield Call(CallKind.COMMAND, "c", b"", None, math.inf)))
 
     caller.session.spawn(routine())
     caller.call("b")

@@ -12,7 +12,7 @@ from zmqraft import AccessDeniedError, CommandError, KeyValue, LeaseLostError, R
 from zmqraft.replicated import Queue, Table, Timer, timer_arguments
 from zmqraft.replicated.node.executor import Proposal
 from zmqraft.replicated.node.messages import DROP, RESET_TIME, RETURNED, Commands, OpenSession, decode_result
-from zmqraft.replicated.node.worker import Aborted, Job
+from zmqraft.replicated.node.worker import Aborted, TimedCall
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.locks import LOCKS
 from zmqraft.replicated.store.records import Store
@@ -263,7 +263,7 @@ def test_only_a_full_timeout_ends_a_timer(monkeypatch: pytest.MonkeyPatch) -> No
     leader.apply(app.plan, "record", 1, ["first", "second"])
     leader.wall_us += 1_000_000
     steps, outcome = leader.executor.steps(), None
-    while isinstance(steps.send(outcome), Job):
+    while isinstance(steps.send(outcome), TimedCall):
         outcome = Aborted("")
     assert counts(leader) == {"failed": 1, "retrying": 1}
 

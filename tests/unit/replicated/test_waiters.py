@@ -8,7 +8,7 @@ import pytest
 
 from support import executors
 from zmqraft import Queue, Replicated, command
-from zmqraft.replicated.node.executor import Request
+from zmqraft.replicated.node.executor import PendingRequest
 from zmqraft.replicated.node.messages import WATCH_WAIT, Wait
 from zmqraft.replicated.node.waiters import WAKEUP_TIMEOUT, Waiters
 from zmqraft.replicated.store.collections import awaited_queues
@@ -35,7 +35,7 @@ class Harness:
         self.tickets: dict[int, bytes] = {}
         self.now = 0.0
 
-    def _respond(self, request: Request, value: tuple[bool, bytes]) -> None:
+    def _respond(self, request: PendingRequest, value: tuple[bool, bytes]) -> None:
         queues, waiter, _ = request.operation
         is_woken, self.tickets[waiter] = value
         if is_woken and queues:
@@ -44,7 +44,7 @@ class Harness:
     def poll(self, *waiters: int, queues: tuple[str, ...] = (LOW,)) -> None:
         for each in waiters:
             wait = Wait(queues, each, self.tickets.get(each, b""))
-            self.waiters.add(Request(wait, executors.WRITER, None, print, 0), wait, self.leader.store, self.now)
+            self.waiters.add(PendingRequest(wait, executors.WRITER, None, print, 0), wait, self.leader.store, self.now)
 
     def run(self, code: str) -> None:
         self.leader.apply(self.inbox.run, code)

@@ -179,7 +179,7 @@ class Cluster(BlockingCaller):
                 next(watches.read_table(self.states[-1], operation, 0.0))
             self._respond(request, end.value.value.encode())
         else:
-            assert isinstance(operation, messages.Watch)
+            assert isinstance(operation, messages.WatchTable)
             self._watches.add(cast(Any, request), operation)
 
     def _new_signal(self) -> Any:
@@ -526,12 +526,12 @@ def test_idle_watchers_advance_as_one(cluster: Cluster) -> None:
 @pytest.mark.parametrize("fields", [(-1, None), (1, (b"", 1, -1)), (1, (b"", 1)), ("1", None)])
 def test_rejects_malformed_request(fields: tuple[Any, Any]) -> None:
     with pytest.raises(RemoteProtocolError):
-        messages.decode_request(*messages.encode_request(messages.Watch(SPACE, b"", None, *fields)))
+        messages.decode_request(*messages.encode_request(messages.WatchTable(SPACE, b"", None, *fields)))
 
 
 def add_watches(cluster: Cluster, caller: Caller, stops: list[bytes], revision: int) -> None:
     for stop in stops:
-        watch = messages.Watch(SPACE, b"", stop, revision)
+        watch = messages.WatchTable(SPACE, b"", stop, revision)
         cluster._watches.add(cast(Any, SimpleNamespace(caller=caller)), watch)
 
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from zmqraft.replicated.node.worker import Aborted, Job, Steps, ThreadWorker
+from zmqraft.replicated.node.worker import Aborted, Steps, ThreadWorker, TimedCall
 
 TIMEOUT = 60
 LIMIT = 10_000
@@ -38,7 +38,7 @@ class Runner:
     def _steps(self) -> Steps[None]:
         while True:
             while self.jobs:
-                self.outcomes.put((yield Job(self.jobs.pop(0), LIMIT)))
+                self.outcomes.put((yield TimedCall(self.jobs.pop(0), LIMIT)))
             yield math.inf
 
     def submit(self, *functions: Callable[[], Any]) -> None:

@@ -19,7 +19,7 @@ from zmqraft.protocol import LogEntry
 from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM
 from zmqraft.storage.log.index_file import IndexFile
 from zmqraft.storage.log.torn_tail import count_untorn, newest_with_entries
-from zmqraft.storage.recovery.data_files import DataFile, Kind, data_files, detect_kind
+from zmqraft.storage.recovery.data_files import DataFile, PathKind, data_files, detect_kind
 from zmqraft.storage.snapshot.snapshot_file import SnapshotFile
 from zmqraft.storage.state.raft_persistence import read_state_file
 from zmqraft.storage.state.records import StateRecord
@@ -81,15 +81,15 @@ def dump(path: str, as_json: bool, ranges: _Ranges, data_format: str) -> int:
     Corrupt data is reported and skipped. Exits with 1 if data is corrupt or a range has no entries.
     """
     kind = detect_kind(OS_FILE_SYSTEM, path)
-    if ranges and kind in (Kind.SNAPSHOT, Kind.STATE):
+    if ranges and kind in (PathKind.SNAPSHOT, PathKind.STATE):
         raise click.UsageError(f"--range selects log entries, but {path} is a {kind.value}")
     dumper = _Dumper(data_format, as_json)
-    if kind is Kind.SNAPSHOT:
+    if kind is PathKind.SNAPSHOT:
         dumper.dump_snapshot(path)
-    elif kind is Kind.STATE:
+    elif kind is PathKind.STATE:
         dumper.dump_state(path)
     else:
-        files = [file for file in data_files(OS_FILE_SYSTEM, path) if file.kind is Kind.INDEX]
+        files = [file for file in data_files(OS_FILE_SYSTEM, path) if file.kind is PathKind.INDEX]
         dumper.dump_log(files, ranges or _ALL)
         for first, last in dumper.empty_ranges if ranges else ():
             dumper.report_error(f"{path}: no entries in the range {first}:{'' if last == INTEGER_MAX else last}")

@@ -16,8 +16,15 @@ from zmqraft.cli.options import json_option
 from zmqraft.cli.output import Output, notice, to_json_value
 from zmqraft.errors import RESYNC_REMEDY
 from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM
-from zmqraft.storage.recovery.data_files import FileInfo, Kind, corruption_detail, data_files, detect_kind, inspect_file
-from zmqraft.storage.recovery.verification import FileReport, Finding, Severity
+from zmqraft.storage.recovery.data_files import (
+    FileInfo,
+    PathKind,
+    corruption_detail,
+    data_files,
+    detect_kind,
+    inspect_file,
+)
+from zmqraft.storage.recovery.verification import FileProblem, FileReport, Severity
 from zmqraft.storage.recovery.verification import verify as verify_files
 
 #: The numeric columns of the file table, and the JSON field that each shows.
@@ -72,16 +79,16 @@ def inspect(path: str, as_json: bool) -> int:
         _file_record(file.path, file.kind, inspect_file(OS_FILE_SYSTEM, file))
         for file in data_files(OS_FILE_SYSTEM, path)
     ]
-    log_files = [] if kind is Kind.INDEX else [record for record in files if record["kind"] == Kind.INDEX.value]
-    summaries = [{"path": path, "kind": kind.value, "lockedBy": _lock_holder(path)}] if kind is Kind.DATA else []
+    log_files = [] if kind is PathKind.INDEX else [record for record in files if record["kind"] == PathKind.INDEX.value]
+    summaries = [{"path": path, "kind": kind.value, "lockedBy": _lock_holder(path)}] if kind is PathKind.DATA else []
     if log_files:
-        summaries.append(_log_record(path if kind is Kind.LOG else f"{path}/log", log_files))
+        summaries.append(_log_record(path if kind is PathKind.LOG else f"{path}/log", log_files))
     output = Output()
     for record in (*summaries, *files):
         if as_json:
             output.json(record)
         # A log can have many files, so intact files appear only in the table.
-        elif not (log_files and record["kind"] == Kind.INDEX.value) or "error" in record:
+        elif not (log_files and record["kind"] == PathKind.INDEX.value) or "error" in record:
             output.line(f"{record['path']}: {record['kind']}")
             for name, value in record.items():
                 if name not in ("path", "kind"):
@@ -100,7 +107,7 @@ def inspect(path: str, as_json: bool) -> int:
     return int(any("error" in record for record in files))
 
 
-def _file_record(path: str, kind: Kind, info: FileInfo) -> dict[str, Any]:
+def _file_record(path: str, kind: PathKind, info: FileInfo) -> dict[str, Any]:
     record = {"path": path, "kind": kind.value, **to_json_value(info.values)}
     if info.error is not None:
         record |= {"state": "CORRUPT", "error": corruption_detail(info.error), "errorOffset": info.error.offset}
@@ -115,7 +122,7 @@ def _file_record(path: str, kind: Kind, info: FileInfo) -> dict[str, Any]:
 
 
 def _log_record(path: str, files: list[dict[str, Any]]) -> dict[str, Any]:
-    record = {"path": path, "kind": Kind.LOG.value, "files": len(files)}
+    record = {"path": path, "kind": PathKind.LOG.value, "files": len(files)}
     if readable := [file for file in files if "firstIndex" in file]:
         record |= {
             "firstIndex": readable[0]["firstIndex"],
@@ -171,7 +178,7 @@ def _report_record(report: FileReport) -> dict[str, Any]:
     }
 
 
-def _location(finding: Finding) -> str:
+def _location(finding: FileProblem) -> str:
     """Return a prefix such as ``"offset 8, entry 3: "``, without the parts that the text already mentions."""
     parts = [f"offset {finding.offset}"] if finding.offset is not None else []
     parts += [f"entry {finding.index}"] if finding.index is not None else []

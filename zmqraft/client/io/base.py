@@ -19,7 +19,7 @@ from zmqraft.client.arguments import (
     parse_urls,
 )
 from zmqraft.client.io.driver import Driver
-from zmqraft.client.io.streams import EntriesStream, EntryReader, Source, UpdatesStream
+from zmqraft.client.io.streams import EntriesStream, EntryReader, UpdateInput, UpdatesStream
 from zmqraft.client.io.updates import Update, UpdateQueue
 from zmqraft.client.io.waiting import FeedQueue, InFlightLimit
 from zmqraft.client.session.entries_request import EntriesRequest, LinearizableEntriesRequest, item_size
@@ -45,7 +45,7 @@ class PendingRequest:
     """Mixin for the futures of blocking and asyncio clients. The future receives the request's result or exception."""
 
     #: Cleared on completion, so that a retained future does not keep the client alive.
-    _client: ClientBase | None = None
+    _client: LogClientBase | None = None
     #: None until an update is sent, and after completion. The updates in a batch share one request.
     _request: Request | None = None
     #: Bytes counted against the in-flight limit.
@@ -114,7 +114,7 @@ class _FutureQueue(UpdateQueue):
         return _Futures([future for _, _, _, future in updates])
 
 
-class ClientBase:
+class LogClientBase:
     """Owns a session and its driver. `zmqraft.client.ZmqRaftClient` documents the arguments."""
 
     #: `IoThread` for blocking clients, `LoopDriver` for asyncio.
@@ -215,7 +215,7 @@ class ClientBase:
         self._updates.put((request_id, content, deadline, future))
         return future
 
-    def _stream_updates(self, source: Source, in_flight: int, timeout: float | None) -> UpdatesStream:
+    def _stream_updates(self, source: UpdateInput, in_flight: int, timeout: float | None) -> UpdatesStream:
         check_count("in_flight", in_flight)
         self._deadline(timeout)
         if self._closed:
@@ -254,7 +254,7 @@ class ClientBase:
         return f"<{type(self).__name__} {state}>"
 
 
-class ClusterClientBase(ClientBase):
+class ClusterClientBase(LogClientBase):
     """Base class of the blocking and asyncio `ZmqRaftClient`."""
 
     _follows_leader = True
@@ -278,7 +278,7 @@ class ClusterClientBase(ClientBase):
         self._driver.call(lambda _: self._session.add_seeds(peers))
 
 
-class _Subscriber(ClientBase):
+class _Subscriber(LogClientBase):
     """Base class of subscribers. Event callbacks run in the client's I/O thread or event loop."""
 
     _feed: Feed

@@ -25,7 +25,7 @@ from zmqraft.client.session.subscription import Feed
 from zmqraft.constants import BROADCAST_HEAD_FRAMES
 from zmqraft.errors import ClosedError, ConfigurationError
 from zmqraft.protocol.keys import Keys
-from zmqraft.protocol.outgoing import Failure, Watcher, set_options
+from zmqraft.protocol.outgoing import Failure, SocketPoller, set_options
 
 _log = get_logger("zmqraft.client")
 
@@ -143,7 +143,7 @@ class Driver(ABC):
         except ClosedError as error:
             feed.close(error)
 
-    def take_dealer(self, watcher: Watcher) -> ZmqSocketBase | None:
+    def take_dealer(self, watcher: SocketPoller) -> ZmqSocketBase | None:
         """Give away the connection to the leader if it is idle, and open another. Call this in the driver's thread."""
         session, dealer = self._session, self.dealer
         if dealer is None or not (dealer.connected and session.ready and self._link == session.link):

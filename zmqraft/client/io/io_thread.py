@@ -198,7 +198,7 @@ class ThreadSignal:
         return self._lock.acquire(timeout=min(max(deadline - time.monotonic(), 0), threading.TIMEOUT_MAX))
 
 
-class _Wakeup:
+class _PollInterrupt:
     """Interrupts the I/O thread's poll. The sockets close with the last reference, so never during a `set`."""
 
     def __init__(self) -> None:
@@ -239,7 +239,7 @@ class IoThread(Driver):
         self._process_id = os.getpid()
         self._commands: deque[Command] = deque()
         # None once the thread has stopped.
-        self._wakeup: _Wakeup | None = _Wakeup()
+        self._wakeup: _PollInterrupt | None = _PollInterrupt()
         self._wakeup_fd = self._wakeup.reader.fileno()
         self._closing = False
         # The blocked calls that have a result, but whose threads have not run yet. The signal says that none is left.

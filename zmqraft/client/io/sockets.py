@@ -8,11 +8,11 @@ import zmq
 
 from zmqraft.errors import ClosedError
 from zmqraft.protocol import EntryBatch
-from zmqraft.protocol.outgoing import Connection, State
+from zmqraft.protocol.outgoing import ConnectionState, OutgoingConnection
 from zmqraft.protocol.zmq_io import receive_messages, receive_with_entries, send_message
 
 
-class ZmqSocketBase(Connection):
+class ZmqSocketBase(OutgoingConnection):
     """A non-blocking connection to one URL that sends and receives multipart messages. Not thread-safe.
 
     Most applications use `ZmqRaftClient` instead. This socket connects and reconnects only inside ``advance(now)``.
@@ -34,12 +34,12 @@ class ZmqSocketBase(Connection):
     @property
     def closed(self) -> bool:
         """Whether ``close()`` has been called."""
-        return self.state is State.CLOSED
+        return self.state is ConnectionState.CLOSED
 
     @property
     def connected(self) -> bool:
         """Whether the handshake has succeeded and the connection is still open."""
-        return self.state is State.CONNECTED
+        return self.state is ConnectionState.CONNECTED
 
     def try_send(self, frames: Sequence[bytes]) -> bool:
         """Send a message without blocking.
@@ -53,7 +53,7 @@ class ZmqSocketBase(Connection):
         if self.socket is None:
             self._check_open()
             return False
-        return self.state is State.CONNECTED and send_message(self.socket, frames)
+        return self.state is ConnectionState.CONNECTED and send_message(self.socket, frames)
 
     def receive(self) -> list[bytes] | None:
         """Return the frames of the next message, or None if none is available."""

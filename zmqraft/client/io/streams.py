@@ -191,7 +191,7 @@ class _Batch:
         self._pending_count = len(requests)
         self.indexes = [0] * len(requests)
         for position, request in enumerate(requests):
-            request.sink = _Part(self, position)
+            request.sink = _SplitSink(self, position)
         return requests
 
     def set_result(self, result: int, /) -> None:
@@ -222,7 +222,7 @@ class _Batch:
             self._pipeline.session.cancel(request)
 
 
-class _Part:
+class _SplitSink:
     """The sink of one update of a batch that was split."""
 
     __slots__ = ("_batch", "_position")
@@ -289,11 +289,11 @@ class _Pipeline(UpdateQueue):
                 self._limit.release(later_batch.size, later_batch.count)
 
 
-#: Returned by `Source.next` if the next item is not available yet.
+#: Returned by `UpdateInput.next` if the next item is not available yet.
 NOT_READY = object()
 
 
-class Source:
+class UpdateInput:
     """The iterable that a caller passes to ``request_updates``."""
 
     def __init__(self, items: Iterator[object]) -> None:
@@ -337,7 +337,7 @@ class UpdatesStream(Stream[int]):
         driver: Driver,
         session: ClientSession,
         limit: InFlightLimit,
-        source: Source,
+        source: UpdateInput,
         make_update: Callable[[object], Update],
         in_flight: int,
     ) -> None:

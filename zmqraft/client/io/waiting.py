@@ -47,7 +47,7 @@ def iterate(read: Callable[[], Coroutine[Any, Any, _T]]) -> Iterator[_T]:
         yield item
 
 
-class _Waiter:
+class _BlockedUpdate:
     """An update that is waiting for capacity."""
 
     def __init__(self, driver: Driver, size: int) -> None:
@@ -71,7 +71,7 @@ class InFlightLimit:
         self._size_max = size_max
         self._closed = False
         # Callers append to it, and the driver removes from it.
-        self._waiting: deque[_Waiter] = deque()
+        self._waiting: deque[_BlockedUpdate] = deque()
         self._callers_lock = threading.RLock()
         self._taken_count = self._taken_size = 0
         self._released_count = self._released_size = 0
@@ -108,7 +108,7 @@ class InFlightLimit:
         """
         if self.take(size):
             return
-        waiter = _Waiter(self._driver, size)
+        waiter = _BlockedUpdate(self._driver, size)
         try:
             self._waiting.append(waiter)
             self._driver.call(lambda _: self._admit())
@@ -157,7 +157,7 @@ class InFlightLimit:
             waiter.is_admitted = True
             waiter.signal.set()
 
-    def _abandon(self, waiter: _Waiter) -> None:
+    def _abandon(self, waiter: _BlockedUpdate) -> None:
         if waiter.is_admitted:
             self.release(waiter.size)
         elif waiter in (waiting := self._waiting.copy()):  # Callers may append during a search.

@@ -393,7 +393,7 @@ class ConfigUpdateRequest(Request):
         )
 
 
-class _Query(Request):
+class _ReadRequest(Request):
     """A read-only request with fixed arguments."""
 
     __slots__ = ()
@@ -406,7 +406,7 @@ class _Query(Request):
         super().__init__([b"", *frames], sink, deadline)
 
 
-class ClusterInfoRequest(_Query):
+class ClusterInfoRequest(_ReadRequest):
     """RequestConfig. The result is a `ClusterInfo`."""
 
     __slots__ = ()
@@ -427,7 +427,7 @@ class ClusterInfoRequest(_Query):
             session.finish(self, info)
 
 
-class LogInfoRequest(_Query):
+class LogInfoRequest(_ReadRequest):
     """RequestLogInfo. The result is a `LogInfo`."""
 
     __slots__ = ()
@@ -444,7 +444,7 @@ class LogInfoRequest(_Query):
             session.finish(self, info)
 
 
-class BroadcastUrlRequest(_Query):
+class BroadcastUrlRequest(_ReadRequest):
     """RequestBroadcastUrl. The result is the URL of the peer's publisher, or None if it has none."""
 
     __slots__ = ()

@@ -69,7 +69,7 @@ _POLL_ID = b"\x01"
 _DENIED_FRAMES = 3
 
 
-class _Phase(enum.Enum):
+class _LinkPhase(enum.Enum):
     IDLE = enum.auto()
     PROBING = enum.auto()
     PAUSED = enum.auto()
@@ -167,7 +167,7 @@ class ClientSession:
         self._idle_timeout_s = idle_timeout_s
         self._has_heartbeats = heartbeat_s > 0
         self._peers = LeaderSearch(peers)
-        self._phase = _Phase.IDLE
+        self._phase = _LinkPhase.IDLE
         self._phase_deadline = math.inf
         self._next_id = self._started_count = 0
         #: The callers' requests by message id, in start order.
@@ -185,7 +185,7 @@ class ClientSession:
     @property
     def ready(self) -> bool:
         """Whether the session has a peer to send requests to."""
-        return self._phase is _Phase.READY
+        return self._phase is _LinkPhase.READY
 
     @property
     def request_count(self) -> int:
@@ -214,9 +214,9 @@ class ClientSession:
         if not request.id:
             request.id = request.frames[0] = self.new_id(request.id_prefix)
         self._requests[request.id] = request
-        if self._phase is _Phase.READY:
+        if self._phase is _LinkPhase.READY:
             self._send_request(request, now)
-        elif self._phase is _Phase.IDLE:
+        elif self._phase is _LinkPhase.IDLE:
             self._search(None, None, now)
 
     def cancel(self, request: Request) -> bool:
@@ -240,7 +240,7 @@ class ClientSession:
     def set_seeds(self, peers: Sequence[tuple[str | None, str]], now: float) -> None:
         """Replace all known peers, and disconnect from the current peer if it is not among the new seeds."""
         self._peers, self._seed_cluster_id = LeaderSearch(peers), None
-        if self._phase is not _Phase.IDLE and self.url not in self._peers.urls:
+        if self._phase is not _LinkPhase.IDLE and self.url not in self._peers.urls:
             self._search(None, None, now)
 
     def add_seeds(self, peers: Sequence[tuple[str | None, str]]) -> None:
@@ -249,7 +249,7 @@ class ClientSession:
 
     def rediscover_leader(self, now: float) -> None:
         """Restart leader discovery, unless a large reply is still arriving."""
-        if self._phase is _Phase.READY and not self.detector.is_receiving(now):
+        if self._phase is _LinkPhase.READY and not self.detector.is_receiving(now):
             self._rediscover(now)
 
     def follow(self, leader_id: str | None, peers: Sequence[tuple[str, str]], now: float) -> None:
@@ -258,7 +258,7 @@ class ClientSession:
         if self.ready and self._peers.is_indirect and leader_id == self._leader_id:
             return
         url = None if leader_id is None else self._peers.url_of(leader_id)
-        if self._phase is not _Phase.IDLE and url is not None and url != self.url:
+        if self._phase is not _LinkPhase.IDLE and url is not None and url != self.url:
             self._search(self.url, leader_id, now)
 
     def receive(self, frames: Sequence[bytes], now: float) -> None:
@@ -311,7 +311,7 @@ class ClientSession:
     def on_progress(self, progress_at: float) -> None:
         """Record that part of a handshake or message was transferred at ``progress_at``, which restarts timeouts."""
         self.detector.on_progress(progress_at, is_first_connection=self.link == 1)
-        if self._phase is _Phase.PROBING:
+        if self._phase is _LinkPhase.PROBING:
             self._phase_deadline = max(self._phase_deadline, progress_at + self.detector.timeout_s)
 
     def on_connection_failure(self, now: float, *, is_refused: bool = False) -> None:
@@ -320,7 +320,7 @@ class ClientSession:
         If it was the connection to the leader, polling finds a successor faster than a new search would.
         ``is_refused`` is whether the peer refuses connections, which usually means that its process has ended.
         """
-        if self._phase is _Phase.PROBING:
+        if self._phase is _LinkPhase.PROBING:
             self._end_phase(now)
         elif is_refused and self.ready and self.follows_leader:
             self.detector.on_refused(now)
@@ -360,10 +360,10 @@ class ClientSession:
 
     def next_time(self) -> float | None:
         """Return the latest time at which `tick` must be called, or None if no timer is pending."""
-        if self._phase is _Phase.READY:
+        if self._phase is _LinkPhase.READY:
             earliest = self.detector.next_time()
         else:
-            earliest = -math.inf if self._phase is _Phase.IDLE and self._needs_leader else self._phase_deadline
+            earliest = -math.inf if self._phase is _LinkPhase.IDLE and self._needs_leader else self._phase_deadline
         earliest = min(earliest, self._deadlines.next_time())
         return earliest if earliest < math.inf else None
 
@@ -384,7 +384,7 @@ class ClientSession:
         if self.ready:
             while action := self.detector.next_action(now, is_probing=self._probe is not None):
                 self._act(action, now)
-        elif self._phase is _Phase.IDLE:
+        elif self._phase is _LinkPhase.IDLE:
             if self._needs_leader and not self.closed:
                 self._search(None, None, now)
         elif now >= self._phase_deadline:
@@ -392,7 +392,7 @@ class ClientSession:
 
     def explain(self) -> str | None:
         """Return the likely reason why requests get no response, if known."""
-        is_searching = self._phase in (_Phase.PROBING, _Phase.PAUSED)
+        is_searching = self._phase in (_LinkPhase.PROBING, _LinkPhase.PAUSED)
         return self.problem or (self._peers.explain() if is_searching else None) or self.diagnose()
 
     def close(self, error: Exception | None = None) -> None:
@@ -430,7 +430,7 @@ class ClientSession:
         """Search for the leader, starting with ``leader_id``. A single-peer session fails the request instead."""
         if not self.follows_leader:
             self.fail(request, NotLeaderError(leader_id))
-        elif self._phase is _Phase.READY:
+        elif self._phase is _LinkPhase.READY:
             self._search(self.url, leader_id, now)
 
     # --- sending, called by requests --------------------------------------------------------------------------------
@@ -453,7 +453,7 @@ class ClientSession:
 
     def send(self, frames: list[bytes], request: Request | None = None) -> None:
         """Send an additional message for a request. It is dropped if the connection is lost."""
-        if self._phase is _Phase.READY:
+        if self._phase is _LinkPhase.READY:
             self._outbox.append((request, frames))
 
     def replace(self, request: Request, replacements: Sequence[Request], now: float) -> None:
@@ -465,7 +465,7 @@ class ClientSession:
 
     def resend(self, request: Request, now: float) -> None:
         """Send a request again, now or as soon as there is a leader."""
-        if self._phase is _Phase.READY:
+        if self._phase is _LinkPhase.READY:
             self._send_request(request, now)
 
     def await_reply(self, request: Request, now: float) -> None:
@@ -550,7 +550,7 @@ class ClientSession:
 
     def _disconnect(self) -> None:
         self._connect(None)
-        self._phase = _Phase.IDLE
+        self._phase = _LinkPhase.IDLE
 
     def _rediscover(self, now: float) -> None:
         """Search for the leader again after a timeout."""
@@ -569,13 +569,13 @@ class ClientSession:
         url = self._peers.next(leader_id)
         self._connect(url)
         if url is None:
-            self._phase = _Phase.PAUSED
+            self._phase = _LinkPhase.PAUSED
             self._phase_deadline = now + self._grace_delay_s
         else:
             self._begin_probing(now)
 
     def _begin_probing(self, now: float) -> None:
-        self._phase = _Phase.PROBING
+        self._phase = _LinkPhase.PROBING
         self._phase_deadline = now + self.detector.timeout_s * self._peers.backoff
         self._send_probe(now)
 
@@ -591,7 +591,7 @@ class ClientSession:
     def _end_phase(self, now: float, *, is_timeout: bool = False) -> None:
         if not self._needs_leader:
             self._disconnect()
-        elif self._phase is _Phase.PAUSED:
+        elif self._phase is _LinkPhase.PAUSED:
             self._peers.next_pass()
             self._probe_next(None, now)
         elif self.url is not None:
@@ -604,7 +604,7 @@ class ClientSession:
         info = cluster_info(fields)
         self._probe = None
         self.stop_waiting(probe)
-        if self._phase is _Phase.PROBING and (self._is_misdirected(info) or self.is_other_cluster(info)):
+        if self._phase is _LinkPhase.PROBING and (self._is_misdirected(info) or self.is_other_cluster(info)):
             self._end_phase(now)
             return
         self.learn(info.peers)
@@ -612,7 +612,7 @@ class ClientSession:
         self.is_zmqraft = fields[3] is not None
         if info.is_leader:
             self.cluster_id, self._leader_id = self.cluster_id or info.cluster_id, info.leader_id
-        if self._phase is _Phase.PROBING:
+        if self._phase is _LinkPhase.PROBING:
             if self.url is not None:
                 is_prompt = now < probe.touched_at + self.detector.base_timeout_s
                 self._peers.on_response(self.url, info.leader_id, is_prompt=is_prompt)
@@ -650,7 +650,7 @@ class ClientSession:
         return True
 
     def _become_ready(self, now: float) -> None:
-        self._phase = _Phase.READY
+        self._phase = _LinkPhase.READY
         self._phase_deadline = math.inf
         self.detector.start(self.url, now)
         self.counters.leaders += self.follows_leader

@@ -60,7 +60,7 @@ class Feed(Emitter, ABC):
         self._buffer_size_max = buffer_size_max
         self._unconsumed_size = 0
         self._received_at: float | None = None
-        self._url_query: _Outcome | None = None
+        self._url_query: _StoringSink | None = None
 
     def receive(self, frames: list[bytes], now: float, entries: EntryBatch | None = None) -> None:
         """Handle a message from the SUB socket. If ``entries`` is given, ``frames`` holds only the header frames."""
@@ -116,7 +116,7 @@ class Feed(Emitter, ABC):
         return self.emit("pulse", last_applied, term, entries)
 
     def _request_url(self, now: float, deadline: float = math.inf) -> None:
-        self._url_query = _Outcome()
+        self._url_query = _StoringSink()
         self._session.start(BroadcastUrlRequest(self._session.secret, self._url_query, deadline), now)
 
 
@@ -256,7 +256,7 @@ class Subscription(Feed):
         elif self._session.ready and self._session.link != self._url_link:
             self._request_url(now, now + self._query_timeout_s)
 
-    def _handle_url(self, query: _Outcome, now: float) -> None:
+    def _handle_url(self, query: _StoringSink, now: float) -> None:
         self._url_query = None
         self._received_at = now
         # The first response needs no fetch, because the initial fetch is still running.
@@ -310,7 +310,7 @@ class Subscription(Feed):
             self._fetch = None
 
 
-class _Outcome:
+class _StoringSink:
     """A sink that stores the outcome of a request until the next tick."""
 
     def __init__(self) -> None:
@@ -346,7 +346,7 @@ class _LengthCheck:
         """Ignore the error. The check is repeated with the next leader."""
 
 
-class _Fetch(_Outcome):
+class _Fetch(_StoringSink):
     """An entry stream and its sink, which buffers items until the next tick."""
 
     def __init__(self, session: ClientSession, position: int) -> None:

@@ -23,7 +23,7 @@ class Sink(Protocol):
     def set_exception(self, exception: BaseException, /) -> None: ...
 
 
-class Kind(enum.IntEnum):
+class CallKind(enum.IntEnum):
     """How a call is sent. A plain enum would be slow as a dict key."""
 
     COMMAND = enum.auto()
@@ -34,7 +34,7 @@ class Kind(enum.IntEnum):
 
 
 #: For code that runs once per call, because Python 3.11 is slow to look up the members of an enum.
-COMMAND, QUERY = Kind.COMMAND, Kind.QUERY
+COMMAND, QUERY = CallKind.COMMAND, CallKind.QUERY
 
 
 class Call:
@@ -58,7 +58,7 @@ class Call:
     operation: Callable[[], Operation]
 
     def __init__(
-        self, kind: Kind, name: str, arguments: bytes, key: bytes | None, deadline: float, code: bytes = b""
+        self, kind: CallKind, name: str, arguments: bytes, key: bytes | None, deadline: float, code: bytes = b""
     ) -> None:
         self.kind = kind
         self.name = name
@@ -77,7 +77,7 @@ class Call:
     @classmethod
     def of(cls, operation: Callable[[], Operation], deadline: float = math.inf) -> Call:
         """Return a call that is sent alone."""
-        call = cls(Kind.OPERATION, "the request", b"", None, deadline)
+        call = cls(CallKind.OPERATION, "the request", b"", None, deadline)
         call.operation = operation
         return call
 

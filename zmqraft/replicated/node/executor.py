@@ -132,7 +132,7 @@ class Services:
 
 
 @dataclass(slots=True, eq=False)
-class Request:
+class PendingRequest:
     """A request that awaits its response."""
 
     operation: Operation
@@ -152,7 +152,7 @@ class Proposal(NamedTuple):
 
     payloads: list[bytes]
     store: Store
-    responses: list[tuple[Request, Status, Any]]
+    responses: list[tuple[PendingRequest, Status, Any]]
     #: The member that should take over, because it can run a call that this code cannot.
     successor: str | None
     #: The executor that has made it, and the bytes that count toward its limit of uncommitted entries.
@@ -160,7 +160,7 @@ class Proposal(NamedTuple):
     cost: int
 
 
-class Rejection(NamedTuple):
+class CallRejection(NamedTuple):
     """Why the leader does not run a command or query now."""
 
     #: The result for the caller: a refusal, or `POSTPONED`.
@@ -177,7 +177,7 @@ def reject(
     name: str,
     target: Target | None,
     code: bytes | None,
-) -> Rejection:
+) -> CallRejection:
     """Answer a call that has no target in this code, or that has not passed the gate. A timer has no ``code``."""
     root, leader = name.partition(".")[0], f"the leader, {services.peer_id},"
     schema = read_schema(spaces, root)
@@ -185,9 +185,9 @@ def reject(
         if code is not None:
             check_code(schema, root, code, "the caller")
     except UpgradePendingError as error:
-        return Rejection(POSTPONED + str(error).encode())
+        return CallRejection(POSTPONED + str(error).encode())
     except SchemaError as error:
-        return Rejection(refusal(error))
+        return CallRejection(refusal(error))
     try:
         if target is None:
             raise SchemaError(f"the code of {leader} has no {_describe_missing(services.catalog, name)}")
@@ -198,8 +198,8 @@ def reject(
     find_successor, now = partial(manifests.successor, spaces, name, services.peer_id), services.now()
     successor = find_successor(clock.candidates(members, now))
     if is_temporary or successor is not None or find_successor(clock.awaited(members, now)) is not None:
-        return Rejection(POSTPONED + reason.encode(), successor)
-    return Rejection(refusal(SchemaError(f"the call was not run: {reason}")))
+        return CallRejection(POSTPONED + reason.encode(), successor)
+    return CallRejection(refusal(SchemaError(f"the call was not run: {reason}")))
 
 
 def _describe_missing(catalog: Catalog, name: str) -> str:
@@ -250,7 +250,7 @@ class Executor:
     def __init__(
         self, services: Services, term: int, store: Store, clock: LeaderClock, propose: Callable[[Proposal], None]
     ) -> None:
-        self.inbox: deque[Request] = deque()
+        self.inbox: deque[PendingRequest] = deque()
         #: Adds further requests to the inbox, and returns whether there were any. Called in the worker's thread.
         self.refill: Callable[[], bool] = bool
         #: Returns why the cluster is low on disk space, or None. Called in the worker's thread.
@@ -280,7 +280,7 @@ class Executor:
         self._state_size = state_size(store.spaces)
         self._records: list[bytes] = []
         self._size = 0
-        self._responses: list[tuple[Request, Status, Any]] = []
+        self._responses: list[tuple[PendingRequest, Status, Any]] = []
         self._successor: str | None = None
         # By object: its migration, and the next step.
         self._migrations: dict[str, tuple[migration.Migration, migration.Step]] = {}
@@ -472,7 +472,7 @@ class Executor:
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
-    def _handle(self, request: Request, now: float) -> Steps[tuple[Status, Any]]:
+    def _handle(self, request: PendingRequest, now: float) -> Steps[tuple[Status, Any]]:
         operation, owner = request.operation, request.caller.key
         if isinstance(operation, Announce):
             self._announce(operation.member_id, operation.manifest)

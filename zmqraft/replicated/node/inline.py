@@ -8,10 +8,10 @@ from typing import Any, Final, cast
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated.node import manifests
 from zmqraft.replicated.node.clock import LeaderClock
-from zmqraft.replicated.node.executor import Executor, Proposal, Request, Services
+from zmqraft.replicated.node.executor import Executor, PendingRequest, Proposal, Services
 from zmqraft.replicated.node.invoker import Invoker
 from zmqraft.replicated.node.messages import Commands, Invocation, OpenSession, Operation, Status
-from zmqraft.replicated.node.worker import Job
+from zmqraft.replicated.node.worker import TimedCall
 from zmqraft.replicated.store import entries
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import Store
@@ -30,7 +30,7 @@ class InlineLeader:
         self.store = store
         #: The virtual Unix time, in microseconds.
         self.wall_us = self._started_us = wall_us
-        self._responses: dict[Request, tuple[Status, Any]] = {}
+        self._responses: dict[PendingRequest, tuple[Status, Any]] = {}
         self._session: tuple[bytes, int] = (b"", 0)
         invoker = Invoker(peer_id, limits, self.now)
         manifest, clocks = manifests.encode(catalog), (self.now, self.wall_seconds)
@@ -59,8 +59,10 @@ class InlineLeader:
     def run(self) -> None:
         """Do everything that is due."""
         outcome = None
-        while isinstance(step := self._steps.send(outcome), Job) or step <= self.now() or self.executor.has_backlog:
-            outcome = step.function() if isinstance(step, Job) else None
+        while (
+            isinstance(step := self._steps.send(outcome), TimedCall) or step <= self.now() or self.executor.has_backlog
+        ):
+            outcome = step.function() if isinstance(step, TimedCall) else None
 
     def pass_time(self, seconds: float) -> None:
         """Advance the clocks, and stop at each timer."""
@@ -73,7 +75,7 @@ class InlineLeader:
 
     def request(self, operation: Operation, caller: Caller = _CALLER) -> tuple[Status, Any]:
         """Return the response to a write request."""
-        self.executor.inbox.append(request := Request(operation, caller, None, lambda _: None, 0))
+        self.executor.inbox.append(request := PendingRequest(operation, caller, None, lambda _: None, 0))
         self.run()
         return self._responses.pop(request)
 

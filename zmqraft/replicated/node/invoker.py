@@ -15,7 +15,7 @@ from typing import Any, Final
 from zmqraft._logging import get_logger
 from zmqraft.errors import CommandError, DecodeError, SchemaError, shown
 from zmqraft.replicated.node.messages import RAISED, RETURNED, refusal, returned
-from zmqraft.replicated.node.worker import Aborted, Job, Steps
+from zmqraft.replicated.node.worker import Aborted, Steps, TimedCall
 from zmqraft.replicated.store.catalog import Target
 from zmqraft.replicated.store.codec import Codec, Scope
 from zmqraft.replicated.store.kernel import SIZE_MAX
@@ -71,7 +71,7 @@ class Outcome:
 
 
 @dataclass(slots=True)
-class _Counters:
+class _MethodCounters:
     calls: int = 0
     #: The calls that raised an exception, and those of them that point to a bug.
     failed: int = 0
@@ -123,7 +123,7 @@ class Invoker:
         self._id = peer_id
         self._limits = limits
         self._now = now
-        self._counters: dict[str, _Counters] = {}
+        self._counters: dict[str, _MethodCounters] = {}
         # By command: the warning about what makes it slow.
         self._causes: dict[str, str] = {}
         # By method and counter: when that counter was last incremented, and why.
@@ -159,7 +159,7 @@ class Invoker:
         started_at, job = now(), partial(self._run_transaction, name, is_bulk, function, transaction, *args)
         if transaction.context.versioning.is_upgrade:
             job = partial(_without_collector, transaction, job, 2 * timeout)
-        ending = yield Job(job, timeout)
+        ending = yield TimedCall(job, timeout)
         self._conclude(name, transaction, seconds := now() - started_at, is_bulk)
         if is_suspect and isinstance(ending, Aborted):
             message = f"{name} was aborted early, because it has recently exceeded ObjectLimits.command_timeout"
@@ -196,10 +196,10 @@ class Invoker:
 
     def _start(
         self, series: Series, call: Callable[..., Outcome], source: object, now: float, deadline: float, size_max: int
-    ) -> Job:
+    ) -> TimedCall:
         series.progress = (0, None, source, now)
         run = partial(series.run, call, self._now, min(deadline, now + _SERIES_SECONDS), size_max)
-        return Job(run, self._limits.command_timeout + _SERIES_SECONDS)
+        return TimedCall(run, self._limits.command_timeout + _SERIES_SECONDS)
 
     def _conclude(self, name: str, transaction: Transaction, seconds: float, is_bulk: bool) -> None:
         if seconds >= _SLOW_SECONDS and not is_bulk and name not in self._causes:
@@ -253,14 +253,14 @@ class Invoker:
             ending = Outcome(refusal(CommandError(message)), message)
         # The steps of a migration may be slow, and their failures are reported separately.
         if limit == "command_timeout":
-            counters = self._counters.get(name) or self._counters.setdefault(name, _Counters())
+            counters = self._counters.get(name) or self._counters.setdefault(name, _MethodCounters())
             counters.calls += count + 1
             counters.seconds += earlier + seconds
             if ending.error is not None or seconds >= _SLOW_SECONDS:
                 self._count_incident(name, counters, ending, seconds)
         return ending
 
-    def _count_incident(self, name: str, counters: _Counters, outcome: Outcome, seconds: float) -> None:
+    def _count_incident(self, name: str, counters: _MethodCounters, outcome: Outcome, seconds: float) -> None:
         if outcome.is_aborted:
             counters.aborted += 1
             self._incidents[name, "aborted"] = (self._now(), f"{self._limits.command_timeout:g} s")

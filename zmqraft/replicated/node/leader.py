@@ -25,7 +25,7 @@ from zmqraft.protocol.keys import ANONYMOUS, Caller, KeyRole
 from zmqraft.protocol.packing import pack
 from zmqraft.replicated.node import manifests
 from zmqraft.replicated.node.clock import LeaderClock
-from zmqraft.replicated.node.executor import Executor, Proposal, Request, Services, reject
+from zmqraft.replicated.node.executor import Executor, PendingRequest, Proposal, Services, reject
 from zmqraft.replicated.node.invoker import Series
 from zmqraft.replicated.node.messages import (
     BATCH_SIZE,
@@ -43,7 +43,7 @@ from zmqraft.replicated.node.messages import (
     Response,
     Status,
     Wait,
-    Watch,
+    WatchTable,
     decode_request,
     encode_request,
     refusal,
@@ -118,12 +118,12 @@ class _Pending:
     """A bounded table of the watches, waits and transfers that await a response."""
 
     def __init__(self) -> None:
-        self.requests: dict[object, Request] = {}
+        self.requests: dict[object, PendingRequest] = {}
         self._size = 0
         # By key.
         self._counts, self._sizes = defaultdict[str, int](int), defaultdict[str, int](int)
 
-    def add(self, request: Request) -> str | None:
+    def add(self, request: PendingRequest) -> str | None:
         """Add a request, or return why it must be dropped. A retransmission gets the response of the original."""
         key = request.caller.key
         if request.route is not None:
@@ -138,10 +138,10 @@ class _Pending:
         self._sizes[key] += request.size
         return None
 
-    def __contains__(self, request: Request) -> bool:
+    def __contains__(self, request: PendingRequest) -> bool:
         return self.requests.get(request.route or request) is request
 
-    def remove(self, request: Request) -> None:
+    def remove(self, request: PendingRequest) -> None:
         """Remove a pending request."""
         del self.requests[request.route or request]
         self._size -= request.size
@@ -180,14 +180,14 @@ class Leader:
         self._appended: dict[int, Proposal] = {}
         self._speculative: dict[tuple[int, int], Store] = {}
         # The pending commands and queries of this process, by message id. Whoever removes one must reply to it.
-        self._local: dict[bytes, Request] = {}
+        self._local: dict[bytes, PendingRequest] = {}
         self._local_ids = map(b"%d".__mod__, itertools.count())
         self._executor: tuple[Executor, Worker] | None = None
         self._restart_at = math.inf
         # Confirmed reads that wait for their index to be applied.
         self._confirmed: deque[tuple[int, Callable[[], None]]] = deque()
         # Requests that wait for a new entry, with their deadlines.
-        self._polls: deque[tuple[float, Request]] = deque()
+        self._polls: deque[tuple[float, PendingRequest]] = deque()
         # By index: the states that replicas are copying, and when each expires.
         self._transfers: dict[int, tuple[State, float]] = {}
         self._budget = ReadBudget(peer.engine.written_at)
@@ -228,7 +228,7 @@ class Leader:
         """Return the time for a read, in seconds. With the local clock, it could disagree with the commands."""
         return self._clock.estimate(self._services.now()) or self._services.wall_seconds()
 
-    def close(self) -> list[Request]:
+    def close(self) -> list[PendingRequest]:
         """Stop, and return the requests without a response."""
         self._is_closed, self._engine.commands, self._engine.reads = True, None, None
         self._commands.refuse()
@@ -241,10 +241,10 @@ class Leader:
         self._reads, self._waits = _Pending(), _Pending()
         return requests
 
-    def _requests_at(self, routes: list[tuple[bytes, bytes]]) -> list[Request]:
+    def _requests_at(self, routes: list[tuple[bytes, bytes]]) -> list[PendingRequest]:
         """Return the requests that a queue has given up, so that they can be rejected. That needs no operation."""
         requests = (
-            Request(OpenSession(), ANONYMOUS, route, partial(self._send, route), 0)
+            PendingRequest(OpenSession(), ANONYMOUS, route, partial(self._send, route), 0)
             if route[0]
             else self._local.pop(route[1], None)
             for route in routes
@@ -260,7 +260,7 @@ class Leader:
 
     # --- events -------------------------------------------------------------------------------------------------------
 
-    def receive(self, request: Request) -> None:
+    def receive(self, request: PendingRequest) -> None:
         """Handle a request."""
         operation = request.operation
         self.refresh()
@@ -276,7 +276,7 @@ class Leader:
             self._read(request, partial(self._send_page, request, operation))
         elif isinstance(operation, Wait):
             self._wait(request, operation)
-        elif isinstance(operation, Watch):
+        elif isinstance(operation, WatchTable):
             watch = partial(self._watches.add, request, operation)
             if self._watches.is_ahead(operation):
                 self._read(request, watch)
@@ -290,7 +290,7 @@ class Leader:
         # An entry that was applied meanwhile may not have seen that this request waits.
         self.refresh()
 
-    def _enqueue(self, request: Request) -> None:
+    def _enqueue(self, request: PendingRequest) -> None:
         """Put a request that the engine could not recognize, or has received before this term, into its queue."""
         if request.route is None:
             self.submit(request)
@@ -299,7 +299,7 @@ class Leader:
             add(request.route, *encode_request(request.operation), request.caller, self._services.now())
             self._engine.needs_iteration = True
 
-    def submit(self, request: Request) -> bool:
+    def submit(self, request: PendingRequest) -> bool:
         """Put a request from this process into its queue. Return False if this leader is closed.
 
         This runs in any thread, and takes no lock, because a signal may interrupt it anywhere.
@@ -393,10 +393,10 @@ class Leader:
         waiters_at = self._waiters.serve(self._state.store, now)
         return min(self._restart_at, waiters_at, self._polls[0][0] if self._polls else math.inf)
 
-    def _table_of(self, read: Request) -> _Pending:
+    def _table_of(self, read: PendingRequest) -> _Pending:
         return self._waits if isinstance(read.operation, Wait) else self._reads
 
-    def _respond(self, request: Request, response: Response | bytes, is_last: bool = True) -> None:
+    def _respond(self, request: PendingRequest, response: Response | bytes, is_last: bool = True) -> None:
         if request not in (table := self._table_of(request)):
             return
         if self._is_revoked(request):
@@ -411,7 +411,7 @@ class Leader:
         else:
             self._engine.dropped["too many unread replies"] += 1
 
-    def _is_revoked(self, request: Request) -> bool:
+    def _is_revoked(self, request: PendingRequest) -> bool:
         """Return whether the key of a pending read has been revoked since it arrived. Runs in any thread."""
         return request.route is not None and self._peer.identify(request.caller.key) is None
 
@@ -443,13 +443,13 @@ class Leader:
             self._executor[1].stop()
             self._executor = self._commands.executor = None
 
-    def _refill(self, generation: int, inbox: deque[Request]) -> bool:
+    def _refill(self, generation: int, inbox: deque[PendingRequest]) -> bool:
         """Move the new requests into the inbox, and return whether there were any. Runs in the executor's thread."""
         for number, key, header, body, received_at in self._commands.take(generation):
             if key is not None:
                 request = self._decode_write(number, key, header, body)
             elif (local := self._local.get(body)) is not None:
-                request = Request(local.operation, local.caller, None, partial(self._reply_locally, body), 0)
+                request = PendingRequest(local.operation, local.caller, None, partial(self._reply_locally, body), 0)
             else:
                 self._commands.discard(number)
                 continue
@@ -460,7 +460,7 @@ class Leader:
                 inbox.append(request)
         return bool(inbox)
 
-    def _decode_write(self, number: int, key: bytes, header: bytes, body: bytes) -> Request | None:
+    def _decode_write(self, number: int, key: bytes, header: bytes, body: bytes) -> PendingRequest | None:
         """Return a remote request, or drop it."""
         caller, is_announce = self._peer.identify(key.decode()), header.startswith(_ANNOUNCE_START)
         if caller is None or caller.role < (KeyRole.PEER if is_announce else KeyRole.WRITER):
@@ -472,7 +472,7 @@ class Leader:
         except Exception:
             self._drop(number, "malformed message")
             return None
-        return Request(operation, caller, _IN_QUEUE, lambda _: None, 0)
+        return PendingRequest(operation, caller, _IN_QUEUE, lambda _: None, 0)
 
     def _drop(self, number: int, reason: str) -> None:
         self._commands.discard(number)
@@ -501,7 +501,7 @@ class Leader:
         if generation == self._commands.generation:
             self._transfer_leadership(successor)
 
-    def _is_announced(self, request: Request, announce: Announce) -> bool:
+    def _is_announced(self, request: PendingRequest, announce: Announce) -> bool:
         """Record a member's clock, and respond if its code is already stored."""
         if announce.member_id != self._services.peer_id and announce.member_id in self._members:
             self._clock.report(announce.member_id, announce.wall_us, self._services.now())
@@ -531,7 +531,7 @@ class Leader:
 
     # --- reads --------------------------------------------------------------------------------------------------------
 
-    def _read(self, request: Request, serve: Callable[[], None]) -> None:
+    def _read(self, request: PendingRequest, serve: Callable[[], None]) -> None:
         """Call ``serve`` once the state includes everything that was committed before now."""
 
         def on_confirmed(index: int | None) -> None:
@@ -553,7 +553,7 @@ class Leader:
             self._peer.hurry()
             self.refresh()
 
-    def _wait(self, request: Request, wait: Wait) -> None:
+    def _wait(self, request: PendingRequest, wait: Wait) -> None:
         if request.caller.role < KeyRole.WRITER:
             # A reader cannot take an item, so waking it would only delay the others.
             error = AccessDeniedError(f"the key {request.caller.name} needs the role writer to wait for a queue")
@@ -563,7 +563,7 @@ class Leader:
             index, now = self._engine.raft.commit_index, self._services.now
             self._when_applied(index, lambda: self._waiters.add(request, wait, self._state.store, now()))
 
-    def _in_background(self, request: Request, start: Callable[[], Steps[Response]]) -> None:
+    def _in_background(self, request: PendingRequest, start: Callable[[], Steps[Response]]) -> None:
         def run() -> Steps[bytes]:
             return (_REVOKED if self._is_revoked(request) else (yield from start())).encode()
 
@@ -575,7 +575,7 @@ class Leader:
         self._new_jobs.append(_ReadJob(request.caller, run, finish))
         self._reader.wake()
 
-    def _send_built(self, request: Request, frame: bytes) -> None:
+    def _send_built(self, request: PendingRequest, frame: bytes) -> None:
         self._respond(request, frame)
         self._taken_size += len(frame)
         if self._jobs:
@@ -669,10 +669,10 @@ class Leader:
                 calls = calls[len(new) :]
         return Response(Status.OK, results or [RETURNED], state.position)
 
-    def _send_page(self, request: Request, operation: ReadTable) -> None:
+    def _send_page(self, request: PendingRequest, operation: ReadTable) -> None:
         self._in_background(request, lambda: read_table(self._state, operation, self._read_time()))
 
-    def _send_state(self, request: Request, operation: ReadState) -> None:
+    def _send_state(self, request: PendingRequest, operation: ReadState) -> None:
         def on_last() -> None:
             if index in self._transfers:
                 self._transfers[index] = (self._transfers[index][0], self._services.now() + _FINISHED_TRANSFER_TTL)
@@ -696,12 +696,12 @@ class Leader:
             self._retain_log(request, index)
         self._in_background(request, start)
 
-    def _retain_log(self, request: Request, index: int) -> None:
+    def _retain_log(self, request: PendingRequest, index: int) -> None:
         if request.route is not None:
             now, is_copying = self._services.now(), isinstance(request.operation, ReadState)
             self._engine.clients.log_readers.record(request.route[0], "an observer", index, now, is_copying=is_copying)
 
-    def _serve_polls(self, polls: deque[tuple[float, Request]]) -> None:
+    def _serve_polls(self, polls: deque[tuple[float, PendingRequest]]) -> None:
         """Respond to requests that have waited for entries. Thousands at once would delay the heartbeats."""
         end = self._services.now() + _POLL_SLICE_SECONDS
         while polls and not self._is_closed:
@@ -711,7 +711,7 @@ class Leader:
                 self._peer.call_soon(partial(self._serve_polls, polls))
                 return
 
-    def _poll(self, request: Request, deadline: float | None = None) -> None:
+    def _poll(self, request: PendingRequest, deadline: float | None = None) -> None:
         """Respond with the entries that a replica lacks. If there are none, wait for some until the deadline."""
         assert isinstance(request.operation, ReadEntries)
         (index, term), position, log = request.operation, self._state.position, self._engine.log

@@ -18,7 +18,7 @@ from zmqraft.errors import ConfigurationError, CorruptionError, ReplicaFailedErr
 from zmqraft.protocol import EntryBatch, EntryType
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated.node import compatibility, manifests, migration, sessions
-from zmqraft.replicated.node.executor import Executor, Request, Services, describe_largest, state_size
+from zmqraft.replicated.node.executor import Executor, PendingRequest, Services, describe_largest, state_size
 from zmqraft.replicated.node.history import History
 from zmqraft.replicated.node.invoker import Invoker
 from zmqraft.replicated.node.leader import POLL_TIMEOUT, Leader
@@ -63,7 +63,7 @@ _TIMER_ERRORS_SHOWN: Final = 5
 _RECORD_OVERHEAD: Final = 32
 
 
-class Route(NamedTuple):
+class Routing(NamedTuple):
     """Where a member's process must send its requests."""
 
     leader_id: str | None
@@ -105,7 +105,7 @@ class Member(HostedMachine):
         self.replica = Replica(peer_id, self._on_replica_change)
         self.manifest = manifests.encode(catalog)
         #: None until the peer has started.
-        self.route: Route | None = None
+        self.route: Routing | None = None
         # The index of the last entry that the local log has delivered. After a repair, the replica can be elsewhere.
         self._delivered_index = 0
         #: The stored names that this code lacks, for the status.
@@ -123,7 +123,7 @@ class Member(HostedMachine):
         self._leader: Leader | None = None
         self._workers: list[Worker] = []
         # Requests that wait for an election, each with its deadline and its status if this peer does not serve it.
-        self._held: deque[tuple[float, Request, Status]] = deque()
+        self._held: deque[tuple[float, PendingRequest, Status]] = deque()
         self._held_size = 0
         self._transfer_at = -math.inf
         # The attempts to transfer leadership since the replica was last repaired.
@@ -156,7 +156,7 @@ class Member(HostedMachine):
 
     def submit(self, operation: Operation, reply: Callable[[bytes], None]) -> None:
         """Handle a request from this process. Thread-safe."""
-        request, leader = Request(operation, self._own_caller, None, reply, 0), self._leader
+        request, leader = PendingRequest(operation, self._own_caller, None, reply, 0), self._leader
         if leader is None or not isinstance(operation, (Commands, Queries)) or not leader.submit(request):
             self._peer.call_soon(partial(self._dispatch, request))
 
@@ -297,7 +297,7 @@ class Member(HostedMachine):
         size = sum(map(len, frames))
         if isinstance(operation, (Commands, Queries)):
             size += len(operation.calls) * _CALL_SIZE
-        self._dispatch(Request(operation, caller, route, lambda frame: self._peer.send(route, [frame]), size))
+        self._dispatch(PendingRequest(operation, caller, route, lambda frame: self._peer.send(route, [frame]), size))
 
     def on_refusal(self) -> None:
         if self._leader is not None:
@@ -311,7 +311,7 @@ class Member(HostedMachine):
         urls = {key: url for key, url in self._peer.settings.link_urls(engine.known_urls).items() if key != self._id}
         self._log_new_cluster()
         submit, is_voter = self.submit if raft.is_leader else None, self._id in raft.configuration
-        self.route = Route(raft.known_leader_id, raft.leader_change_reason, urls, engine.cluster_id, is_voter, submit)
+        self.route = Routing(raft.known_leader_id, raft.leader_change_reason, urls, engine.cluster_id, is_voter, submit)
         self._on_change()
         self._update()
         if self._leader is not None:
@@ -368,7 +368,7 @@ class Member(HostedMachine):
         is_leading = self._leader is not None or self.restore_wait is not None
         return is_leading or self._peer.engine.raft.known_leader_id not in (None, self._id)
 
-    def _dispatch(self, request: Request) -> None:
+    def _dispatch(self, request: PendingRequest) -> None:
         if self._leader is not None:
             self._leader.receive(request)
         elif self._is_settled:
@@ -376,7 +376,7 @@ class Member(HostedMachine):
         else:
             self._hold(request, Status.NOT_LEADER)
 
-    def _hold(self, request: Request, status: Status) -> None:
+    def _hold(self, request: PendingRequest, status: Status) -> None:
         """Keep a request until the next leader is known, which saves the caller a search and its delays."""
         if request.route is not None and (len(self._held) >= _HELD_COUNT_MAX or self._held_size >= _HELD_SIZE_MAX):
             self._reject(request, status)
@@ -393,7 +393,7 @@ class Member(HostedMachine):
             else:
                 self._reject(request, status)
 
-    def _reject(self, request: Request, status: Status) -> None:
+    def _reject(self, request: PendingRequest, status: Status) -> None:
         raft, failure = self._peer.engine.raft, self.replica.failure
         if status is Status.NOT_LEADER and raft.is_leader and failure is not None and len(raft.configuration.urls) == 1:
             error = ReplicaFailedError(

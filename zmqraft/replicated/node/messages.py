@@ -32,7 +32,7 @@ QUERY_SIZE_MAX: Final = 256 * 1024
 #: The size of the hash of an idempotency key. On the wire, the `Codec.fingerprint` of the call follows it.
 KEY_SIZE: Final = 20
 SESSION_ID_SIZE: Final = 12
-#: The maximum seconds for which a `Watch` waits for changes, or a `Wait` for an item.
+#: The maximum seconds for which a `WatchTable` waits for changes, or a `Wait` for an item.
 WATCH_WAIT: Final = 2.0
 #: The name of the command that deletes an object. Its arguments are the object's name in UTF-8.
 DROP: Final = "#drop"
@@ -124,8 +124,8 @@ class ReadTable(NamedTuple):
     """Read the first page of the records with ``start <= key < stop``, linearizably.
 
     The value is ``(revision, [(key, record), ...], rest, defaults, time_us)``, where ``rest`` is the start of the next
-    page or None, ``defaults`` is as for `Watch`, and ``time_us`` is the `Source.steady_time_us` of the read. The value
-    is None if no such `Table` is stored.
+    page or None, ``defaults`` is as for `WatchTable`, and ``time_us`` is the `Source.steady_time_us` of the read.
+    The value is None if no such `Table` is stored.
     """
 
     space: str
@@ -135,7 +135,7 @@ class ReadTable(NamedTuple):
     code: bytes = b""
 
 
-class Watch(NamedTuple):
+class WatchTable(NamedTuple):
     """Wait briefly for changes of the records with ``start <= key < stop`` after a revision.
 
     The value is ``(after, revision, changes, defaults)``: each `RecordChange` in the range ``(after, revision]``,
@@ -171,7 +171,9 @@ class Wait(NamedTuple):
     ticket: bytes = b""
 
 
-Operation: TypeAlias = OpenSession | Commands | Queries | Announce | ReadState | ReadEntries | ReadTable | Watch | Wait
+Operation: TypeAlias = (
+    OpenSession | Commands | Queries | Announce | ReadState | ReadEntries | ReadTable | WatchTable | Wait
+)
 
 
 def encode_request(operation: Operation) -> tuple[bytes, list[bytes]]:
@@ -186,7 +188,7 @@ def encode_request(operation: Operation) -> tuple[bytes, list[bytes]]:
                 body.append(arguments)
             header = msgpack.packb((name, *operation[:-2], calls, [*codes], operation.wait_max))
             return OBJECT_CALL if isinstance(operation, Commands) else OBJECT_QUERY, [header, b"".join(body)]
-        case ReadTable() | Watch():
+        case ReadTable() | WatchTable():
             return OBJECT_QUERY, [msgpack.packb((name, *operation[:-1])), operation.code]
         case Announce():
             return OBJECT_ANNOUNCE, [msgpack.packb((name, *operation[:-1])), operation.manifest]
@@ -222,13 +224,13 @@ def decode_request(message_type: bytes, frames: Sequence[bytes]) -> Operation:
             case ("Wait", tuple() as queues, int() as waiter_id, bytes() as ticket) if len(ticket) <= _TICKET_SIZE:
                 if all(type(each) is str for each in queues):
                     return Wait(tuple(dict.fromkeys(queues)), waiter_id, ticket)
-            case ("Watch", str(space), bytes(start), bytes() | None as stop, int(revision), seen, bool(), bool()):
+            case ("WatchTable", str(space), bytes(start), bytes() | None as stop, int(revision), seen, bool(), bool()):
                 options = fields[-2], fields[-1], _checked_code(body)
                 match seen:
                     case None if revision >= 0:
-                        return Watch(space, start, stop, revision, None, *options)
+                        return WatchTable(space, start, stop, revision, None, *options)
                     case (bytes(origin), int(term), int(index)) if min(revision, index) >= 0:
-                        return Watch(space, start, stop, revision, Position(origin, term, index), *options)
+                        return WatchTable(space, start, stop, revision, Position(origin, term, index), *options)
     elif message_type == OBJECT_ANNOUNCE:
         match fields:
             case ("Announce", str(member_id), int(wall_us)) if 0 <= wall_us < 2**57:
@@ -292,7 +294,7 @@ class Status(enum.IntEnum):
     REFUSED = 4
     #: The request was not run, for the reason in the value. Submit its calls again after a delay. Never for `Commands`.
     POSTPONED = 5
-    #: Like OK, but more responses follow. Only for a `Watch` that asks for a stream.
+    #: Like OK, but more responses follow. Only for a `WatchTable` that asks for a stream.
     PARTIAL = 6
 
 

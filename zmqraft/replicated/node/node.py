@@ -1,6 +1,6 @@
 """The lifecycle of a process that holds a replica, and its background work.
 
-A node gets its entries from one `Source`. A member reads its own log. An observer follows the leader, and so does a
+A node gets its entries from one `NodeRole`. A member reads its own log. An observer follows the leader, and so does a
 standby worker until it can take over the data directory. The background work consists of routines, which all run in the
 thread of one `CallSession`.
 """
@@ -37,7 +37,7 @@ from zmqraft.protocol.packing import unpack
 from zmqraft.replicated.node import compatibility
 from zmqraft.replicated.node.call_queue import Call
 from zmqraft.replicated.node.clock import REPORT_INTERVAL
-from zmqraft.replicated.node.member import Member, Route, Threads
+from zmqraft.replicated.node.member import Member, Routing, Threads
 from zmqraft.replicated.node.messages import REFRESH, Announce, Operation, Position, ReadEntries, ReadState, Response
 from zmqraft.replicated.node.replica import Replica, State
 from zmqraft.replicated.node.requests import CallSession, Routine, Task
@@ -74,7 +74,7 @@ class Phase(enum.Enum):
     CLOSED = enum.auto()
 
 
-class Source(enum.Enum):
+class NodeRole(enum.Enum):
     """Where a node gets its entries."""
 
     MEMBER = enum.auto()
@@ -94,7 +94,7 @@ class SessionDriver(Protocol):
     def close(self) -> None: ...
 
 
-class Platform(Threads, Protocol):
+class NodePlatform(Threads, Protocol):
     """The clocks, threads and sockets of a node, which the simulator replaces. Times are in seconds."""
 
     def now(self) -> float:
@@ -136,12 +136,12 @@ class NodeConfig:
 class Node:
     """A replica of the objects in ``catalog``, and what keeps it up to date. Thread-safe."""
 
-    def __init__(self, config: NodeConfig, catalog: Catalog, platform: Platform) -> None:
+    def __init__(self, config: NodeConfig, catalog: Catalog, platform: NodePlatform) -> None:
         self.id = config.id
         self.catalog = catalog
         self.platform = platform
         self.phase = Phase.NEW
-        self.source = Source.OBSERVER if config.open_peer is None else Source.STANDBY
+        self.source = NodeRole.OBSERVER if config.open_peer is None else NodeRole.STANDBY
         #: The replica that the application reads.
         self.replica = Replica(config.id, self._on_change)
         #: The state machine and its peer, once this process is the member.
@@ -165,7 +165,7 @@ class Node:
         self._driver: SessionDriver | None = None
         # The tasks that a change of the route or a failure of the replica wakes, and what they last reacted to.
         self._reactive: list[Task] = []
-        self._seen: tuple[Route | None, int] = (None, 0)
+        self._seen: tuple[Routing | None, int] = (None, 0)
         self._contact_at = -math.inf
 
     def new_session(self) -> CallSession:
@@ -182,7 +182,7 @@ class Node:
         return self._session.members
 
     @property
-    def route(self) -> Route | None:
+    def route(self) -> Routing | None:
         """The member's view of the cluster, or None if this process is not the member."""
         member = self.member
         return None if member is None else member.route
@@ -235,7 +235,7 @@ class Node:
 
     def start(self) -> None:
         """Start after `claim_start`. Raises the errors of `build_peer` and `ZmqRaft.start`; then call `close`."""
-        if self.source is Source.STANDBY:
+        if self.source is NodeRole.STANDBY:
             if (member := self._take_over()) is not None:
                 self.replica = member.replica
             else:
@@ -296,7 +296,7 @@ class Node:
             with self._lock:
                 if self.phase is not Phase.RUNNING:
                     raise ClosedError("the peer is closed")
-                self.member, self.peer, self.source = member, peer, Source.MEMBER
+                self.member, self.peer, self.source = member, peer, NodeRole.MEMBER
         except BaseException:
             peer.close()
             raise
@@ -352,7 +352,7 @@ class Node:
         self._spawn(self._explain_wait())
         if self.member is None:
             tasks = [self._spawn(self._follow(self.replica)), self._spawn(self._catch_up(self.replica))]
-            if self.source is Source.OBSERVER:
+            if self.source is NodeRole.OBSERVER:
                 return
             yield from self._await_takeover()
             for task in tasks:
@@ -393,7 +393,7 @@ class Node:
             problem = self._session.explain()
             self.problem = self._session.postponement or problem
             is_due = count % _EXPLANATIONS_PER_WARNING == 0
-            if is_due and self.source is not Source.STANDBY and problem not in (None, logged):
+            if is_due and self.source is not NodeRole.STANDBY and problem not in (None, logged):
                 logged = problem
                 logger.warning("%s: waiting for a majority: %s", self.id, logged)
 
@@ -425,7 +425,7 @@ class Node:
 
     def _check_code(self, store: Store) -> None:
         """Log how the code differs from the data. Raises SchemaError if it must not start."""
-        report = compatibility.check(self.catalog, store, expects_all_objects=self.source is not Source.OBSERVER)
+        report = compatibility.check(self.catalog, store, expects_all_objects=self.source is not NodeRole.OBSERVER)
         if not self.started.done():
             report.verify()
         if self.member is not None:

@@ -18,8 +18,8 @@ from zmqraft._logging import get_logger
 from zmqraft.client.session.requests import ClusterInfo, Liveness, Request, RequestContext
 from zmqraft.client.session.session import ClientSession
 from zmqraft.errors import ClosedError, LeaseLostError, RemoteProtocolError
-from zmqraft.replicated.node.call_queue import COMMAND, QUERY, REPLICA_LAG, Call, CallQueue, Kind
-from zmqraft.replicated.node.member import Route
+from zmqraft.replicated.node.call_queue import COMMAND, QUERY, REPLICA_LAG, Call, CallKind, CallQueue
+from zmqraft.replicated.node.member import Routing
 from zmqraft.replicated.node.messages import (
     POSTPONED,
     REFRESH,
@@ -33,7 +33,7 @@ from zmqraft.replicated.node.messages import (
     Response,
     Status,
     Wait,
-    Watch,
+    WatchTable,
     decode_refusal,
     decode_response,
     encode_request,
@@ -177,7 +177,7 @@ class _Rpc(Request):
     def prepare(self, session: RequestContext, now: float) -> bool:
         message_type, frames = encode_request(operation := self.operation())
         # A long poll may outlast the RPC timeout. If its response is lost, the caller sends a new one.
-        is_long_poll = isinstance(operation, Wait) or (isinstance(operation, Watch) and operation.wait)
+        is_long_poll = isinstance(operation, Wait) or (isinstance(operation, WatchTable) and operation.wait)
         self.liveness = Liveness.LONG_POLL if is_long_poll else Liveness.REPLIES
         self.frames = [self.id, message_type, session.secret, *frames]
         self.attempts += 1
@@ -223,14 +223,14 @@ class CallSession(ClientSession):
         #: The ids and URLs of the members, as last learned. Replaced when they change, so any thread may read it.
         self.members: tuple[tuple[str, str], ...] = ()
         #: The local member's view of the cluster, if there is one. Any thread may read it.
-        self.route: Route | None = None
+        self.route: Routing | None = None
         #: Set while a caller on the direct path waits for the local replica. Call it in any thread after a change.
         self.wake_caller: Callable[[], None] | None = None
         # Completed calls and their results, which wait for the local replica to reach a position.
         self._unapplied: deque[tuple[Position, Sequence[Call], Sequence[Any]]] = deque()
         self._seeds = peers
         self._member_id = member_id
-        self._queues = {kind: CallQueue() for kind in Kind}
+        self._queues = {kind: CallQueue() for kind in CallKind}
         self._postponed: deque[tuple[float, Call]] = deque()
         self._rpcs: dict[_Rpc, None] = {}
         # The client sessions without a batch in flight, and the request for another one.
@@ -273,7 +273,7 @@ class CallSession(ClientSession):
         """Send the calls that `held_by` has held back, and all later ones."""
         self.held_by, self._has_work = None, not self.closed
 
-    def set_route(self, route: Route | None, now: float) -> None:
+    def set_route(self, route: Routing | None, now: float) -> None:
         """Follow the local member's view of the cluster."""
         if route is self.route or route is None or self.closed:
             return
@@ -400,7 +400,7 @@ class CallSession(ClientSession):
 
     def _new_rpc(self, operation: _Message, calls: list[Call], now: float, state: SessionState | None = None) -> _Rpc:
         self._limit_latency(calls, now)
-        rpc = _Rpc(self, operation, calls, self._queues[calls[0].kind if calls else Kind.OPERATION], now)
+        rpc = _Rpc(self, operation, calls, self._queues[calls[0].kind if calls else CallKind.OPERATION], now)
         rpc.queue.batch_count += 1
         rpc.session_state = state
         self._rpcs[rpc] = None
@@ -428,7 +428,7 @@ class CallSession(ClientSession):
 
     # --- the direct path ----------------------------------------------------------------------------------------------
 
-    def is_sequential(self, kind: Kind) -> bool:
+    def is_sequential(self, kind: CallKind) -> bool:
         """Return whether calls of a kind have been coming one at a time, so batching gains nothing. Thread-safe."""
         queue = self._queues[kind]
         return queue.batch_length == 1 and not queue.batch_count
@@ -477,7 +477,7 @@ class CallSession(ClientSession):
     def on_response(self, rpc: _Rpc, response: Response, now: float) -> None:
         """Handle the response to a message. Raises RemoteProtocolError if it is malformed."""
         status, value, position = response
-        if status is Status.OK and rpc.calls and rpc.calls[0].kind is not Kind.OPERATION:
+        if status is Status.OK and rpc.calls and rpc.calls[0].kind is not CallKind.OPERATION:
             self._on_results(rpc, value, position, now)
         elif status in (Status.NOT_LEADER, Status.LEADERSHIP_LOST):
             rpc.attempts -= status is Status.NOT_LEADER
@@ -502,7 +502,7 @@ class CallSession(ClientSession):
                 self._retire(rpc)
                 self._requeue(rpc, rpc.calls)
         elif status is Status.PARTIAL:
-            if rpc.queue is not self._queues[Kind.OPERATION] or not rpc.calls:
+            if rpc.queue is not self._queues[CallKind.OPERATION] or not rpc.calls:
                 raise RemoteProtocolError("only a watch can have several responses")
             if not rpc.is_local:
                 self.await_reply(rpc, now)

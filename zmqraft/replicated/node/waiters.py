@@ -13,7 +13,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable
 from typing import Final, NamedTuple, TypeAlias
 
-from zmqraft.replicated.node.executor import Request
+from zmqraft.replicated.node.executor import PendingRequest
 from zmqraft.replicated.node.messages import WATCH_WAIT, Wait
 from zmqraft.replicated.store.records import QUEUE, TABLE, Store
 from zmqraft.replicated.store.schema import record_of
@@ -26,7 +26,7 @@ _Id: TypeAlias = tuple[str, int]
 
 
 class _Poll(NamedTuple):
-    request: Request
+    request: PendingRequest
     queues: tuple[str, ...]
     ticket: bytes
     deadline: float
@@ -35,7 +35,7 @@ class _Poll(NamedTuple):
 class Waiters:
     """The waiting callers of one term. Runs in the peer's thread, except where noted. Times are in seconds."""
 
-    def __init__(self, term: int, respond: Callable[[Request, tuple[bool, bytes]], None]) -> None:
+    def __init__(self, term: int, respond: Callable[[PendingRequest, tuple[bool, bytes]], None]) -> None:
         self._respond = respond
         self._tickets = (term.to_bytes(8) + number.to_bytes(8) for number in itertools.count())
         # The pending polls, and the deadline and queue of each woken caller. Both are ordered by deadline.
@@ -49,7 +49,7 @@ class Waiters:
         """Return whether a queue that someone waits for has an item. Runs in any thread."""
         return bool(self._lines) and any(store.space(queue).length for queue in self._lines.copy())
 
-    def add(self, request: Request, wait: Wait, store: Store, now: float) -> None:
+    def add(self, request: PendingRequest, wait: Wait, store: Store, now: float) -> None:
         """Replace whatever is known about a caller. ``store`` must include the caller's last command."""
         waiter, ticket = (request.caller.key, wait.waiter_id), wait.ticket or next(self._tickets)
         self._end_poll(waiter, is_woken=False)

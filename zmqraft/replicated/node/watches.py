@@ -1,4 +1,4 @@
-"""Serves `Watch` requests from the Raft log, on a worker of its own.
+"""Serves `WatchTable` requests from the Raft log, on a worker of its own.
 
 The peer's thread only reads the log, one bounded piece at a time. The worker decodes each piece once for all watchers
 that need it. Watchers of a table that has not changed need no log at all, because a space knows its last revision.
@@ -22,7 +22,7 @@ from zmqraft.api import LogBase
 from zmqraft.errors import HistoryLostError, SchemaError
 from zmqraft.protocol import EntryBatch, EntryType
 from zmqraft.protocol.keys import Caller
-from zmqraft.replicated.node.executor import Request
+from zmqraft.replicated.node.executor import PendingRequest
 from zmqraft.replicated.node.messages import (
     PAGE_SIZE,
     WATCH_WAIT,
@@ -31,7 +31,7 @@ from zmqraft.replicated.node.messages import (
     RecordChange,
     Response,
     Status,
-    Watch,
+    WatchTable,
     refusal,
 )
 from zmqraft.replicated.node.replica import State
@@ -68,7 +68,7 @@ _Range: TypeAlias = tuple[bytes, bytes | None]
 
 @dataclass(slots=True)
 class _Watcher:
-    request: Request
+    request: PendingRequest
     #: The revision of the request, or of its latest response.
     revision: int
     #: The bytes that may still be sent before the last response.
@@ -180,7 +180,7 @@ class Watches:
         budget: ReadBudget,
         now: Callable[[], float],
         call_soon: Callable[[Callable[[], None]], object],
-        respond: Callable[[Request, bytes, bool], None],
+        respond: Callable[[PendingRequest, bytes, bool], None],
         start_worker: Callable[[str, Steps[None]], Worker],
     ) -> None:
         self._log = log
@@ -199,7 +199,7 @@ class Watches:
         self._groups: list[_Group] = []
         # By key: the groups that wait for its budget.
         self._paused: dict[str, list[_Group]] = {}
-        self._outbox: list[tuple[Request, bytes, bool]] = []
+        self._outbox: list[tuple[PendingRequest, bytes, bool]] = []
         self._outbox_size = 0
         # The total seconds for which the worker has waited for the peer's thread, which are not charged to any key.
         self._waited_seconds = 0.0
@@ -211,7 +211,7 @@ class Watches:
             self._worker.stop()
             self._worker = None
 
-    def is_ahead(self, watch: Watch) -> bool:
+    def is_ahead(self, watch: WatchTable) -> bool:
         """Return whether a watcher has seen something that the applied state lacks."""
         position, store = self._state
         if watch.revision > store.revision:
@@ -219,7 +219,7 @@ class Watches:
         seen = watch.position
         return seen is not None and (seen.origin != position.origin or seen.log_index > position.log_index)
 
-    def add(self, request: Request, watch: Watch) -> None:
+    def add(self, request: PendingRequest, watch: WatchTable) -> None:
         """Serve a watch. If it `is_ahead`, confirm the leadership first, because it is then refused."""
         seen, first = watch.position, self._log.snapshot.index
         if self._recent is not None and self._recent.first_index <= first:
@@ -253,7 +253,7 @@ class Watches:
     def _read_log(self, first: int, last: int) -> EntryBatch | None:
         return self._log.read(first, last, PAGE_SIZE) if first > self._log.snapshot.index else None
 
-    def _respond_all(self, responses: list[tuple[Request, bytes, bool]]) -> None:
+    def _respond_all(self, responses: list[tuple[PendingRequest, bytes, bool]]) -> None:
         for response in responses:
             self._respond(*response)
 

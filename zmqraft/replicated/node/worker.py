@@ -1,6 +1,6 @@
 """Runs application code on a thread of its own, with a time limit.
 
-The logic around that code is a generator, which yields a `Job` for each piece of application code. A suspended
+The logic around that code is a generator, which yields a `TimedCall` for each piece of application code. A suspended
 generator can be resumed on any thread. So when a job exceeds its limit, the worker abandons the thread and resumes the
 generator on a new one. The simulator drives the same generators in virtual time.
 """
@@ -27,7 +27,7 @@ _OUTER_MODULES = ("threading.", "zmqraft.replicated.node.", "zmqraft.replicated.
 
 
 @dataclass(slots=True)
-class Job:
+class TimedCall:
     """A call of application code. The function must not raise."""
 
     function: Callable[[], Any]
@@ -44,7 +44,7 @@ class Aborted(NamedTuple):
 
 #: Yields a job, and receives its return value or `Aborted`. Or yields the monotonic time until which it is idle, unless
 #: `Worker.wake` is called earlier.
-Steps: TypeAlias = Generator[Job | float, Any, _T]
+Steps: TypeAlias = Generator[TimedCall | float, Any, _T]
 
 
 class Worker(Protocol):
@@ -94,7 +94,7 @@ class ThreadWorker:
         try:
             while not self._is_stopped:
                 step = self._steps.send(outcome)
-                if isinstance(step, Job):
+                if isinstance(step, TimedCall):
                     claim = self._claim = [time.monotonic() + step.timeout]
                     outcome = step.function()
                     if not _take(claim):

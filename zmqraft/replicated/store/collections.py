@@ -94,7 +94,7 @@ class _Serializable:
         return _pydantic_serializer()
 
 
-class _Keys(KeysView[_K]):
+class _KeysView(KeysView[_K]):
     __zmqraft_not_a_value__ = _NOT_A_LIST
     _mapping: Table[_K, Any]
 
@@ -102,7 +102,7 @@ class _Keys(KeysView[_K]):
         return reversed(self._mapping)
 
 
-class _Values(ValuesView[_V]):
+class _ValuesView(ValuesView[_V]):
     __zmqraft_not_a_value__ = _NOT_A_LIST
     _mapping: Table[Any, _V]
 
@@ -115,15 +115,15 @@ class _Values(ValuesView[_V]):
         return map(items.get, keys_of(items, reverse=True))
 
 
-class _Pairs(ItemsView[_K, _V]):
+class _ItemsView(ItemsView[_K, _V]):
     __zmqraft_not_a_value__ = _NOT_A_LIST
     _mapping: Table[_K, _V]
 
     def __iter__(self) -> Iterator[tuple[_K, _V]]:
-        return zip(self._mapping, _Values(self._mapping), strict=True)
+        return zip(self._mapping, _ValuesView(self._mapping), strict=True)
 
     def __reversed__(self) -> Iterator[tuple[_K, _V]]:
-        return zip(reversed(self._mapping), reversed(_Values(self._mapping)), strict=True)
+        return zip(reversed(self._mapping), reversed(_ValuesView(self._mapping)), strict=True)
 
 
 class Table(_Serializable, MutableMapping[_K, _V]):
@@ -200,17 +200,17 @@ class Table(_Serializable, MutableMapping[_K, _V]):
         encoded = simple_key(key) or lookup_key(key)
         return default if encoded is None else self._items.get(encoded, default)
 
-    def keys(self) -> _Keys[_K]:
+    def keys(self) -> _KeysView[_K]:
         """Return a view of the keys, in insertion order."""
-        return _Keys(self)
+        return _KeysView(self)
 
-    def values(self) -> _Values[_V]:
+    def values(self) -> _ValuesView[_V]:
         """Return a view of the values, in insertion order."""
-        return _Values(self)
+        return _ValuesView(self)
 
-    def items(self) -> _Pairs[_K, _V]:
+    def items(self) -> _ItemsView[_K, _V]:
         """Return a view of the ``(key, value)`` pairs, in insertion order."""
-        return _Pairs(self)
+        return _ItemsView(self)
 
     def copy(self) -> dict[_K, _V]:
         """Return a shallow copy as a dict."""

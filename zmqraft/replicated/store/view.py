@@ -24,7 +24,7 @@ _QUERY_VALUES_MAX: Final = 4096
 _SCALARS: Final = frozenset({str, int, float, bytes, bool, type(None)})
 
 
-class _Reader:
+class _FrozenDecoder:
     """Decodes the records of one top-level object as read-only values, for as long as its schema stays the same."""
 
     def __init__(self, view: View, definition: Definition, spaces: dict[str, Space], versioning: Versioning) -> None:
@@ -43,14 +43,14 @@ class _Reader:
         self.view.writable(path, name)
 
 
-class _QueryReader(_Reader):
+class _QueryReader(_FrozenDecoder):
     """Decodes private copies for one query. A read-only value would have a subclass of its type."""
 
     def __init__(
         self, view: View, definition: Definition, spaces: dict[str, Space], caller: bytes | None = None
     ) -> None:
         versioning = definition.versioning(spaces, caller)
-        _Reader.__init__(self, view, definition, spaces, versioning)
+        _FrozenDecoder.__init__(self, view, definition, spaces, versioning)
         self.scope = Scope(definition.codec, versioning)
         #: False once the query has ended. It may have returned a collection, or an iterator.
         self.is_open = True
@@ -132,7 +132,7 @@ class View:
         self._definitions, self._nested = catalog.definitions, catalog.instances.keys()
         self._wall_seconds = wall_seconds
         self._instances: dict[str, Replicated] = {}
-        self._readers: dict[str, _Reader] = {}
+        self._readers: dict[str, _FrozenDecoder] = {}
 
     def adopt(self, catalog: Catalog) -> None:
         """Turn the application's own instances into views."""
@@ -163,7 +163,7 @@ class View:
     def owns(self, table: Table[Any, Any]) -> bool:
         """Return whether a table was read from one of this view's instances."""
         owner = items_of(table).owner
-        return (owner.view if isinstance(owner, _Reader) else owner) is self
+        return (owner.view if isinstance(owner, _FrozenDecoder) else owner) is self
 
     def pinned(self) -> Store | None:
         """Return the store of the enclosing `reading` block, if any."""
@@ -195,7 +195,7 @@ class View:
             return pin.readers[root]
         if (reader := self._readers.get(root)) is None or reader.schemas is not spaces.get(SCHEMAS):
             definition = self._definitions[root]
-            reader = self._readers[root] = _Reader(self, definition, spaces, definition.versioning(spaces))
+            reader = self._readers[root] = _FrozenDecoder(self, definition, spaces, definition.versioning(spaces))
         return reader
 
     # --- for instances and collections --------------------------------------------------------------------------------

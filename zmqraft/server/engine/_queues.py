@@ -149,7 +149,7 @@ class ApplyQueue:
 
 
 @dataclass(slots=True)
-class _Call:
+class _QueuedCommand:
     route: tuple[bytes, bytes]
     #: What `CommandQueue.take` returns.
     request: tuple[int, bytes | None, bytes, bytes, float]
@@ -186,7 +186,7 @@ class CommandQueue:
         self._count_max, self._size_max = count_max, size_max
         self._lock = threading.Lock()
         # By number, in ascending order. The executor has taken those below `_taken`.
-        self._calls: dict[int, _Call] = {}
+        self._calls: dict[int, _QueuedCommand] = {}
         self._routes: set[tuple[bytes, bytes]] = set()
         self._size = self._taken = self._next_number = 0
         self._proposals: deque[tuple[list[bytes], list[bytes], list[int]]] = deque()
@@ -227,7 +227,7 @@ class CommandQueue:
         return self._next_number - next(iter(self._calls), self._next_number)
 
     def _append(self, route: tuple[bytes, bytes], request: tuple[bytes | None, bytes, bytes, float], size: int) -> None:
-        self._calls[self._next_number] = _Call(route, (self._next_number, *request), size)
+        self._calls[self._next_number] = _QueuedCommand(route, (self._next_number, *request), size)
         self._routes.add(route)
         self._size += size
         self._next_number += 1
@@ -272,7 +272,7 @@ class CommandQueue:
             numbers = [number for number, call in self._calls.items() if not (keeps_accepted and call.index)]
             return [self._remove(number).route for number in numbers]
 
-    def _remove(self, number: int) -> _Call:
+    def _remove(self, number: int) -> _QueuedCommand:
         call = self._calls.pop(number)
         self._routes.remove(call.route)
         self._size -= call.size

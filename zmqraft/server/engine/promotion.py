@@ -16,7 +16,7 @@ from zmqraft.core.raft import Raft
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.clients.config_updates import ChangeRejectedError, build_joint_config
 from zmqraft.server.engine.peers.identities import Identities, Rejection
-from zmqraft.server.engine.peers.polling import REPORT_TTL, Poller, Report
+from zmqraft.server.engine.peers.polling import REPORT_TTL, Poller, PollResponse
 
 #: Seconds without catch-up progress before a change proceeds anyway, if a quorum exists without the new peers.
 _GRACE_PERIOD = 1.0
@@ -24,7 +24,7 @@ _GRACE_PERIOD = 1.0
 _TIMEOUT = 8.0
 
 
-def _is_ready(peer_id: str, report: Report) -> bool:
+def _is_ready(peer_id: str, report: PollResponse) -> bool:
     # After a promotion that was never committed, the peer considers itself a member and stops catching up.
     was_promoted = peer_id in report.configuration and peer_id not in report.configuration.voters[0]
     return report.record.is_admitted and (report.is_caught_up or was_promoted)

@@ -89,7 +89,7 @@ class _RejectedError(Exception):
 
 
 @dataclass(slots=True)
-class _Job:
+class _Compaction:
     """One compaction and the futures that await it. With ``force``, it is never deferred."""
 
     force: bool = False
@@ -147,7 +147,7 @@ class Compactor:
         # A complete snapshot whose compaction is deferred.
         self._deferred = deferred
         # The job in progress.
-        self._job: _Job | None = None
+        self._job: _Compaction | None = None
         self._next_check = -math.inf
         self._retry_at = -math.inf
         self._is_unsupported = False
@@ -155,7 +155,7 @@ class Compactor:
         self._last_logged = ""
         # Reentrant, because a signal handler may make a request.
         self._lock = threading.RLock()
-        self._requests: deque[_Job] = deque()
+        self._requests: deque[_Compaction] = deque()
         self._closed = threading.Event()
 
     def on_snapshot_installed(self) -> None:
@@ -177,7 +177,7 @@ class Compactor:
             if self._closed.is_set():
                 future.set_exception(ClosedError(f"peer {self._id} is closed"))
             else:
-                self._requests.append(_Job(force, install, [future]))
+                self._requests.append(_Compaction(force, install, [future]))
         return future
 
     def close(self) -> None:
@@ -219,20 +219,20 @@ class Compactor:
                 job = self._requests.popleft()
             self._begin(job, self._install if job.install else self._compact_from_state)
         elif deferred is not None and self._deferral_reason(deferred.index) is None:
-            self._begin(_Job(), partial(self._replace_prefix, snapshot=deferred))
+            self._begin(_Compaction(), partial(self._replace_prefix, snapshot=deferred))
         elif deferred is None and self._is_due(now):
-            self._begin(_Job(), self._compact_from_state)
+            self._begin(_Compaction(), self._compact_from_state)
         elif (remove := self._log.begin_prune(self._compact.keep_files)) is not None:
-            self._begin(_Job(is_critical=True), partial(self._prune, remove=remove))
+            self._begin(_Compaction(is_critical=True), partial(self._prune, remove=remove))
         elif self._compact.watch:
-            self._begin(_Job(install=True), self._install)
+            self._begin(_Compaction(install=True), self._install)
 
-    def _begin(self, job: _Job, make_steps: Callable[[_Job], _Steps]) -> None:
+    def _begin(self, job: _Compaction, make_steps: Callable[[_Compaction], _Steps]) -> None:
         self._job = job
         steps = make_steps(job)
         self._resume(job, steps, partial(next, steps))
 
-    def _resume(self, job: _Job, steps: _Steps, resume: Callable[[], Callable[[], Any] | None]) -> None:
+    def _resume(self, job: _Compaction, steps: _Steps, resume: Callable[[], Callable[[], Any] | None]) -> None:
         """Run a job until it finishes or has to wait for another thread."""
         try:
             work = resume()
@@ -263,7 +263,7 @@ class Compactor:
                     lambda error: self._resume(job, steps, partial(steps.throw, error)),
                 )
 
-    def _reject(self, job: _Job, error: Exception, level: int = logging.WARNING) -> NoReturn:
+    def _reject(self, job: _Compaction, error: Exception, level: int = logging.WARNING) -> NoReturn:
         """Fail a job. If no future awaits it, log the reason, suppressing consecutive duplicates."""
         if not job.futures and str(error) != self._last_logged:
             self._last_logged = str(error)
@@ -307,11 +307,11 @@ class Compactor:
 
     # --- steps --------------------------------------------------------------------------------------------------------
 
-    def _prune(self, job: _Job, remove: Callable[[], None]) -> _Steps:
+    def _prune(self, job: _Compaction, remove: Callable[[], None]) -> _Steps:
         yield remove
         return self._log.snapshot.index
 
-    def _compact_from_state(self, job: _Job) -> _Steps:
+    def _compact_from_state(self, job: _Compaction) -> _Steps:
         if self._deferred is not None and not job.force:
             # If every request replaced the deferred snapshot, none would ever become old enough.
             return self._deferred.index
@@ -339,7 +339,7 @@ class Compactor:
         packed: bytes = yield lambda: b"".join(parts)
         return packed
 
-    def _write(self, job: _Job, index: int, state: bytes | Iterable[bytes]) -> _Steps:
+    def _write(self, job: _Compaction, index: int, state: bytes | Iterable[bytes]) -> _Steps:
         context = yield from self._context_at(index)
         if index <= self._log.snapshot.index:
             # The leader installed a later snapshot in the meantime.
@@ -352,7 +352,7 @@ class Compactor:
         logger.info("%s: the log cannot be compacted yet: %s", self._id, reason)
         return index
 
-    def _replace_prefix(self, job: _Job, snapshot: SnapshotBase) -> _Steps:
+    def _replace_prefix(self, job: _Compaction, snapshot: SnapshotBase) -> _Steps:
         """Replace the log prefix with the snapshot."""
         try:
             commit = self._log.begin_compaction(snapshot)
@@ -410,7 +410,7 @@ class Compactor:
 
     # --- external snapshots -------------------------------------------------------------------------------------------
 
-    def _install(self, job: _Job) -> _Steps:
+    def _install(self, job: _Compaction) -> _Steps:
         try:
             header: tuple[int, int, int] = yield partial(SnapshotFile.peek, self._external_path)
             index, term, _ = header

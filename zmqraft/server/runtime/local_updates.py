@@ -50,7 +50,7 @@ class PrivateContext(zmq.Context[zmq.Socket[bytes]]):
     _instance = None
 
 
-class _Timer(Request):
+class _UnsentRequest(Request):
     """A request that is never sent, so that it can only time out."""
 
     __slots__ = ()
@@ -82,7 +82,7 @@ class InternalClient(ZmqRaftClient):
 
     def start_timer(self, deadline: float) -> Future[None]:
         """Return a future that fails with RequestTimeoutError at a monotonic time, even if the peer's threads hang."""
-        return cast("Future[None]", self._send(_Timer([b""]), max(deadline - time.monotonic(), 1e-6)))
+        return cast("Future[None]", self._send(_UnsentRequest([b""]), max(deadline - time.monotonic(), 1e-6)))
 
     def in_io_thread(self) -> bool:
         """Return whether the caller runs in the client's thread."""

@@ -92,7 +92,7 @@ class _Listener:
 
 
 @dataclass
-class _Client:
+class _Authenticated:
     """An authenticated connection."""
 
     #: The routing id on the ROUTER.
@@ -105,7 +105,7 @@ class _Client:
 #: All listeners in the process, which may belong to several peers.
 _listeners: list[_Listener] = []
 #: Authenticated connections by descriptor and remote address. The descriptor alone would be reused too quickly.
-_authenticated: dict[tuple[int, _Address | None], _Client] = {}
+_authenticated: dict[tuple[int, _Address | None], _Authenticated] = {}
 #: Stops the memory watchdog, which runs while there are listeners.
 _stop_watchdog = threading.Event()
 _lock = threading.Lock()
@@ -149,7 +149,7 @@ def track_listener(
 def mark_authenticated(descriptor: int, identity: bytes = b"") -> None:
     """Record that a connection has sent a complete message with the secret. ``identity`` is its routing id."""
     if (remote := _remote_address(descriptor)) is not None:
-        _authenticated[descriptor, remote] = _Client(identity)
+        _authenticated[descriptor, remote] = _Authenticated(identity)
 
 
 def is_authenticated(descriptor: int) -> bool:
@@ -258,7 +258,7 @@ def disconnect(descriptor: int, reason: str = "") -> None:
         os.close(duplicate)
 
 
-def _clients() -> Iterator[tuple[int, _Client]]:
+def _clients() -> Iterator[tuple[int, _Authenticated]]:
     """Yield ``(descriptor, client)`` for each authenticated connection."""
     for (descriptor, remote), client in _authenticated.copy().items():
         if _remote_address(descriptor) == remote:

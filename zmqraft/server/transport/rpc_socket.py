@@ -18,7 +18,7 @@ from zmqraft._logging import get_logger
 from zmqraft.protocol import EntryBatch
 from zmqraft.protocol.connections import with_descriptor
 from zmqraft.protocol.keys import Keys
-from zmqraft.protocol.outgoing import Connection, Failure, State, Watcher
+from zmqraft.protocol.outgoing import ConnectionState, Failure, OutgoingConnection, SocketPoller
 from zmqraft.protocol.zmq_io import receive_messages, send_message
 from zmqraft.server.engine.peers.remote_peer import Message
 
@@ -40,7 +40,7 @@ _RESET_INTERVAL_MIN_S = 0.05
 _STALLED_S = 1.0
 
 
-class ZmqRpcSocket(Connection):
+class ZmqRpcSocket(OutgoingConnection):
     """A non-blocking DEALER connection to another peer, also exported as ``RpcSocket``.
 
     The socket buffers at most one unsent message, and this class queues a few more. Not thread-safe.
@@ -68,7 +68,7 @@ class ZmqRpcSocket(Connection):
         routing_id: Callable[[], bytes],
         keys: Keys | None = None,
         is_learner: bool = False,
-        watcher: Watcher | None = None,
+        watcher: SocketPoller | None = None,
     ) -> None:
         size_max = _LEARNER_REPLY_SIZE_MAX if is_learner else _REPLY_SIZE_MAX
         options: dict[int, int] = {zmq.SNDHWM: 1, zmq.RCVHWM: _RECEIVE_MAX, zmq.MAXMSGSIZE: size_max}
@@ -103,7 +103,7 @@ class ZmqRpcSocket(Connection):
             responses that were still unread are returned.
         """
         self.advance(now)
-        if self.state is State.CONNECTED:
+        if self.state is ConnectionState.CONNECTED:
             self._connected_socket, self._down_since = self.socket, math.inf
             return None
         self._down_since = min(self._down_since, now)
@@ -111,7 +111,7 @@ class ZmqRpcSocket(Connection):
             self._unanswered_since = math.inf
             if self.failure.is_key_error or now > self._down_since + _REPORT_AFTER_S:
                 self._report(self.failure)
-        if self.state is not State.WAITING or self.socket is None:
+        if self.state is not ConnectionState.WAITING or self.socket is None:
             return None
         responses = self.receive()
         self._pending.clear()
@@ -220,11 +220,11 @@ class ZmqRpcSocket(Connection):
         self._pending.clear()
         if self.socket is None or self.address is None:
             return
-        if self.state is State.CONNECTED:
+        if self.state is ConnectionState.CONNECTED:
             # The wrong process may be listening at this address.
             self.endpoint.demote(self.address)
             self._close_socket()
-            self.state, self.deadline = State.WAITING, self._started_at + _RESET_INTERVAL_MIN_S
+            self.state, self.deadline = ConnectionState.WAITING, self._started_at + _RESET_INTERVAL_MIN_S
         elif now > self._started_at + _STALLED_S:
             # Time out now, or periodic resets would keep the link from ever trying the next address.
             self._time_out(now)

@@ -71,7 +71,7 @@ _EARLY_ROLLOVER_SIZE: Final = 8 << 20
 _FIRST_INDEX: Final = attrgetter("first_index")
 
 
-class _Limits(NamedTuple):
+class _FileLimits(NamedTuple):
     """See `FileLog.open`."""
 
     capacity: int
@@ -118,7 +118,7 @@ class FileLog(IndexedLog):
         contents: LogContents,
         snapshot: SnapshotBase,
         snapshots: LogSnapshots,
-        limits: _Limits,
+        limits: _FileLimits,
     ) -> None:
         super().__init__(f"the log {directory.path}", contents, snapshot, contents.last_index)
         self._directory = directory
@@ -218,7 +218,7 @@ class FileLog(IndexedLog):
             stack.pop_all()
         first = contents.files[0]
         capacity = log_capacity(first.first_index, first.capacity, capacity)
-        limits = _Limits(capacity, data_size_max, open_files_max, tail_cache_size_max, allocation_size)
+        limits = _FileLimits(capacity, data_size_max, open_files_max, tail_cache_size_max, allocation_size)
         return cls(directory, contents, snapshot, snapshots, limits)
 
     # --- reading --------------------------------------------------------------------------------------------------

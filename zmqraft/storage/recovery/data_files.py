@@ -32,7 +32,7 @@ _STATES: Final = ("raft.pers", "state.pers")
 _TOKENS: Final = {b"RLOG": b"ITMZ", b"SNAP": b"DATA"}
 
 
-class Kind(Enum):
+class PathKind(Enum):
     """The kinds of paths that hold peer data."""
 
     DATA = "data directory"
@@ -45,7 +45,7 @@ class Kind(Enum):
 class DataFile(NamedTuple):
     """A data file. For an index file in a log, ``first_index`` is the index in its name."""
 
-    kind: Kind
+    kind: PathKind
     path: str
     first_index: int | None = None
 
@@ -57,7 +57,7 @@ class FileInfo(NamedTuple):
     error: CorruptionError | None = None
 
 
-def detect_kind(fs: FileSystem, path: str) -> Kind:
+def detect_kind(fs: FileSystem, path: str) -> PathKind:
     """Identify a path, or raise StorageError if it is unreadable or holds no peer data."""
     with wrap_os_errors(f"read {path}"):
         kind = fs.kind(path)
@@ -70,50 +70,50 @@ def detect_kind(fs: FileSystem, path: str) -> Kind:
         return _kind_of_file(fs, path)
 
 
-def _kind_of_directory(fs: FileSystem, path: str) -> Kind:
+def _kind_of_directory(fs: FileSystem, path: str) -> PathKind:
     has_files = any(fs.kind(f"{path}/{name}") == "file" for name in (_SNAPSHOT, *_STATES))
     if has_files or fs.kind(f"{path}/{_LOG}") == "directory":
-        return Kind.DATA
+        return PathKind.DATA
     if LogDirectory(fs, path).index_files():
-        return Kind.LOG
+        return PathKind.LOG
     raise StorageError(
         f"{path}: not the data directory of a peer: it has none of {', '.join((*_STATES, _SNAPSHOT))} and {_LOG}/; "
         "pass one peer's directory (named after the peer id with data.appendIdToPath)"
     )
 
 
-def _kind_of_file(fs: FileSystem, path: str) -> Kind:
+def _kind_of_file(fs: FileSystem, path: str) -> PathKind:
     with fs.open_scoped(path) as handle:
         start = fs.pread(handle, 4, 0)
     name = PurePath(path).name
     if start == b"RLOG":
-        return Kind.INDEX
+        return PathKind.INDEX
     if start == b"SNAP":
-        return Kind.SNAPSHOT
+        return PathKind.SNAPSHOT
     if name.endswith(INDEX_FILE_SUFFIX):
-        return Kind.INDEX
+        return PathKind.INDEX
     if ".pers" in name:
-        return Kind.STATE
+        return PathKind.STATE
     if name.startswith(_SNAPSHOT):
-        return Kind.SNAPSHOT
+        return PathKind.SNAPSHOT
     # A MessagePack map.
     if start and (start[0] & 0xF0 == 0x80 or start[0] in (0xDE, 0xDF)):
-        return Kind.STATE
+        return PathKind.STATE
     raise StorageError(f"{path}: not an index file, snapshot or state file: it begins with {start!r}")
 
 
 def data_files(fs: FileSystem, path: str) -> Iterator[DataFile]:
     """Yield the files at a path: the snapshot, the index files, then the state files."""
     kind = detect_kind(fs, path)
-    if kind is Kind.LOG:
+    if kind is PathKind.LOG:
         yield from _index_files(fs, path)
-    elif kind is Kind.DATA:
+    elif kind is PathKind.DATA:
         if fs.kind(f"{path}/{_SNAPSHOT}") == "file":
-            yield DataFile(Kind.SNAPSHOT, f"{path}/{_SNAPSHOT}")
+            yield DataFile(PathKind.SNAPSHOT, f"{path}/{_SNAPSHOT}")
         yield from _index_files(fs, f"{path}/{_LOG}")
         for name in _STATES:
             if fs.kind(f"{path}/{name}") == "file":
-                yield DataFile(Kind.STATE, f"{path}/{name}")
+                yield DataFile(PathKind.STATE, f"{path}/{name}")
     else:
         yield DataFile(kind, path)
 
@@ -122,7 +122,7 @@ def _index_files(fs: FileSystem, path: str) -> Iterator[DataFile]:
     with wrap_os_errors(f"read the log {path}"):
         files = LogDirectory(fs, path).index_files()
     for first_index, file in files:
-        yield DataFile(Kind.INDEX, file, first_index)
+        yield DataFile(PathKind.INDEX, file, first_index)
 
 
 def corruption_detail(error: CorruptionError) -> str:
@@ -133,9 +133,9 @@ def corruption_detail(error: CorruptionError) -> str:
 def inspect_file(fs: FileSystem, file: DataFile) -> FileInfo:
     """Read a file's header, or the values of a state file. Raise StorageError if it is unreadable."""
     with wrap_os_errors(f"read {file.path}"):
-        if file.kind is Kind.INDEX:
+        if file.kind is PathKind.INDEX:
             return _inspect_index_file(fs, file.path)
-        if file.kind is Kind.SNAPSHOT:
+        if file.kind is PathKind.SNAPSHOT:
             return _inspect_snapshot(fs, file.path)
         return _inspect_state_file(fs, file.path)
 

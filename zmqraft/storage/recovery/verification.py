@@ -31,7 +31,7 @@ from zmqraft.storage.log.index_file import IndexFile
 from zmqraft.storage.log.opening import open_log
 from zmqraft.storage.log.torn_tail import Findings
 from zmqraft.storage.memory import MemorySnapshot
-from zmqraft.storage.recovery.data_files import Kind, corruption_detail, data_files, detect_kind
+from zmqraft.storage.recovery.data_files import PathKind, corruption_detail, data_files, detect_kind
 from zmqraft.storage.request_index import RequestIndex
 from zmqraft.storage.snapshot.snapshot_file import SnapshotFile
 from zmqraft.storage.state.raft_persistence import read_state_file
@@ -50,7 +50,7 @@ class Severity(Enum):
 
 
 @dataclass(frozen=True)
-class Finding:
+class FileProblem:
     """A problem in a file, with its byte offset and the index of the first affected entry."""
 
     severity: Severity
@@ -63,10 +63,10 @@ class Finding:
 class FileReport:
     """The findings for one file, and its header fields keyed by their JSON names."""
 
-    kind: Kind
+    kind: PathKind
     path: str
     values: dict[str, Any] = field(default_factory=dict)
-    findings: list[Finding] = field(default_factory=list)
+    findings: list[FileProblem] = field(default_factory=list)
 
     @property
     def severity(self) -> Severity | None:
@@ -74,7 +74,7 @@ class FileReport:
         ranks = list(Severity)
         return max((finding.severity for finding in self.findings), key=ranks.index, default=None)
 
-    def add(self, finding: Finding) -> None:
+    def add(self, finding: FileProblem) -> None:
         """Add a finding unless it duplicates the severity and location of an earlier finding."""
         known = {(other.severity, other.offset, other.index) for other in self.findings}
         if (finding.severity, finding.offset, finding.index) not in known:
@@ -82,7 +82,7 @@ class FileReport:
 
     def add_error(self, error: CorruptionError) -> None:
         """Add a corruption error as a BAD finding."""
-        self.add(Finding(Severity.BAD, corruption_detail(error), error.offset, error.index))
+        self.add(FileProblem(Severity.BAD, corruption_detail(error), error.offset, error.index))
 
     @contextlib.contextmanager
     def record_errors(self) -> Iterator[None]:
@@ -92,7 +92,7 @@ class FileReport:
         except CorruptionError as error:
             self.add_error(error)
         except (OSError, StorageError) as error:
-            self.add(Finding(Severity.BAD, f"cannot be read: {describe(error)}"))
+            self.add(FileProblem(Severity.BAD, f"cannot be read: {describe(error)}"))
 
 
 def verify(path: str | PurePath, *, fs: FileSystem = OS_FILE_SYSTEM) -> list[FileReport]:
@@ -124,13 +124,13 @@ def verify(path: str | PurePath, *, fs: FileSystem = OS_FILE_SYSTEM) -> list[Fil
     return reports
 
 
-def _findings(reports: list[FileReport]) -> set[tuple[str, Finding]]:
+def _findings(reports: list[FileReport]) -> set[tuple[str, FileProblem]]:
     return {(report.path, finding) for report in reports for finding in report.findings}
 
 
 def _verify_once(fs: FileSystem, path: str) -> list[FileReport]:
     kind = detect_kind(fs, path)
-    if kind is Kind.INDEX:
+    if kind is PathKind.INDEX:
         return [_verify_index_file(fs, path)]
     reports = []
     try:
@@ -141,36 +141,36 @@ def _verify_once(fs: FileSystem, path: str) -> list[FileReport]:
         return [report]
     snapshot: SnapshotBase | None = None
     for file in files:
-        if file.kind is Kind.SNAPSHOT:
+        if file.kind is PathKind.SNAPSHOT:
             report, snapshot = _verify_snapshot(fs, file.path)
             reports.append(report)
     index_files = [(file.first_index, file.path) for file in files if file.first_index is not None]
     if index_files:
-        if snapshot is None and kind is Kind.DATA and not reports:
+        if snapshot is None and kind is PathKind.DATA and not reports:
             snapshot = MemorySnapshot()
-        reports += _verify_log(fs, path if kind is Kind.LOG else f"{path}/log", index_files, snapshot).values()
+        reports += _verify_log(fs, path if kind is PathKind.LOG else f"{path}/log", index_files, snapshot).values()
     if snapshot is not None:
         snapshot.close()
-    return reports + [_verify_state(fs, file.path) for file in files if file.kind is Kind.STATE]
+    return reports + [_verify_state(fs, file.path) for file in files if file.kind is PathKind.STATE]
 
 
 # --- snapshots and state files ----------------------------------------------------------------------------------------
 
 
 def _verify_snapshot(fs: FileSystem, path: str) -> tuple[FileReport, SnapshotFile | None]:
-    report = FileReport(Kind.SNAPSHOT, path)
+    report = FileReport(PathKind.SNAPSHOT, path)
     snapshot: SnapshotFile | None = None
     with report.record_errors():
         snapshot = SnapshotFile.open(path, fs=fs)
         report.values = {"index": snapshot.index, "term": snapshot.term, "dataSize": snapshot.size}
         if not snapshot.has_checksum:
             text = f"no checksum for its {snapshot.size} bytes of data"
-            report.add(Finding(Severity.UNKNOWN, text, snapshot.data_offset))
+            report.add(FileProblem(Severity.UNKNOWN, text, snapshot.data_offset))
     return report, snapshot
 
 
 def _verify_state(fs: FileSystem, path: str) -> FileReport:
-    report = FileReport(Kind.STATE, path)
+    report = FileReport(PathKind.STATE, path)
     with report.record_errors():
         size, content = read_state_file(fs, path)
         for item in content:
@@ -179,13 +179,13 @@ def _verify_state(fs: FileSystem, path: str) -> FileReport:
             elif isinstance(item, TornRecord):
                 text = f"{size - item.offset} bytes at the end are a record that was not written completely"
                 text += f" ({item.reason}); the next start ignores them"
-                report.add(Finding(Severity.TORN, text, item.offset))
+                report.add(FileProblem(Severity.TORN, text, item.offset))
         records = [item for item in content if isinstance(item, StateRecord)]
         unverified = [record.offset for record in records if not record.has_checksum]
         report.values = {"records": len(records), "fileSize": size}
         if unverified:
             text = f"no checksum for {len(unverified)} of {len(records)} records"
-            report.add(Finding(Severity.UNKNOWN, text, unverified[0]))
+            report.add(FileProblem(Severity.UNKNOWN, text, unverified[0]))
     return report
 
 
@@ -196,12 +196,12 @@ class _Collector(Findings):
     """Collects the findings from opening a log into per-file reports."""
 
     def __init__(self, paths: Iterable[str]) -> None:
-        self.reports = {path: FileReport(Kind.INDEX, path) for path in paths}
+        self.reports = {path: FileReport(PathKind.INDEX, path) for path in paths}
 
     def on_repair(self, path: str, repair: str, offset: int | None = None, index: int | None = None) -> None:
         # Some repairs are about the log as a whole.
-        report = self.reports.setdefault(path, FileReport(Kind.LOG, path))
-        report.add(Finding(Severity.TORN, f"the next start repairs this by {repair}", offset, index))
+        report = self.reports.setdefault(path, FileReport(PathKind.LOG, path))
+        report.add(FileProblem(Severity.TORN, f"the next start repairs this by {repair}", offset, index))
 
     def on_corruption(self, error: CorruptionError) -> None:
         self.is_corrupt = True
@@ -227,7 +227,7 @@ class _Collector(Findings):
         if unverified:
             first, count = unverified[0].start, sum(map(len, unverified))
             text = f"no checksum for {count} of {file.count} entries, starting at entry {first}"
-            report.add(Finding(Severity.UNKNOWN, text, file.file_offset(first), first))
+            report.add(FileProblem(Severity.UNKNOWN, text, file.file_offset(first), first))
 
 
 def _verify_log(
@@ -258,7 +258,7 @@ def _verify_index_file(fs: FileSystem, path: str) -> FileReport:
         selected += [file for file in files[-2:] if file > selected[0]]
     else:
         # The file is not part of a log directory.
-        report = FileReport(Kind.INDEX, path)
+        report = FileReport(PathKind.INDEX, path)
         with (
             report.record_errors(),
             contextlib.closing(IndexFile.open(path, fs=fs, writable=False, tolerant=True)) as index_file,

@@ -117,10 +117,10 @@ def read_records(
         return iter(
             [corruption_error(path, f"a state file can have at most {STATE_READ_SIZE_MAX} bytes, not {len(content)}")]
         )
-    return _Reader(path, content, fields, always_durable).records()
+    return _RecordParser(path, content, fields, always_durable).records()
 
 
-class _Reader:
+class _RecordParser:
     def __init__(self, path: str, content: bytes, fields: Mapping[str, Field], always_durable: bool) -> None:
         self._path = path
         self._content = content

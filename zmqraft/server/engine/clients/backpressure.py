@@ -32,7 +32,7 @@ _POLL_INTERVAL = 0.01
 
 
 @dataclass(slots=True)
-class _Backlog:
+class _UnreadBytes:
     """The bytes queued in libzmq for one client."""
 
     size: int = 0
@@ -57,7 +57,7 @@ class UnreadReplies:
         self._pending: dict[bytes, int] = {}
         #: Bytes of replies that the event loop has not dequeued yet.
         self.pending_size = 0
-        self._backlogs: dict[bytes, _Backlog] = {}
+        self._backlogs: dict[bytes, _UnreadBytes] = {}
         self._sent_size = 0
         self._polled_at = 0.0
 
@@ -84,7 +84,7 @@ class UnreadReplies:
             if len(self._backlogs) >= _CLIENTS_MAX:
                 self._poll_all()
                 self._backlogs = {key: tracked for key, tracked in self._backlogs.items() if tracked.trackers}
-            backlog = self._backlogs[identity] = _Backlog()
+            backlog = self._backlogs[identity] = _UnreadBytes()
         backlog.size += size
         backlog.untracked_size += size
         return backlog.untracked_size >= _TRACK_INTERVAL_SIZE
@@ -126,7 +126,7 @@ class UnreadReplies:
         for backlog in self._backlogs.values():
             self._poll(backlog)
 
-    def _poll(self, backlog: _Backlog) -> None:
+    def _poll(self, backlog: _UnreadBytes) -> None:
         """Stop counting the replies that libzmq has released."""
         while backlog.trackers and backlog.trackers[0][0].done:
             _, size = backlog.trackers.popleft()

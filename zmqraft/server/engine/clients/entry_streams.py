@@ -42,7 +42,7 @@ Position = tuple[int, "int | None"]
 
 
 @dataclass(slots=True)
-class _Stream:
+class _ServedStream:
     """The state of one stream."""
 
     #: The last index sent.
@@ -79,7 +79,7 @@ class EntryStreams:
         self._snapshot_pipelines = settings.request_entries_snapshot_pipelines
         self._entry_size_limit_pipeline = settings.request_entries_entry_size_limit_pipeline
         self._size_max = settings.peer_msg_data_size
-        self._streams: dict[Route, _Stream] = {}
+        self._streams: dict[Route, _ServedStream] = {}
         #: The number of streams of each connection, by socket identity.
         self._counts: Counter[bytes] = Counter()
         # The streams paused by backpressure or the per-iteration limit.
@@ -113,7 +113,7 @@ class EntryStreams:
             if len(self._streams) >= self._streams_max or self._counts[route[0]] >= STREAMS_PER_CONNECTION_MAX:
                 self._dropped["too many streams"] += 1
                 return
-            stream = _Stream(previous_index, last_applied, count, now + self._ttl, use_packing)
+            stream = _ServedStream(previous_index, last_applied, count, now + self._ttl, use_packing)
             if previous_index < self._log.snapshot.index:
                 self._start_snapshot(stream, offset or 0)
             self._streams[route] = stream
@@ -129,7 +129,7 @@ class EntryStreams:
         if (stream := self._streams.get(route)) is not None:
             stream.on_resume = callback
 
-    def _renew(self, route: Route, stream: _Stream, now: float) -> None:
+    def _renew(self, route: Route, stream: _ServedStream, now: float) -> None:
         # Reinsert the stream to keep the dict ordered by expiry.
         self._streams[route] = self._streams.pop(route)
         stream.expires_at = now + self._ttl
@@ -187,13 +187,13 @@ class EntryStreams:
 
     # --- sending ----------------------------------------------------------------------------------------------------
 
-    def _start_snapshot(self, stream: _Stream, offset: int) -> None:
+    def _start_snapshot(self, stream: _ServedStream, offset: int) -> None:
         stream.snapshot = self._log.snapshot
         # The snapshot may be newer than the request.
         stream.end_index = max(stream.end_index, stream.snapshot.index)
         stream.offset = min(offset, stream.snapshot.size)
 
-    def _pump(self, route: Route, stream: _Stream, now: float) -> Iterator[Reply]:
+    def _pump(self, route: Route, stream: _ServedStream, now: float) -> Iterator[Reply]:
         """Yield replies until the window is full or backpressure pauses the stream."""
         while not stream.finished:
             if stream.snapshot is not None:
@@ -229,7 +229,7 @@ class EntryStreams:
         self._resume_at = min(self._resume_at, now if is_over_budget else now + _RESUME_INTERVAL)
         return True
 
-    def _next_chunk(self, stream: _Stream, snapshot: SnapshotBase) -> list[bytes]:
+    def _next_chunk(self, stream: _ServedStream, snapshot: SnapshotBase) -> list[bytes]:
         offset = stream.offset
         chunk = snapshot.read(offset, self._size_max)
         stream.offset += len(chunk)
@@ -244,7 +244,7 @@ class EntryStreams:
             ENTRIES_SNAPSHOT, [offset, snapshot.size, snapshot.term], snapshot.index, [chunk]
         )
 
-    def _next_entries(self, stream: _Stream) -> Reply:
+    def _next_entries(self, stream: _ServedStream) -> Reply:
         encode = Protocols.REQUEST_ENTRIES.encode_response
         first = stream.previous_index + 1
         count = REQUEST_ENTRIES_COUNT_MAX if stream.remaining is None else stream.remaining

@@ -23,7 +23,7 @@ _SNAPSHOT_SIZE_MIN: Final = 64 * 1024
 
 
 @dataclass(slots=True)
-class _Reader:
+class _LogReader:
     name: str
     #: It needs the entries after this index.
     index: int
@@ -42,7 +42,7 @@ class LogReaders:
         self._log = log
         self._margin = margin
         # Followers by id, and all others by routing id.
-        self._readers: dict[str | bytes, _Reader] = {}
+        self._readers: dict[str | bytes, _LogReader] = {}
         # The time of the last periodic check, and the commit index then.
         self._checked_at, self._checked_index = -math.inf, 0
         # The index of the snapshot that waits for readers, and the last index of the log when it began to wait.
@@ -51,7 +51,7 @@ class LogReaders:
     def record(self, key: str | bytes, name: str, index: int, now: float, *, is_copying: bool = False) -> None:
         """Record that a reader needs the entries after ``index``. Operators see its ``name``."""
         previous = self._readers.get(key)
-        self._readers[key] = _Reader(name, index, now, is_copying, None if previous is None else previous.cause)
+        self._readers[key] = _LogReader(name, index, now, is_copying, None if previous is None else previous.cause)
 
     def tick(self, now: float) -> None:
         """Notice the readers that have caught up or gone. Call this regularly."""

@@ -37,7 +37,7 @@ from zmqraft.protocol.url import split_key
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.peers.catch_up import DIVERGED, CatchUp
 from zmqraft.server.engine.peers.identities import Identities
-from zmqraft.server.engine.peers.polling import REPORT_TTL, AdmissionRecord, Poller, Report
+from zmqraft.server.engine.peers.polling import REPORT_TTL, AdmissionRecord, Poller, PollResponse
 
 logger = get_logger(__name__)
 
@@ -113,7 +113,7 @@ class Admission:
         self._founders: dict[str, str] = {}
         self._founders_round = 0
         # The report of the leader whose log has to be copied.
-        self._target: Report | None = None
+        self._target: PollResponse | None = None
         self._started_at = now
         self._override_until = -math.inf
         self._log_at = now + _LOG_DELAY
@@ -242,7 +242,7 @@ class Admission:
             return None
         return Grant(target.term, target.configuration, {})
 
-    def _unconfirmed(self, leader: Report) -> list[str]:
+    def _unconfirmed(self, leader: PollResponse) -> list[str]:
         """Return the members that must still confirm that no term later than the leader's exists."""
         members = leader.configuration
         confirmed = {peer_id: report for peer_id, report in self._poller.reports.items() if report.term <= leader.term}

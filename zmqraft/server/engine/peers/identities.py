@@ -72,7 +72,7 @@ def cluster_of(identity: bytes) -> str:
 
 
 @dataclass(slots=True)
-class _Peer:
+class _ObservedProcess:
     """Observations about the process that runs under another peer's id."""
 
     #: None until the first message from the peer.
@@ -110,7 +110,7 @@ class Identities:
         #: The id and URL of the last leader that has contacted this peer before its admission.
         self.calling_leader: tuple[str, str] | None = None
         self._digest = _digest(peer_id)
-        self._peers: OrderedDict[str, _Peer] = OrderedDict()
+        self._peers: OrderedDict[str, _ObservedProcess] = OrderedDict()
 
     @property
     def bound_cluster_id(self) -> str:
@@ -190,14 +190,14 @@ class Identities:
         except ConfigurationError:
             raise RemoteProtocolError(f"the leader's url is invalid: {shown(url)}") from None
 
-    def _peer(self, peer_id: str) -> _Peer:
-        peer = self._peers.setdefault(peer_id, _Peer())
+    def _peer(self, peer_id: str) -> _ObservedProcess:
+        peer = self._peers.setdefault(peer_id, _ObservedProcess())
         self._peers.move_to_end(peer_id)
         if len(self._peers) > _PEERS_MAX:
             self._peers.popitem(last=False)
         return peer
 
-    def _observe_run(self, peer_id: str, peer: _Peer, run_id: bytes, *, is_response: bool) -> None:
+    def _observe_run(self, peer_id: str, peer: _ObservedProcess, run_id: bytes, *, is_response: bool) -> None:
         """Detect two processes that run under the same peer id.
 
         A restart never reuses a run id. So if an old run id reappears after a newer run id, both processes are running.

@@ -77,7 +77,7 @@ class AdmissionRecord:
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class PollResponse:
     """A peer's response to a poll."""
 
     round: int
@@ -101,7 +101,7 @@ class Poller:
     def __init__(self, peer_id: str, secret: bytes) -> None:
         self._config_request = Protocols.REQUEST_CONFIGURATION.encode_request(constants.REQUEST_CONFIG, secret, True)
         self._log_request = Protocols.POLL.encode_request(constants.REQUEST_LOG_INFO, secret, peer_id)
-        self.reports: dict[str, Report] = {}
+        self.reports: dict[str, PollResponse] = {}
         #: The number of the latest round.
         self.round = 0
         #: The time of the next round.
@@ -164,7 +164,7 @@ class Poller:
             raise RemoteProtocolError(f"the peer is in term {term}, which leaves too few terms for elections")
         partial = self._partial.pop(peer_id, None)
         if partial is not None and partial[:2] == (number, is_leader):
-            self.reports[peer_id] = Report(
+            self.reports[peer_id] = PollResponse(
                 round=number,
                 received_at=now,
                 is_leader=is_leader,
@@ -177,6 +177,6 @@ class Poller:
                 is_caught_up=bool(is_caught_up),
             )
 
-    def recent(self, now: float) -> dict[str, Report]:
+    def recent(self, now: float) -> dict[str, PollResponse]:
         """Return the reports that are younger than `REPORT_TTL`."""
         return {peer_id: report for peer_id, report in self.reports.items() if now < report.received_at + REPORT_TTL}
