@@ -77,7 +77,7 @@ OBJECTS = (
             Leader,
             "_serve_queries",
             "self._replica.state",
-            "self._replica.state._replace(store=[self._replica.state.store, *self.speculative().values()][-1])",
+            "self._replica.state._replace(store=[self._replica.state.store, *self.collect_appended().values()][-1])",
         ),
     ),
     RareMutant(
@@ -89,7 +89,7 @@ OBJECTS = (
     Mutant(
         "objects: a query does not wait for its read index to be applied",
         "",
-        changed(Leader, "_take_queries", "self._unapplied[0][0] <= position.log_index and ", ""),
+        changed(Leader, "_take_queries", "self._unapplied[0].read_index <= position.log_index and ", ""),
     ),
     # `Member` closes the queue when the term ends, so this check is the second line of defense.
     UnsimulatedMutant(
@@ -126,7 +126,7 @@ OBJECTS = (
     Mutant(
         "objects: an idempotency key is forgotten",
         "",
-        changed(Executor, "_run_batch", "self._remember(key, name, new[0])", "pass"),
+        changed(Executor, "_run_batch", "self._remember(key, name, latest[0])", "pass"),
     ),
     RareMutant(
         "objects: a call that has timed out definitely is sent with its batch",

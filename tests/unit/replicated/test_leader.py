@@ -62,7 +62,7 @@ class Harness:
         position, store = self.replica.state
         self.replica.state = State(position._replace(log_index=index), store)
         if self.leader.on_applied(self.replica.state):
-            self.leader.refresh()
+            self.leader.on_new_state()
 
 
 def test_poll_sees_the_entry_that_is_applied_while_it_awaits_read_index() -> None:

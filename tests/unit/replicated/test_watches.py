@@ -175,9 +175,7 @@ class Cluster(BlockingCaller):
         operation = messages.decode_request(*messages.encode_request(call.operation()))
         request = SimpleNamespace(operation=operation, call=call, caller=READER)
         if isinstance(operation, ReadTable):
-            with pytest.raises(StopIteration) as end:
-                next(watches.read_table(self.states[-1], operation, 0.0))
-            self._respond(request, end.value.value.encode())
+            self._respond(request, watches.read_table(self.states[-1], operation, 0.0).encode())
         else:
             assert isinstance(operation, messages.WatchTable)
             self._watches.add(cast(Any, request), operation)

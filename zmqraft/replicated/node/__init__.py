@@ -1,1 +1,24 @@
-"""The sans-I/O parts that connect replicated objects to a cluster. See docs/design.md, "Transactions"."""
+"""Connects replicated objects to a Raft cluster. docs/design.md, "Transactions", follows a call through these modules.
+
+Every process that calls objects has a `CallSession` (`requests`), which sends `messages` to the leader. A process that
+also holds a copy of the state has a `Node`, which owns these parts::
+
+    Node                the lifecycle: start, catch up, repair, close
+      Replica           the committed state
+      Member            only in a voting peer: the state machine that Raft drives
+        Leader          only while that peer leads: routes each request
+          Executor      runs commands, timers and migrations, and proposes their writes to the log
+          Watches       sends the changes of tables
+          Waiters       wakes the callers that wait for an item of a queue
+
+The *peer's thread* runs Raft, so it must never block. Slow work and application code run on `worker` threads, as
+generators. Clocks, threads and sockets are passed in, so the simulator runs the same code in virtual time.
+
+Terms that all modules use:
+
+- A *store* is an immutable version of the state. It consists of named *spaces*, each a sorted map of encoded records.
+- An *index* numbers the entries of the log, and a *revision* the transactions. One entry holds many transactions.
+- A caller's *key* is its CURVE public key, by which the leader shares its time and memory. Without keys, it is "".
+- A process's *code* describes its version of an object's classes. The *gate* (`check_code`) compares that with the
+  stored schema before every access.
+"""

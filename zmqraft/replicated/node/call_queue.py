@@ -51,11 +51,14 @@ class Call:
         "name",
         "operation",
         "reason",
+        "retry_at",
         "sink",
     )
 
     sink: Sink
     operation: Callable[[], Operation]
+    #: When a postponed call is queued again.
+    retry_at: float
 
     def __init__(
         self, kind: CallKind, name: str, arguments: bytes, key: bytes | None, deadline: float, code: bytes = b""
@@ -63,6 +66,7 @@ class Call:
         self.kind = kind
         self.name = name
         self.arguments = arguments
+        #: The hashed idempotency key.
         self.key = key
         #: The caller's encoded `Code`.
         self.code = code

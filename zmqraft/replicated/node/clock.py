@@ -6,6 +6,8 @@ a wrong clock from a long outage, so it follows a large leap only after a delay.
 
 The *uptime* advances only while there is a leader that can commit, and ignores wall clocks. It never runs faster than
 real time, so a lease that expires by it lasts at least as long as its holder assumes.
+
+Members report their wall clocks periodically, so these reports also tell the leader which members are running.
 """
 
 from __future__ import annotations
@@ -146,10 +148,11 @@ class LeaderClock:
             else:
                 time_us = wall_us
         elif len(clocks) >= majority:
+            # If a majority is behind, slow down instead of going backward. If a majority is ahead, jump forward.
             if time_us > clocks[majority - 1]:
                 time_us = max(clocks[majority - 1], self._time_us + int(elapsed_us * _SLOW_RATE))
             time_us = max(time_us, clocks[-majority])
-        elif not self._is_set:
+        elif not self._is_set:  # a new leader without enough reports
             if abs(wall_us - self._time_us) <= _TOLERANCE * 1e6:
                 time_us = max(self._time_us, wall_us)
             elif now < self.started_at + _WAIT_MAX or not self._time_us:

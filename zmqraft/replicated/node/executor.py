@@ -1,11 +1,20 @@
-"""The leader's executor: runs commands, timers and migrations one at a time, and turns their effects into entries.
+"""Runs commands, timers and migrations one at a time on the leader, and turns their writes into log entries.
 
-It works on *speculative* state, which is ahead of the log. Each round ends with a `Proposal`: one entry, and the
-responses that may be sent once that entry is committed. Even an error or an unchanged result waits for the commit,
-because it may rest on speculative state. If the log refuses a proposal, the leader discards the whole executor.
+The executor works in *rounds*. Each one has these steps:
 
-During a *shortage* of disk space or of the quota, a transaction runs as usual, but is discarded if it needs more space.
-So applications need not mark their deletes.
+1. Run the next step of each migration, which adapts the data to the leader's code.
+2. Run the batches of commands that callers have sent.
+3. If it is due, do the *maintenance*: expire leases, run timers, and expire sessions.
+4. *Seal* the round into a `Proposal`: one entry, and the responses to send once that entry is committed.
+
+It does not wait for that commit, so its state is *speculative*: ahead of the log. Even an error or a result without
+writes may rest on that state, so every response waits. If the log refuses a proposal, the leader discards the executor.
+
+While the disk or the quota is full, a transaction runs as usual, but is discarded if it needs more space. So
+applications need not mark their deletes.
+
+There are three clocks. Names that end in ``_at`` are monotonic seconds, ``time_us`` is the cluster time of timers, and
+``uptime_us`` is the time of leases; see `zmqraft.replicated.node.clock`.
 """
 
 from __future__ import annotations
@@ -108,7 +117,7 @@ _ERROR_LENGTH_MAX: Final = 2000
 _CLUSTER: Final = Caller("", "", KeyRole.PEER)
 #: The spaces that determine when a timer or a lease is due.
 _SCHEDULES: Final = (timers.SCHEDULE, timers.ENDED, timers.RETRYING, timers.EXPIRY)
-#: Consecutive calls form a series if they differ only in their arguments.
+#: Fields of an `Invocation`. Consecutive calls form a `Series` if they differ only in their arguments.
 _all_but_arguments, _arguments = itemgetter(0, 1, 3), itemgetter(2)
 
 
@@ -141,7 +150,7 @@ class PendingRequest:
     route: tuple[bytes, bytes] | None
     reply: Callable[[bytes], None]
     size: int
-    #: The monotonic time after which a batch is skipped instead of run.
+    #: The monotonic time after which a batch is skipped instead of run, or a long poll ends.
     expires_at: float = math.inf
     #: Its number in the `CommandQueue`.
     number: int | None = None
@@ -150,8 +159,11 @@ class PendingRequest:
 class Proposal(NamedTuple):
     """The output of one round."""
 
+    #: The entry, in several fragments if it is too large for the log.
     payloads: list[bytes]
+    #: The state after it.
     store: Store
+    #: Each request, with the status and the value of its `Response`.
     responses: list[tuple[PendingRequest, Status, Any]]
     #: The member that should take over, because it can run a call that this code cannot.
     successor: str | None
@@ -178,7 +190,11 @@ def reject(
     target: Target | None,
     code: bytes | None,
 ) -> CallRejection:
-    """Answer a call that has no target in this code, or that has not passed the gate. A timer has no ``code``."""
+    """Decide what becomes of a call that this leader's code lacks, or that has not passed the gate.
+
+    It is postponed if an upgrade or another leader may help, and refused otherwise. ``code`` is that of the caller, or
+    None for a timer.
+    """
     root, leader = name.partition(".")[0], f"the leader, {services.peer_id},"
     schema = read_schema(spaces, root)
     try:
@@ -229,6 +245,7 @@ def describe_largest(spaces: dict[str, Space]) -> str:
 
 
 def _fire(transaction: Transaction, timer_id: int, target: Target, arguments: bytes) -> Any:
+    """Run a timer's command, and remove the timer in the same transaction, so that it takes effect once."""
     transaction.cancel_timer(timer_id)
     try:
         return transaction.invoke(target, arguments)
@@ -241,7 +258,7 @@ def _fire(transaction: Transaction, timer_id: int, target: Target, arguments: by
 
 
 class Executor:
-    """Continues from ``store``, which must be the state after the last entry in the leader's log.
+    """The only writer of the state. It starts from ``store``, the state after the last entry in the leader's log.
 
     Run `steps` on a `Worker`. Another thread may append to ``inbox`` and assign ``members`` and ``committed_cost``, and
     must then wake the worker. ``propose`` is called in the worker's thread.
@@ -273,20 +290,22 @@ class Executor:
         self._proposed_cost = 0
         # The system's generator would release the GIL for each entry.
         self._entry_ids = Random(services.random.getrandbits(128))
-        # The state after the last proposal, and the changes of the current round.
+        # The state after the last proposal.
         self._store = store
+        self._state_size = state_size(store.spaces)
+        # The current round: its state so far, its encoded transactions and their bytes, and its responses.
         self._spaces, self._revision = store.spaces, store.revision
         self._time_us, self._uptime_us = store.time_us, store.uptime_us
-        self._state_size = state_size(store.spaces)
         self._records: list[bytes] = []
-        self._size = 0
+        self._round_size = 0
         self._responses: list[tuple[PendingRequest, Status, Any]] = []
         self._successor: str | None = None
         # By object: its migration, and the next step.
         self._migrations: dict[str, tuple[migration.Migration, migration.Step]] = {}
         # The names of the commands whose object needs no migration, and lets this code pass the gate.
-        self._ready: set[str] = set()
-        self._reviewed_members: Sequence[str] | None = None
+        self._runnable: set[str] = set()
+        # The members for which the migrations were planned, or None after the code of one has changed.
+        self._planned_members: Sequence[str] | None = None
         # When to plan the upgrades that wait again.
         self._replan_at = math.inf
         self._scheduler = Scheduler(store.spaces, services.now())
@@ -295,8 +314,9 @@ class Executor:
         self._reported_timers: set[tuple[str, str]] = set()
         # By command: until when its timers get a short time limit.
         self._suspect_until: dict[str, float] = {}
+        # When to expire sessions, when to record the uptime even if nothing else happens, and when a pause ends.
         self._sweep_at = self._tick_at = self._resume_at = -math.inf
-        # When `_maintain` is due, by each clock. This holds for as long as the spaces of `_SCHEDULES` are these.
+        # When `_maintain` is due, by each clock. It is also due once a command has changed one of the `_SCHEDULES`.
         self._due_at = self._due_time_us = self._due_uptime_us = -math.inf
         self._schedules: list[Space | None] = []
 
@@ -326,8 +346,9 @@ class Executor:
         self._clock.resume(self._store)
         while not self._read_clock(now := services.now()):
             yield now + _TICK_MIN
+        # After a restore, skip the revisions that the old cluster may have used, since they serve as fencing tokens.
         if (jump := gaps.jump(self._store, self._term, self._time_us + self._clock.pending_leap_us)) is not None:
-            self._keep(jump, name=gaps.JUMP)
+            self._add_writes(jump, name=gaps.JUMP)
         self._announce(services.peer_id, services.manifest)
         while True:
             now = services.now()
@@ -345,12 +366,11 @@ class Executor:
                 yield self._idle_until(now)
 
     def _round(self, now: float) -> Steps[None]:
-        """Propose at most one entry. Callers wait for it, so whatever is not due is skipped, or follows it."""
+        """Run one round, which proposes at most one entry."""
         services = self._services
-        if self._migrations or self._reviewed_members != self.members or now >= self._replan_at:
+        if self._migrations or self._planned_members != self.members or now >= self._replan_at:
             self._read_clock(now)
             yield from self._migrate()
-        # Both sources get their turn, however fast the other one is.
         self.refill()
         while self.inbox or self.refill():
             request = self.inbox.popleft()
@@ -358,7 +378,7 @@ class Executor:
             self._read_clock(started_at := services.now())
             status, value = yield from self._handle(request, started_at)
             self._responses.append((request, status, value))
-            if self._size >= _ENTRY_SIZE or services.now() >= now + _ENTRY_SECONDS:
+            if self._round_size >= _ENTRY_SIZE or services.now() >= now + _ENTRY_SECONDS:
                 break
         if not self._responses:
             self._read_clock(services.now())
@@ -370,6 +390,7 @@ class Executor:
         if self._records or self._responses or self._successor is not None or needs_tick or is_stale:
             self._seal()
             self._tick_at = now + min(max(now - self._clock.started_at, _TICK_MIN), _TICK_MAX)
+        # Only now, because callers are waiting for the proposal.
         if is_due:
             self._schedule_maintenance()
 
@@ -400,7 +421,7 @@ class Executor:
                 writes.put(LEAP, b"", (self._time_us + leap_us).to_bytes(8) if leap_us else None)
             if sessions.expire(writes, self._time_us, limits, _CHUNK):
                 self._sweep_at = now + min(_SWEEP_INTERVAL, limits.idempotency_ttl)
-            self._keep(writes)
+            self._add_writes(writes)
 
     def _schedule_maintenance(self) -> None:
         self._schedules = [*map(self._spaces.get, _SCHEDULES)]
@@ -428,11 +449,12 @@ class Executor:
         context = Context(self._time_us, self._uptime_us, caller.key, caller.name, is_admin, versioning, is_full)
         return Transaction(definition, self._spaces, context, self._revision + 1)
 
-    def _commit(self, writes: WriteSet, record: bytes) -> None:
+    def _add_transaction(self, writes: WriteSet, record: bytes) -> None:
+        """Add a transaction to the current round. ``record`` is its encoding for the log."""
         self._spaces, self._revision = writes.spaces, writes.revision or self._revision
         if record:
             self._records.append(record)
-            self._size += len(record)
+            self._round_size += len(record)
 
     def _space_error(self, name: str, transaction: Transaction, quota_factor: float = 1) -> DiskFullError | None:
         """Return why the transaction of a command must be discarded during a shortage, or None to keep it."""
@@ -452,10 +474,10 @@ class Executor:
             )
         return None
 
-    def _keep(self, writes: WriteSet, caller: str = "", name: str = "") -> None:
-        """Commit the library's own writes."""
+    def _add_writes(self, writes: WriteSet, caller: str = "", name: str = "") -> None:
+        """Add the library's own writes to the current round."""
         if writes.writes:
-            self._commit(writes, pack_tuple((writes.revision, caller, name, tuple(writes.writes))))
+            self._add_transaction(writes, pack_tuple((writes.revision, caller, name, tuple(writes.writes))))
 
     def _seal(self) -> None:
         previous = self._store
@@ -465,7 +487,7 @@ class Executor:
         payloads = entries.encode(self._term, previous.entry_id, store, self._records, self._services.entry_size_max)
         cost = max(sum(map(len, payloads)), _ENTRY_SIZE_MIN)
         proposal = Proposal(payloads, store, self._responses, self._successor, self, cost)
-        self._store, self._records, self._size, self._responses, self._successor = store, [], 0, [], None
+        self._store, self._records, self._round_size, self._responses, self._successor = store, [], 0, [], None
         self._proposed_cost += cost
         self._propose(proposal)
         self._state_size = state_size(store.spaces)
@@ -473,6 +495,7 @@ class Executor:
     # --- requests -----------------------------------------------------------------------------------------------------
 
     def _handle(self, request: PendingRequest, now: float) -> Steps[tuple[Status, Any]]:
+        """Run a request, and return the status and the value of its response."""
         operation, owner = request.operation, request.caller.key
         if isinstance(operation, Announce):
             self._announce(operation.member_id, operation.manifest)
@@ -481,7 +504,7 @@ class Executor:
             if self._migrations and (shortage := self.shortage()) is not None:
                 return Status.REFUSED, refusal(DiskFullError(f"the leader cannot migrate the data: {shortage}"))
             return Status.OK, None
-        if not isinstance(operation, Commands):
+        if not isinstance(operation, Commands):  # OpenSession
             session_id = self._services.random.randbytes(SESSION_ID_SIZE)
             self._write_session(session_id, (owner, 0, None))
             return Status.OK, session_id
@@ -489,7 +512,7 @@ class Executor:
         # A lower number is a delayed copy of a batch whose response nobody awaits.
         if stored_owner != owner or operation.number < number:
             return Status.SESSION_EXPIRED, None
-        if operation.number == number:
+        if operation.number == number:  # a retry
             return Status.OK, results
         if now > request.expires_at:
             results = [SKIPPED] * len(operation.calls)
@@ -501,36 +524,37 @@ class Executor:
     def _write_session(self, session_id: bytes, session: sessions.Session) -> None:
         writes = WriteSet(self._spaces)
         sessions.write_session(writes, session_id, session, self._time_us, self._services.limits)
-        self._keep(writes)
+        self._add_writes(writes)
 
     def _run_batch(self, batch: list[Invocation], caller: Caller, deadline: float) -> Steps[list[bytes]]:
+        """Return a result for each call. Those beyond the deadline or the size limit are `SKIPPED`, and sent again."""
         results: list[bytes] = []
-        services, capacity = self._services, self._size + BATCH_SIZE
+        services, capacity = self._services, self._round_size + BATCH_SIZE
         for (name, sent_key, code), group in groupby(batch, _all_but_arguments):
             key = sent_key and sessions.scoped(sent_key, caller)
             calls = [*map(_arguments, group)]
             while calls:
-                if results and (self._size >= capacity or services.now() >= deadline):
+                if results and (self._round_size >= capacity or services.now() >= deadline):
                     return results + [SKIPPED] * (len(batch) - len(results))
                 if isinstance(first := self._admit(name, key, calls[0], caller, code), bytes):
-                    new = [first]
+                    latest = [first]
                 else:
-                    # Further calls with the same idempotency key are retries.
+                    # Further calls with the same idempotency key are retries. And growth is checked call by call.
                     is_single = first.context.is_full or key is not None
                     series = Series(name, services.catalog.commands[name], calls[:1] if is_single else calls)
-                    limits = deadline, capacity - self._size
-                    new, record, last = yield from services.invoker.transact_series(series, first, *limits)
+                    room = capacity - self._round_size
+                    latest, record, last = yield from services.invoker.transact_series(series, first, deadline, room)
                     if last is not None and last.context.is_full and (error := self._space_error(name, last)):
-                        new = [refusal(error)]
+                        latest = [refusal(error)]
                         if not isinstance(error, QuotaExceededError):
                             self._resume_at = services.now() + _SHORTAGE_PAUSE
                     elif last is not None:
-                        self._commit(last, record)
+                        self._add_transaction(last, record)
                         if key is not None:
-                            self._remember(key, name, new[0])
-                results += new
-                capacity -= sum(map(len, new))
-                calls = calls[len(new) :]
+                            self._remember(key, name, latest[0])
+                results += latest
+                capacity -= sum(map(len, latest))
+                calls = calls[len(latest) :]
         return results
 
     def _admit(
@@ -550,7 +574,7 @@ class Executor:
             return self._reset_time(int.from_bytes(arguments[:8]), caller)
         target = self._services.catalog.commands.get(name)
         stated = code if target is None or target.is_gated else None
-        if target is not None and name in self._ready:
+        if target is not None and name in self._runnable:
             try:
                 return self._begin(target.definition, caller, target.definition.versioning(self._spaces, stated))
             except SchemaError:
@@ -560,7 +584,7 @@ class Executor:
     def _remember(self, key: bytes, name: str, result: bytes) -> None:
         writes = WriteSet(self._spaces)
         sessions.remember(writes, key, name, result, self._time_us)
-        self._keep(writes)
+        self._add_writes(writes)
 
     def _rejection(self, name: str, target: Target | None, code: bytes | None) -> bytes:
         """Return the result of a command that must not run now, and hand over if another member can run it."""
@@ -581,7 +605,7 @@ class Executor:
         writes.drop(name)
         writes.put(SCHEMAS, name.encode(), None)
         timers.remove_timers_of(writes, name)
-        self._keep(writes, caller.name, DROP)
+        self._add_writes(writes, caller.name, DROP)
         return RETURNED
 
     def _reset_time(self, caller_seconds: int, caller: Caller) -> bytes:
@@ -600,7 +624,7 @@ class Executor:
         timers.shift(writes, step_us)
         for name in (sessions.SESSIONS, sessions.KEYS, manifests.MEMBERS):
             sessions.shift(writes, name, step_us)
-        self._keep(writes, caller.name, RESET_TIME)
+        self._add_writes(writes, caller.name, RESET_TIME)
         logger.warning("%s: an admin has set the cluster time back by %d s", services.peer_id, step_us // 10**6)
         return RETURNED
 
@@ -608,29 +632,32 @@ class Executor:
 
     def _expire_leases(self) -> None:
         now = self._services.now
-        deadline, capacity = now() + _SLICE_SECONDS, self._size + BATCH_SIZE
+        deadline, capacity = now() + _SLICE_SECONDS, self._round_size + BATCH_SIZE
         while timers.next_expiry_us(self._space(timers.EXPIRY)) <= self._uptime_us:
             writes = WriteSet(self._spaces)
             timers.expire_leases(writes, self._uptime_us, _CHUNK)
-            self._keep(writes)
-            if self._size >= capacity or now() >= deadline:
+            self._add_writes(writes)
+            if self._round_size >= capacity or now() >= deadline:
                 return
 
     def _run_timers(self) -> Steps[None]:
         """Give each due queue an equal share of the round, so that no backlog delays the timers of another queue."""
-        queues = self._scheduler.due_queues(self._spaces, self._time_us, self._services.now(), self._ready)
+        queues = self._scheduler.due_queues(self._spaces, self._time_us, self._services.now(), self._runnable)
         for queue in queues:
-            yield from self._serve(queue, 1 / len(queues))
+            yield from self._run_timer_queue(queue, 1 / len(queues))
 
-    def _serve(self, queue: TimerQueue, share: float) -> Steps[None]:
+    def _run_timer_queue(self, queue: TimerQueue, share: float) -> Steps[None]:
+        """Run the due timers of a queue, for a fraction of the round."""
         scheduler, now = self._scheduler, self._services.now
-        deadline, capacity, count = now() + share * _SLICE_SECONDS, self._size + share * BATCH_SIZE, 0
+        deadline, capacity, count = now() + share * _SLICE_SECONDS, self._round_size + share * BATCH_SIZE, 0
+        # The commands that no member has. Their timers are set aside.
         missing: set[str] = set()
         while (item := scheduler.peek(queue, self._spaces, self._time_us)) is not None:
             timer = timers.read_timer(self._space(timers.TIMERS), item.timer_id)
             assert timer is not None
             name, target = timer.name, self._services.catalog.commands.get(timer.name)
-            if name not in self._ready and name not in missing:
+            if name not in self._runnable and name not in missing:
+                # If an upgrade or another leader will run it, the object's timers wait, so that they keep their order.
                 if self._rejection(name, target, None).startswith(POSTPONED) or target is not None:
                     scheduler.pause(queue, name, now())
                     return
@@ -643,7 +670,7 @@ class Executor:
                 reason = f"the code of the leader has no command {shown(name)}"
                 self._keep_waiting(item.timer_id, name, reason, reason)
             scheduler.advance(queue, item, name, has_succeeded)
-            if count >= share * _CHUNK or self._size >= capacity or now() >= deadline:
+            if count >= share * _CHUNK or self._round_size >= capacity or now() >= deadline:
                 return
 
     def _run_timer(self, timer_id: int, timer: timers.TimerRecord) -> Steps[bool]:
@@ -658,7 +685,7 @@ class Executor:
                 self._timers_await_space = True
                 self._keep_waiting(timer_id, name, NO_SPACE, NO_SPACE)
                 return False
-            self._commit(transaction, outcome.record)
+            self._add_transaction(transaction, outcome.record)
             return True
         if outcome.is_aborted and not is_suspect:
             self._suspect_until[name] = services.now() + _SUSPICION_FACTOR * services.limits.command_timeout
@@ -676,13 +703,13 @@ class Executor:
             for evicted_id, each in evicted.items():
                 message = "%s: evicted the failed timer %d for %s, because the list of failed timers is full: %s"
                 logger.warning(message, self._services.peer_id, evicted_id, each.name, each.error)
-        self._keep(writes)
+        self._add_writes(writes)
         return False
 
     def _keep_waiting(self, timer_id: int, name: str, error: str, summary: str) -> None:
         writes = WriteSet(self._spaces)
         timers.keep_waiting(writes, timer_id, self._time_us, error, summary)
-        self._keep(writes)
+        self._add_writes(writes)
         self._report_timer(name, "waits for space" if error == NO_SPACE else "waits for code that can run it", error)
 
     def _report_timer(self, name: str, event: str, error: str) -> None:
@@ -694,14 +721,14 @@ class Executor:
         if manifests.stored(self._spaces, member_id) != manifest:
             writes = WriteSet(self._spaces)
             manifests.record(writes, member_id, manifest, self.members, self._time_us)
-            self._keep(writes)
-            self._reviewed_members = None
+            self._add_writes(writes)
+            self._planned_members = None
 
     def _migrate(self) -> Steps[None]:
         """Run the next step of each migration. Plan them again if the members, their code or their liveness changes."""
         services, definitions = self._services, self._services.catalog.definitions
-        if self._reviewed_members != (members := self.members):
-            self._reviewed_members = members
+        if self._planned_members != (members := self.members):
+            self._planned_members = members
             self._update_schemas()
             self._plan([name for name in definitions if name not in self._migrations], members)
         elif services.now() >= self._replan_at:
@@ -715,24 +742,25 @@ class Executor:
         for names in [upgrades, *others] if upgrades else others:
             is_ok = yield from self._run_steps(names)
             for name in names:
-                self._advance(name, self._migrations[name][0], is_ok)
+                steps, _ = self._migrations[name]
+                self._advance_migration(name, steps, is_ok)
 
     def _run_steps(self, names: list[str]) -> Steps[bool]:
         """Run the next steps of some migrations, all or nothing, and return whether they have succeeded."""
         services, definitions = self._services, self._services.catalog.definitions
-        before = self._spaces, self._revision, [*self._records], self._size
+        before = self._spaces, self._revision, [*self._records], self._round_size
         for name in names:
-            step, schema = self._migrations[name][1], read_schema(self._spaces, name) or NO_SCHEMA
+            (_, step), schema = self._migrations[name], read_schema(self._spaces, name) or NO_SCHEMA
             versioning = Versioning(schema.defaults, is_upgrade=step.is_upgrade)
             transaction = self._begin(definitions[name], _CLUSTER, versioning)
             outcome = yield from services.invoker.transact(step.name, transaction, step.function, is_bulk=True)
             if outcome.error is not None:
                 break
-            self._commit(transaction, outcome.record)
+            self._add_transaction(transaction, outcome.record)
         else:
             self._update_schemas()
             return True
-        self._spaces, self._revision, self._records, self._size = before
+        self._spaces, self._revision, self._records, self._round_size = before
         writes, text = WriteSet(self._spaces), f"{step.name} failed, and changed nothing"
         logger.error("%s: %s: %s", services.peer_id, text, outcome.error)
         for name in names:
@@ -742,20 +770,21 @@ class Executor:
                 write_schema(
                     writes, name, stored._replace(failure=FailedUpgrade(definition.version, definition.digest, error))
                 )
-        self._keep(writes)
+        self._add_writes(writes)
         return False
 
     def _update_schemas(self) -> None:
         manifests.update_schemas(writes := WriteSet(self._spaces), self.members)
-        self._keep(writes)
+        self._add_writes(writes)
 
     def _plan(self, names: list[str], members: Sequence[str]) -> None:
+        """Start the migrations that some objects need, if any."""
         services, now = self._services, self._services.now()
         alive = {*self._clock.alive(members, now), services.peer_id} & {*members}
         for name in names:
             self.failures.pop(name, None)
             self.failure_summaries.pop(name, None)
-            self._advance(name, migration.migrate(services.catalog, name, lambda: self._spaces, alive))
+            self._advance_migration(name, migration.migrate(services.catalog, name, lambda: self._spaces, alive))
         self._replan_at = now + _REPLAN_INTERVAL if self._waiting_upgrades() else math.inf
 
     def _waiting_upgrades(self) -> list[str]:
@@ -764,7 +793,8 @@ class Executor:
         newer = [name for name, each in definitions.items() if each.version > each.data_version(self._spaces)]
         return [name for name in newer if name not in self._migrations and name not in self.failures]
 
-    def _advance(self, name: str, steps: migration.Migration, is_ok: Any = None) -> None:
+    def _advance_migration(self, name: str, steps: migration.Migration, is_ok: Any = None) -> None:
+        """Tell a migration how its last step went, and get the next. After the final one, the commands may run."""
         definition = self._services.catalog.definitions[name]
         try:
             self._migrations[name] = (steps, steps.send(is_ok))
@@ -772,6 +802,6 @@ class Executor:
             self._migrations.pop(name, None)
         commands = {key for key, target in self._services.catalog.commands.items() if target.definition is definition}
         is_ready = name not in self._migrations and definition.may_access(self._spaces)
-        self._ready = self._ready | commands if is_ready else self._ready - commands
+        self._runnable = self._runnable | commands if is_ready else self._runnable - commands
         # Timers may have been paused for this.
         self._due_at = -math.inf

@@ -28,7 +28,7 @@ class History:
         self._limits = limits
         self._size_factor = 1 + jitter / 4
         # The last index that `_is_expired` looked up, and the time of its entry.
-        self._cached = (0, 0)
+        self._cached_index = self._cached_time_us = 0
 
     def wants_snapshot(self, state: State, wall_seconds: float) -> bool:
         """Return whether to take a snapshot of ``state``."""
@@ -45,7 +45,7 @@ class History:
         return size < self._limits.history_size and not self._is_expired(index, state, wall_seconds)
 
     def _is_expired(self, index: int, state: State, wall_seconds: float) -> bool:
-        time_us = self._cached[1] if self._cached[0] == index else self._time_from(index, state)
+        time_us = self._cached_time_us if self._cached_index == index else self._time_from(index, state)
         # The time is 0 before the first transaction.
         return 0 < time_us <= max(state.store.time_us, wall_seconds * 1e6) - self._limits.history_ttl * 1e6
 
@@ -53,6 +53,6 @@ class History:
         """Return the time of the first entry from ``index`` on that has one."""
         for each in range(max(index, self._log.first_index), min(index + _SEARCH_MAX, state.position.log_index) + 1):
             if (header := entries.read_header(self._log.read(each, each, 0).payload(0))) is not None:
-                self._cached = (index, header.time_us)
+                self._cached_index, self._cached_time_us = index, header.time_us
                 return header.time_us
         return state.store.time_us

@@ -31,7 +31,7 @@ class InlineLeader:
         #: The virtual Unix time, in microseconds.
         self.wall_us = self._started_us = wall_us
         self._responses: dict[PendingRequest, tuple[Status, Any]] = {}
-        self._session: tuple[bytes, int] = (b"", 0)
+        self._session_id, self._batch_number = b"", 0
         invoker = Invoker(peer_id, limits, self.now)
         manifest, clocks = manifests.encode(catalog), (self.now, self.wall_seconds)
         self.services = Services(peer_id, catalog, manifest, limits, invoker, Random(), *clocks, _ENTRY_SIZE_MAX)
@@ -82,8 +82,8 @@ class InlineLeader:
     def call(self, invocation: Invocation) -> bytes:
         """Run a command, and return its encoded result."""
         while True:
-            self._session = session_id, number = self._session[0], self._session[1] + 1
-            status, results = self.request(Commands(session_id, number, None, [invocation]))
+            self._batch_number += 1
+            status, results = self.request(Commands(self._session_id, self._batch_number, None, [invocation]))
             if status is Status.OK:
                 return cast(bytes, results[0])
-            self._session = self.request(OpenSession())[1], 0
+            (_, self._session_id), self._batch_number = self.request(OpenSession()), 0

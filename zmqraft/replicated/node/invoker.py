@@ -1,4 +1,8 @@
-"""Invokes commands and queries so that they can only fail their own call, and records what they cost."""
+"""Calls the application's commands and queries, so that whatever they do can only fail their own call.
+
+Each call runs as a `TimedCall` on a worker. Its return value, exception or timeout becomes an `Outcome`, which has the
+encoded result for the caller. The invoker also counts the slow and failing calls, for ``zmqraft doctor``.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +49,7 @@ _collector_lock: Final = threading.Lock()
 
 @dataclass(slots=True)
 class Outcome:
-    """The end of a call."""
+    """How a call has ended: it has returned, raised an exception, or was aborted at its time limit."""
 
     #: The result for the caller.
     result: bytes
@@ -72,6 +76,8 @@ class Outcome:
 
 @dataclass(slots=True)
 class _MethodCounters:
+    """The statistics of one command or query."""
+
     calls: int = 0
     #: The calls that raised an exception, and those of them that point to a bug.
     failed: int = 0
@@ -82,16 +88,16 @@ class _MethodCounters:
 
 
 class Series:
-    """Consecutive calls of one method, which run in a single job, because that costs less than a job for each.
+    """Consecutive calls of one method. They share one `TimedCall` and its bookkeeping, which saves CPU time.
 
-    Each call has a source: its own transaction, or a view. A series ends early after a failure, at its deadline, or
-    once it has enough bytes. So only its last call can fail, be slow or be aborted.
+    Each call has its own *source* of state: a `Transaction`, or a `QueryView`. A series ends early after a failure, at
+    its deadline, or once it has enough bytes. So only its last call can fail, be slow or be aborted.
     """
 
     __slots__ = ("calls", "name", "progress", "records", "results", "target")
 
-    #: One value, because an abandoned thread may replace it at any time: the number of finished calls, the source of
-    #: the last of them, that of the running call, and its start.
+    #: ``(finished calls, source of the last of them, source of the running call, its start)``. After a timeout, the
+    #: abandoned thread may still assign this, so it is one tuple, which is always consistent.
     progress: tuple[int, Any, Any, float]
 
     def __init__(self, name: str, target: Target, calls: Sequence[bytes]) -> None:
@@ -104,7 +110,7 @@ class Series:
 
     def run(self, call: Callable[..., Outcome], now: Callable[[], float], deadline: float, size_max: int) -> Outcome:
         """Run ``call(source, target, arguments)`` at least once, and return the last outcome."""
-        source, count = self.progress[2], 0
+        count, _, source, _ = self.progress
         while True:
             outcome = call(source, self.target, self.calls[count])
             count, size_max = count + 1, size_max - len(outcome.result) - len(outcome.record)
@@ -150,17 +156,18 @@ class Invoker:
     ) -> Steps[Outcome]:
         """Run ``function(transaction, *args)``. After an error, discard the transaction.
 
-        ``is_bulk`` selects the limits for upgrades, and ``is_suspect`` a short time limit.
+        ``is_bulk`` selects the limits for upgrades, and ``is_suspect`` a short timeout, for a timer whose command has
+        recently timed out.
         """
         limits, now = self._limits, self._now
         timeout = limits.upgrade_timeout if is_bulk else limits.command_timeout
         if is_suspect:
             timeout = min(timeout, _SUSPECT_TIMEOUT)
-        started_at, job = now(), partial(self._run_transaction, name, is_bulk, function, transaction, *args)
+        started_at, run = now(), partial(self._run_transaction, name, is_bulk, function, transaction, *args)
         if transaction.context.versioning.is_upgrade:
-            job = partial(_without_collector, transaction, job, 2 * timeout)
-        ending = yield TimedCall(job, timeout)
-        self._conclude(name, transaction, seconds := now() - started_at, is_bulk)
+            run = partial(_without_collector, transaction, run, 2 * timeout)
+        ending = yield TimedCall(run, timeout)
+        self._close_transaction(name, transaction, seconds := now() - started_at, is_bulk)
         if is_suspect and isinstance(ending, Aborted):
             message = f"{name} was aborted early, because it has recently exceeded ObjectLimits.command_timeout"
             ending = Outcome(refusal(CommandError(message)), message)
@@ -178,7 +185,7 @@ class Invoker:
         call = partial(self._run_transaction, name, False, Transaction.invoke)
         ending = yield self._start(series, call, first, started_at, deadline, size_max)
         count, previous, last, last_started_at = series.progress
-        self._conclude(name, last, seconds := self._now() - last_started_at, False)
+        self._close_transaction(name, last, seconds := self._now() - last_started_at, False)
         outcome = self._account(name, ending, seconds, "command_timeout", count, last_started_at - started_at)
         results, record = [*series.results[:count], outcome.result], b"".join([*series.records[:count], outcome.record])
         return results, record, last if outcome.error is None else previous
@@ -190,7 +197,7 @@ class Invoker:
         count, _, _, last_started_at = series.progress
         seconds = self._now() - last_started_at
         outcome = self._account(name, ending, seconds, "command_timeout", count, last_started_at - started_at)
-        # The view is part of a reference cycle. Collecting the values of many queries at once would hold the GIL.
+        # This frees the view's values now. The garbage collector would free many at once, and hold the GIL meanwhile.
         view.successor()
         return [*series.results[:count], outcome.result]
 
@@ -201,9 +208,9 @@ class Invoker:
         run = partial(series.run, call, self._now, min(deadline, now + _SERIES_SECONDS), size_max)
         return TimedCall(run, self._limits.command_timeout + _SERIES_SECONDS)
 
-    def _conclude(self, name: str, transaction: Transaction, seconds: float, is_bulk: bool) -> None:
+    def _close_transaction(self, name: str, transaction: Transaction, seconds: float, is_bulk: bool) -> None:
         if seconds >= _SLOW_SECONDS and not is_bulk and name not in self._causes:
-            self._explain(name, transaction, seconds)
+            self._explain_slowness(name, transaction, seconds)
         # The thread of an aborted upgrade is still releasing its values.
         if not transaction.context.versioning.is_upgrade:
             transaction.close()
@@ -242,7 +249,7 @@ class Invoker:
     def _account(
         self, name: str, ending: Outcome | Aborted, seconds: float, limit: str, count: int = 0, earlier: float = 0.0
     ) -> Outcome:
-        """Count a job that has ended, and return its outcome. ``limit`` is the name of its time limit.
+        """Count a call that has ended, and return its outcome. ``limit`` names its timeout in `ObjectLimits`.
 
         In a series, ``count`` calls have preceded the last one, and have taken ``earlier`` seconds.
         """
@@ -276,14 +283,14 @@ class Invoker:
             self._incidents[name, "slow"] = (self._now(), f"{seconds * 1e3:.0f} ms")
 
     def _failure(self, name: str, codec: Codec, scope: Scope | None, error: BaseException) -> Outcome:
-        # Describing an exception runs application code, and an exception from a job would stop the peer.
+        # Describing an exception runs application code, and an exception from a `TimedCall` would stop the peer.
         try:
-            return self._describe(name, codec, scope, error)
+            return self._describe_failure(name, codec, scope, error)
         except BaseException:
             message = f"{name} raised {type(error).__name__}, whose details cannot be read"
             return Outcome(refusal(CommandError(message)), message, b"", type(error).__name__)
 
-    def _describe(self, name: str, codec: Codec, scope: Scope | None, error: BaseException) -> Outcome:
+    def _describe_failure(self, name: str, codec: Codec, scope: Scope | None, error: BaseException) -> Outcome:
         frames = [
             f"{frame.f_code.co_filename}:{line}"
             for frame, line in traceback.walk_tb(error.__traceback__)
@@ -303,7 +310,7 @@ class Invoker:
             RAISED + codec.encode_error(error, scope), text, b"", type(error).__name__ + place, is_bug, is_mismatch
         )
 
-    def _explain(self, name: str, transaction: Transaction, seconds: float) -> None:
+    def _explain_slowness(self, name: str, transaction: Transaction, seconds: float) -> None:
         (size, attribute), (count, collection) = transaction.largest_attribute(), transaction.largest_scan()
         if size >= _LARGE_ATTRIBUTE_SIZE and size / _LARGE_ATTRIBUTE_SIZE >= count / _LARGE_SCAN_COUNT:
             cause = (
@@ -321,8 +328,8 @@ class Invoker:
         logger.warning("%s: %s took %.0f ms, which delays all other commands: %s", self._id, name, seconds * 1e3, cause)
 
 
-def _without_collector(transaction: Transaction, job: Callable[[], Outcome], seconds_max: float) -> Outcome:
-    """An upgrade keeps every value that it reads. With millions of them, a collection holds the GIL for seconds."""
+def _without_collector(transaction: Transaction, run: Callable[[], Outcome], seconds_max: float) -> Outcome:
+    """Run an upgrade without the garbage collector, which would hold the GIL for seconds over millions of values."""
     # An aborted upgrade may be stuck in a blocking call for good.
     fallback = threading.Timer(seconds_max, _resume_collector, [transaction])
     fallback.daemon = True
@@ -332,8 +339,9 @@ def _without_collector(transaction: Transaction, job: Callable[[], Outcome], sec
             if _uncollected or gc.isenabled():
                 _uncollected.add(id(transaction))
                 gc.disable()
-        return job()
+        return run()
     finally:
+        # In small steps, for the same reason.
         while transaction.writes:
             del transaction.writes[-1024:]
         _resume_collector(transaction)

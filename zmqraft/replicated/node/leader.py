@@ -1,8 +1,19 @@
-"""Serves the requests for replicated objects during one term. Runs in the peer's thread, except where noted.
+"""Routes the requests for replicated objects during one term as the leader, and holds them until their responses.
 
-Commands and queries bypass that thread's Python code. All commands enter a `CommandQueue`, from which the executor
-takes them, and into which it puts its proposals and replies. All queries enter a `ReadQueue`. A second worker runs them
-on the committed state, within the `ReadBudget` of their key, and the queue holds each reply until a quorum confirms it.
+================================  ======================  ==================================================
+request                           runs on                 is answered
+================================  ======================  ==================================================
+Commands, OpenSession, Announce   the `Executor`          once the resulting entry is committed
+Queries, ReadTable, ReadState     the read worker         once a quorum has confirmed this leader (ReadIndex)
+WatchTable                        the `Watches` worker    when the table changes
+ReadEntries, Wait                 the peer's thread       when there is a new entry, or an item in the queue
+================================  ======================  ==================================================
+
+Commands and queries are the hot path, so they rarely pass through `Leader.receive`. The commit loop puts them into the
+`CommandQueue` and the `ReadQueue`, the workers take them from there and put the replies back, and the loop sends those.
+A *local* request, from the leader's own process, uses the same queues, but gets its reply through a callback.
+
+Methods run in the peer's thread, except where noted.
 """
 
 from __future__ import annotations
@@ -12,6 +23,7 @@ import math
 import threading
 from collections import defaultdict, deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
 from operator import itemgetter
@@ -54,7 +66,7 @@ from zmqraft.replicated.node.watches import Watches, read_table
 from zmqraft.replicated.node.worker import Steps, Worker
 from zmqraft.replicated.store.records import Store
 from zmqraft.replicated.store.view import QueryView
-from zmqraft.server.engine.clients.read_budget import ReadBudget, transfer_seconds
+from zmqraft.server.engine.clients.read_budget import FairQueue, ReadBudget, transfer_seconds
 from zmqraft.server.engine.queues import CommandQueue, ReadQueue
 from zmqraft.server.runtime.host import Host
 
@@ -84,38 +96,54 @@ _TRANSFER_TTL: Final = 30.0
 #: The idle seconds after the last part, which may have to be sent again. Meanwhile, the state keeps replaced records.
 _FINISHED_TRANSFER_TTL: Final = 2.0
 #: Seconds after which the reads see a newer state even if none is waiting, so that the old one is freed.
-_REFRESH_INTERVAL: Final = 0.25
+_STATE_RELEASE_INTERVAL: Final = 0.25
 
 _REVOKED: Final = Response(
     Status.REFUSED, refusal(AccessDeniedError("the key of this client was removed from the authorized keys"))
 )
 
-_OVERLOADED: Final = Response(Status.REFUSED, refusal(CommandError("the call was not run: too many are pending")))
+_OVERLOADED: Final = Response(
+    Status.REFUSED, refusal(CommandError("the call was not run: too many are pending; retry it later"))
+)
 
-#: The header of `REFRESH`, and how those of all queries and of all announcements begin.
-_REFRESH_HEADER: Final = encode_request(REFRESH)[1][0]
+#: The queues recognize a request by the start of its header, without decoding it.
+_ENCODED_REFRESH: Final = encode_request(REFRESH)
+_, (_REFRESH_HEADER, _) = _ENCODED_REFRESH
 _QUERIES_START: Final = _REFRESH_HEADER[:1] + msgpack.packb("Queries")
 _ANNOUNCE_START: Final = msgpack.packb(("Announce", "", 0))[:-2]
 
 #: The caller of the queries of this process.
 _SELF: Final = Caller("#self", "", KeyRole.PEER)
-#: The route of a remote write. Only the `CommandQueue` needs the real one.
+#: Stands in for the route of a remote command. The `CommandQueue` has the real one, and sends the reply.
 _IN_QUEUE: Final = (b"", b"")
+
+#: Consecutive queries form a `Series` if these fields of their `Invocation` are equal.
+_name_and_code = itemgetter(0, 3)
 
 StartWorker = Callable[[str, Steps[None]], Worker]
 
 
 class _ReadJob(NamedTuple):
-    """Work for the query worker. It takes the state only when it starts, because an old one keeps replaced records."""
+    """Work for the read worker. It takes the state when it starts, because an old state would pin deleted records."""
 
     caller: Caller
     #: Returns the encoded response, or None to drop the request.
     run: Callable[[], Steps[bytes | None]]
     finish: Callable[[bytes | None], None]
+    #: The index that must be applied first.
+    read_index: int = 0
 
 
-class _Pending:
-    """A bounded table of the watches, waits and transfers that await a response."""
+@dataclass(slots=True)
+class _StateCopy:
+    """A state that is kept while replicas copy it, part by part."""
+
+    state: State
+    expires_at: float = math.inf
+
+
+class _PendingTable:
+    """Requests that await a response, with a limit for each key. Commands and queries are in their queues instead."""
 
     def __init__(self) -> None:
         self.requests: dict[object, PendingRequest] = {}
@@ -150,7 +178,10 @@ class _Pending:
 
 
 class Leader:
-    """Create it once the replica has applied an entry of the current term, so that its state is the end of the log."""
+    """The leader's side of replicated objects, for one term.
+
+    Create it once the replica has applied an entry of that term, because only then is its state the end of the log.
+    """
 
     def __init__(self, services: Services, peer: Host, start_worker: StartWorker, replica: Replica) -> None:
         self._replica, state = replica, replica.state
@@ -159,64 +190,56 @@ class Leader:
         self._peer = peer
         self._engine = peer.engine
         self._start_worker = start_worker
+        # The replica's state as the peer's thread has last seen it; see `on_new_state`.
         self._state = state
         self._clock = LeaderClock(
             state.store, services.now(), is_frozen=services.is_time_frozen, is_local=peer.settings.local
         )
         self._members = tuple(peer.engine.raft.configuration.urls)
-        self._reads, self._waits = _Pending(), _Pending()
+        # `Wait` requests have limits of their own, so that idle workers leave room for reads.
+        self._reads, self._waits = _PendingTable(), _PendingTable()
         self._waiters = Waiters(
             self.term, lambda request, value: self._respond(request, Response(Status.OK, value, self._state.position))
         )
         self._is_closed = False
-        self._refresh_at = -math.inf
+        self._release_state_at = -math.inf
         self._commands = peer.engine.commands = CommandQueue(
             self.term, peer.wakeup, _PENDING_COUNT_MAX, _PENDING_SIZE_MAX
         )
         # Protects _proposed, _appended and _speculative. Application threads never take it.
         self._lock = threading.Lock()
-        # The proposals whose indexes are not known yet, and then by index until they are applied. Also their stores.
+        # A proposal is in _proposed until the log has given it an index, and then in _appended until it is applied.
         self._proposed: deque[Proposal] = deque()
         self._appended: dict[int, Proposal] = {}
         self._speculative: dict[tuple[int, int], Store] = {}
         # The pending commands and queries of this process, by message id. Whoever removes one must reply to it.
         self._local: dict[bytes, PendingRequest] = {}
         self._local_ids = map(b"%d".__mod__, itertools.count())
-        self._executor: tuple[Executor, Worker] | None = None
+        #: None from a refused proposal until _restart_at.
+        self.executor: Executor | None = None
         self._restart_at = math.inf
         # Confirmed reads that wait for their index to be applied.
         self._confirmed: deque[tuple[int, Callable[[], None]]] = deque()
-        # Requests that wait for a new entry, with their deadlines.
-        self._polls: deque[tuple[float, PendingRequest]] = deque()
-        # By index: the states that replicas are copying, and when each expires.
-        self._transfers: dict[int, tuple[State, float]] = {}
+        # The `ReadEntries` requests that wait for a new entry.
+        self._polls: deque[PendingRequest] = deque()
+        # By log index.
+        self._transfers: dict[int, _StateCopy] = {}
         self._budget = ReadBudget(peer.engine.written_at)
-        # The jobs of the query worker: the queries that wait for their read index to be applied, the jobs that are
-        # ready, and those that it has sorted by key.
-        self._unapplied: deque[tuple[int, _ReadJob]] = deque()
+        # The read worker moves its jobs to _jobs: queries from _unapplied, and the peer's thread's from _new_jobs.
+        self._unapplied: deque[_ReadJob] = deque()
         self._new_jobs: deque[_ReadJob] = deque()
-        self._jobs: dict[str, deque[_ReadJob]] = {}
+        self._jobs = FairQueue[_ReadJob](self._budget)
         # The total bytes of the responses that the worker has built, and that the peer's thread has taken.
         self._built_size = self._taken_size = 0
         limits = _PENDING_COUNT_MAX, _PENDING_SIZE_MAX, _UNSENT_SIZE_MAX
         self._queries = peer.engine.reads = ReadQueue(self.term, peer.wakeup, (_QUERIES_START, _REFRESH_HEADER), limits)
-        self._reader = start_worker("queries", self._run_read_jobs())
-        self._queries.worker, self._queries.on_local_reply = self._reader.wakeup, self._reply_locally
+        self._read_worker = start_worker("queries", self._run_read_jobs())
+        self._queries.worker, self._queries.on_local_reply = self._read_worker.wakeup, self._reply_locally
         self._answer_refreshes()
         self._watches = Watches(
             self._engine.log, state, self._budget, services.now, peer.call_soon, self._respond, start_worker
         )
         self._start_executor()
-
-    @property
-    def executor(self) -> Executor | None:
-        """The executor, unless it is being restarted."""
-        return None if (running := self._executor) is None else running[0]
-
-    @property
-    def failures(self) -> dict[str, str]:
-        """By object, why its migration has failed, without application data."""
-        return {} if self._executor is None else self._executor[0].failure_summaries.copy()
 
     @property
     def time_offset(self) -> float | None:
@@ -234,22 +257,24 @@ class Leader:
         self._commands.refuse()
         self._stop_executor()
         self._watches.close()
-        self._reader.stop()
+        self._read_worker.stop()
         routes = [*self._commands.withdraw(keeps_accepted=False), *self._queries.withdraw()]
         requests = self._requests_at([*routes, *((b"", message_id) for message_id in self._local.copy())])
         requests += [*self._reads.requests.values(), *self._waits.requests.values()]
-        self._reads, self._waits = _Pending(), _Pending()
+        self._reads, self._waits = _PendingTable(), _PendingTable()
         return requests
 
     def _requests_at(self, routes: list[tuple[bytes, bytes]]) -> list[PendingRequest]:
-        """Return the requests that a queue has given up, so that they can be rejected. That needs no operation."""
-        requests = (
-            PendingRequest(OpenSession(), ANONYMOUS, route, partial(self._send, route), 0)
-            if route[0]
-            else self._local.pop(route[1], None)
-            for route in routes
-        )
-        return [request for request in requests if request is not None]
+        """Return the requests that a queue has given up, so that they can be rejected."""
+        requests = []
+        for route in routes:
+            routing_id, message_id = route
+            if routing_id:
+                # The queue has not decoded it, and any operation will do for a rejection.
+                requests.append(PendingRequest(OpenSession(), ANONYMOUS, route, partial(self._send, route), 0))
+            elif (request := self._local.pop(message_id, None)) is not None:
+                requests.append(request)
+        return requests
 
     def _reply_locally(self, message_id: bytes, frame: bytes) -> None:
         if (request := self._local.pop(message_id, None)) is not None:
@@ -261,34 +286,34 @@ class Leader:
     # --- events -------------------------------------------------------------------------------------------------------
 
     def receive(self, request: PendingRequest) -> None:
-        """Handle a request."""
+        """Route a request that the commit loop has not put into a queue."""
         operation = request.operation
-        self.refresh()
-        if isinstance(operation, Announce) and self._is_announced(request, operation):
+        self.on_new_state()
+        if isinstance(operation, Announce) and self._maybe_answer_announce(request, operation):
             return
         if isinstance(operation, (Commands, Queries, OpenSession, Announce)):
             self._enqueue(request)
         elif (reason := self._table_of(request).add(request)) is not None:
             self._engine.dropped[reason] += 1
         elif isinstance(operation, ReadState):
-            self._read(request, partial(self._send_state, request, operation))
+            self._when_confirmed(request, partial(self._send_state, request, operation))
         elif isinstance(operation, ReadTable):
-            self._read(request, partial(self._send_page, request, operation))
+            self._when_confirmed(request, partial(self._send_page, request, operation))
         elif isinstance(operation, Wait):
             self._wait(request, operation)
         elif isinstance(operation, WatchTable):
             watch = partial(self._watches.add, request, operation)
             if self._watches.is_ahead(operation):
-                self._read(request, watch)
+                self._when_confirmed(request, watch)
             else:
                 watch()
         elif operation.log_index > self._state.position.log_index:
             # Either this leader is deposed, or the cluster was recovered and has lost those entries.
-            self._read(request, partial(self._poll, request))
+            self._when_confirmed(request, partial(self._poll, request))
         else:
             self._poll(request)
         # An entry that was applied meanwhile may not have seen that this request waits.
-        self.refresh()
+        self.on_new_state()
 
     def _enqueue(self, request: PendingRequest) -> None:
         """Put a request that the engine could not recognize, or has received before this term, into its queue."""
@@ -308,7 +333,7 @@ class Leader:
         self._local[message_id := next(self._local_ids)] = request
         self._peer.hurry()
         if isinstance(operation, Queries):
-            header, body = (_REFRESH_HEADER, b"") if operation is REFRESH else encode_request(operation)[1]
+            _, (header, body) = _ENCODED_REFRESH if operation is REFRESH else encode_request(operation)
             self._queries.add_local(message_id, header, body, now)
         elif not self._commands.add_local(message_id, now):
             self._reply_locally(message_id, _OVERLOADED.encode())
@@ -319,12 +344,16 @@ class Leader:
     def on_members(self) -> None:
         """Handle a possible change of the configuration."""
         self._members = tuple(self._engine.raft.configuration.urls)
-        if self._executor is not None:
-            self._executor[0].members = self._members
-            self._executor[1].wake()
+        if self.executor is not None:
+            self.executor.members = self._members
+            self._command_worker.wake()
 
-    def speculative(self) -> dict[tuple[int, int], Store]:
-        """Return the stores after the entries that are not applied yet, by term and index. Runs in any thread."""
+    def collect_appended(self) -> dict[tuple[int, int], Store]:
+        """Match proposals with their new log indexes. Runs in any thread.
+
+        Returns:
+            The store after each entry that is not applied yet, by term and index, so the replica need not compute it.
+        """
         with self._lock:
             for index in self._commands.take_indexes():
                 self._appended[index] = proposal = self._proposed.popleft()
@@ -332,17 +361,17 @@ class Leader:
         return self._speculative
 
     def on_applied(self, state: State) -> bool:
-        """Reply to the local writes in ``state``. The `CommandQueue` replies to the others at commit.
+        """Reply to local commands once they are applied. The `CommandQueue` replies to remote ones at commit.
 
         Runs in any thread.
 
         Returns:
-            Whether `refresh` is due.
+            Whether the peer's thread must call `on_new_state`.
         """
         if state.position.term != self.term:
             return True  # Entries of another term may have replaced those of this leader.
         self._clock.committed_uptime_us = max(self._clock.committed_uptime_us, state.store.uptime_us)
-        responses, running = [], self._executor
+        responses, executor = [], self.executor
         with self._lock:
             while self._appended and (index := next(iter(self._appended))) <= state.position.log_index:
                 proposal = self._appended.pop(index)
@@ -353,28 +382,32 @@ class Leader:
                         position = Position(proposal.store.origin, self.term, index)
                         responses.append((request, Response(status, value, position)))
         if self._unapplied:
-            self._reader.wake()
-        if running is not None and running[0].is_paused:
-            running[1].wake()
+            self._read_worker.wake()
+        if executor is not None and executor.is_paused:
+            self._command_worker.wake()
         for request, response in responses:
             request.reply(response.encode())
         if self._reads.requests or self._confirmed or self._waiters.has_items(state.store):
             self._peer.hurry()
             return True
-        return self._services.now() >= self._refresh_at
+        return self._services.now() >= self._release_state_at
 
-    def refresh(self) -> None:
-        """Let the reads see the replica's state, and serve those that have waited for it."""
+    def on_new_state(self) -> None:
+        """Take over the replica's latest state, if it is new, and serve the requests that have waited for it."""
         state = self._replica.state
         if state.position.term != self.term or state is self._state or self._is_closed:
             return
         before, self._state, applied = self._state, state, state.position.log_index
-        self._refresh_at = self._services.now() + _REFRESH_INTERVAL
+        self._release_state_at = self._services.now() + _STATE_RELEASE_INTERVAL
         self._watches.on_applied(state)
         if not before.store.origin:
             self._answer_refreshes()
-        while self._confirmed and self._confirmed[0][0] <= applied and state.store.origin:
-            self._confirmed.popleft()[1]()
+        while self._confirmed and state.store.origin:
+            read_index, serve = self._confirmed[0]
+            if read_index > applied:
+                break
+            self._confirmed.popleft()
+            serve()
         self._waiters.serve(state.store, self._services.now())
         if self._polls:
             polls, self._polls = self._polls, deque()
@@ -384,19 +417,20 @@ class Leader:
         """Run what is due, and return the next deadline."""
         if now >= self._restart_at:
             self._start_executor()
-        while self._polls and self._polls[0][0] <= now:
-            self._poll(self._polls.popleft()[1], -math.inf)
+        while self._polls and self._polls[0].expires_at <= now:
+            self._poll(self._polls.popleft(), may_wait=False)
         if self._transfers:
-            self._transfers = {key: each for key, each in self._transfers.items() if now < each[1]}
+            self._transfers = {key: each for key, each in self._transfers.items() if now < each.expires_at}
         if self._waiters.has_items(self._state.store):
-            self.refresh()  # They may have been taken since.
+            self.on_new_state()  # In a newer state, those items may be gone.
         waiters_at = self._waiters.serve(self._state.store, now)
-        return min(self._restart_at, waiters_at, self._polls[0][0] if self._polls else math.inf)
+        return min(self._restart_at, waiters_at, self._polls[0].expires_at if self._polls else math.inf)
 
-    def _table_of(self, read: PendingRequest) -> _Pending:
+    def _table_of(self, read: PendingRequest) -> _PendingTable:
         return self._waits if isinstance(read.operation, Wait) else self._reads
 
     def _respond(self, request: PendingRequest, response: Response | bytes, is_last: bool = True) -> None:
+        """Respond to a request in _reads or _waits. Without ``is_last``, it stays pending, as a stream does."""
         if request not in (table := self._table_of(request)):
             return
         if self._is_revoked(request):
@@ -425,30 +459,30 @@ class Leader:
     # --- writes -------------------------------------------------------------------------------------------------------
 
     def _start_executor(self) -> None:
-        """Start an executor after the last entry in the log. It takes the requests that no such entry answers."""
-        self.speculative()
+        """Start an executor on the state after the last log entry. It runs all requests that are not in the log yet."""
+        self.collect_appended()
         with self._lock:
             proposals = [*self._appended.values()]
             store = proposals[-1].store if proposals else self._replica.state.store
+        # The queue ignores an earlier executor, whose thread may still be running, by its generation.
         generation = self._commands.generation
         executor = Executor(self._services, self.term, store, self._clock, partial(self._propose, generation))
         executor.members, executor.refill = self._members, partial(self._refill, generation, executor.inbox)
         executor.shortage = partial(getattr, self._engine.clients, "rejection_reason")
-        worker = self._start_worker("commands", executor.steps())
-        self._executor, self._commands.executor, self._restart_at = (executor, worker), worker.wakeup, math.inf
+        worker = self._command_worker = self._start_worker("commands", executor.steps())
+        self.executor, self._commands.executor, self._restart_at = executor, worker.wakeup, math.inf
         worker.wake()
 
     def _stop_executor(self) -> None:
-        if self._executor is not None:
-            self._executor[1].stop()
-            self._executor = self._commands.executor = None
+        self._command_worker.stop()
+        self.executor = self._commands.executor = None
 
     def _refill(self, generation: int, inbox: deque[PendingRequest]) -> bool:
         """Move the new requests into the inbox, and return whether there were any. Runs in the executor's thread."""
         for number, key, header, body, received_at in self._commands.take(generation):
             if key is not None:
                 request = self._decode_write(number, key, header, body)
-            elif (local := self._local.get(body)) is not None:
+            elif (local := self._local.get(body)) is not None:  # The body of a local request is its message id.
                 request = PendingRequest(local.operation, local.caller, None, partial(self._reply_locally, body), 0)
             else:
                 self._commands.discard(number)
@@ -483,7 +517,7 @@ class Leader:
         replies, member_ids, packer = [], [], msgpack.Packer()
         for request, status, value in proposal.responses:
             assert request.number is not None
-            # A `Response`, without the last byte, which stands for the index.
+            # An encoded `Response` without its last field, the log index, which the queue appends once it is known.
             start = request.route and packer.pack((status, value, proposal.store.origin, self.term, 0))[:-1]
             replies.append((request.number, start or b""))
             if isinstance(request.operation, Commands) and request.operation.member_id is not None:
@@ -501,8 +535,8 @@ class Leader:
         if generation == self._commands.generation:
             self._transfer_leadership(successor)
 
-    def _is_announced(self, request: PendingRequest, announce: Announce) -> bool:
-        """Record a member's clock, and respond if its code is already stored."""
+    def _maybe_answer_announce(self, request: PendingRequest, announce: Announce) -> bool:
+        """Record a member's clock. Respond and return True, unless the executor must store its code, or upgrade."""
         if announce.member_id != self._services.peer_id and announce.member_id in self._members:
             self._clock.report(announce.member_id, announce.wall_us, self._services.now())
         store = self._state.store
@@ -513,15 +547,17 @@ class Leader:
         if store.term != self.term and any(each.version > each.data_version(store.spaces) for each in definitions):
             return False
         request.reply(Response(Status.OK, None, self._state.position).encode())
-        if self._executor is not None:
-            self._executor[1].wake()
+        self._command_worker.wake()
         return True
 
     def on_refusal(self) -> None:
-        """Run the calls again after the log has refused a proposal, because the later write sets depend on that."""
+        """Handle a proposal that the log has refused, as during a leadership transfer or on a full disk.
+
+        All later proposals were computed from its state. So they are discarded too, and a new executor runs the calls.
+        """
         self._stop_executor()
         self._restart_at = self._services.now() + _RESTART_DELAY
-        self.speculative()
+        self.collect_appended()
         with self._lock:
             self._proposed.clear()
         if (reason := self._engine.append_refusal) is not None:
@@ -531,7 +567,7 @@ class Leader:
 
     # --- reads --------------------------------------------------------------------------------------------------------
 
-    def _read(self, request: PendingRequest, serve: Callable[[], None]) -> None:
+    def _when_confirmed(self, request: PendingRequest, serve: Callable[[], None]) -> None:
         """Call ``serve`` once the state includes everything that was committed before now."""
 
         def on_confirmed(index: int | None) -> None:
@@ -551,7 +587,7 @@ class Leader:
         else:
             self._confirmed.append((index, serve))
             self._peer.hurry()
-            self.refresh()
+            self.on_new_state()
 
     def _wait(self, request: PendingRequest, wait: Wait) -> None:
         if request.caller.role < KeyRole.WRITER:
@@ -563,9 +599,12 @@ class Leader:
             index, now = self._engine.raft.commit_index, self._services.now
             self._when_applied(index, lambda: self._waiters.add(request, wait, self._state.store, now()))
 
-    def _in_background(self, request: PendingRequest, start: Callable[[], Steps[Response]]) -> None:
+    def _in_background(self, request: PendingRequest, build: Callable[[], Response]) -> None:
+        """Let the read worker build a large response."""
+
         def run() -> Steps[bytes]:
-            return (_REVOKED if self._is_revoked(request) else (yield from start())).encode()
+            yield from ()  # Unlike a query, this runs no application code.
+            return (_REVOKED if self._is_revoked(request) else build()).encode()
 
         def finish(frame: bytes | None) -> None:
             assert frame is not None
@@ -573,13 +612,13 @@ class Leader:
             self._peer.call_soon(partial(self._send_built, request, frame))
 
         self._new_jobs.append(_ReadJob(request.caller, run, finish))
-        self._reader.wake()
+        self._read_worker.wake()
 
     def _send_built(self, request: PendingRequest, frame: bytes) -> None:
         self._respond(request, frame)
         self._taken_size += len(frame)
-        if self._jobs:
-            self._reader.wake()
+        if self._jobs.by_key:
+            self._read_worker.wake()
 
     def _answer_refreshes(self) -> None:
         """Let the queue answer each `REFRESH`. That needs the origin, which a new cluster gets with an entry."""
@@ -587,26 +626,22 @@ class Leader:
             self._queries.answer_refreshes(msgpack.packb((Status.OK, [RETURNED], origin, self.term, 0))[:-1])
 
     def _run_read_jobs(self) -> Steps[None]:
-        """Run one job of each key in turn, as far as the keys have budget."""
+        """The main loop of the read worker."""
         jobs, budget, now = self._jobs, self._budget, self._services.now
         while True:
             self._take_queries()
             while self._new_jobs:
-                job = self._new_jobs.popleft()
-                jobs.setdefault(job.caller.key, deque()).append(job)
+                jobs.put(self._new_jobs[0].caller.key, self._new_jobs.popleft())
             started_at = now()
-            if not jobs or self._built_size - self._taken_size >= _UNSENT_SIZE_MAX or self._queries.is_full:
+            if not jobs.by_key or self._built_size - self._taken_size >= _UNSENT_SIZE_MAX or self._queries.is_full:
                 yield math.inf
-            elif (key := next((each for each in jobs if budget.ready_at(each) <= started_at), None)) is None:
-                yield min(map(budget.ready_at, jobs))
+            elif (job := jobs.take(started_at)) is None:
+                yield jobs.ready_at()
             else:
-                job = (queue := jobs.pop(key)).popleft()
-                if queue:
-                    jobs[key] = queue
                 job.finish((yield from job.run()))
                 ended_at = now()
                 budget.charge(job.caller, ended_at - started_at, ended_at)
-                del job
+                del job  # Its request may be large.
                 while ended_at >= started_at + _LONG_JOB_SECONDS and now() < ended_at + _JOB_PAUSE:
                     yield ended_at + _JOB_PAUSE
 
@@ -617,11 +652,11 @@ class Leader:
                 self._queries.answer(serial, _REVOKED.encode())
             else:
                 run = partial(self._serve_queries, caller, (header, body), received_at)
-                self._unapplied.append((index, _ReadJob(caller, run, partial(self._queries.answer, serial))))
-        # Only after the append, so that `on_applied` either wakes this worker, or its state is seen here.
+                self._unapplied.append(_ReadJob(caller, run, partial(self._queries.answer, serial), index))
+        # Read the position after filling _unapplied. An entry is then either seen here, or `on_applied` wakes us.
         position = self._replica.state.position
-        while self._unapplied and self._unapplied[0][0] <= position.log_index and position.origin:
-            self._new_jobs.append(self._unapplied.popleft()[1])
+        while self._unapplied and self._unapplied[0].read_index <= position.log_index and position.origin:
+            self._new_jobs.append(self._unapplied.popleft())
         if self._unapplied:
             self._peer.hurry()
 
@@ -638,6 +673,7 @@ class Leader:
             response = yield from self._run_queries(queries, self._replica.state, received_at + queries.wait_max)
         frame = response.encode()
         self._budget.charge(caller, _CONFIRMATION_SECONDS + transfer_seconds(len(frame)), self._services.now())
+        # The key may have been revoked while the queries ran.
         return frame if caller is _SELF or self._peer.identify(caller.key) is not None else _REVOKED.encode()
 
     def _run_queries(self, queries: Queries, state: State, expires_at: float) -> Steps[Response]:
@@ -646,16 +682,15 @@ class Leader:
             return Response(Status.OK, [SKIPPED] * len(queries.calls), state.position)
         results: list[bytes] = []
         deadline, time, spaces = now + _SLICE_SECONDS, self._read_time(), state.store.spaces
-        for (name, code), group in groupby(queries.calls, itemgetter(0, 3)):
-            calls = [call[2] for call in group]
+        for (name, code), group in groupby(queries.calls, _name_and_code):
+            calls = [arguments for _, _, arguments, _ in group]
+            target = services.catalog.queries.get(name)
             while calls:
-                if not name:
+                if not name:  # a refresh
                     new = [RETURNED] * len(calls)
                 elif results and (size >= BATCH_SIZE or services.now() >= deadline):
                     new = [SKIPPED] * len(calls)
-                elif (target := services.catalog.queries.get(name)) is None or not target.definition.may_access(
-                    spaces, code
-                ):
+                elif target is None or not target.definition.may_access(spaces, code):
                     result, successor = reject(services, self._clock, self._members, spaces, name, target, code)
                     if successor is not None:
                         self._peer.call_soon(partial(self._transfer_leadership, successor))
@@ -673,46 +708,48 @@ class Leader:
         self._in_background(request, lambda: read_table(self._state, operation, self._read_time()))
 
     def _send_state(self, request: PendingRequest, operation: ReadState) -> None:
-        def on_last() -> None:
-            if index in self._transfers:
-                self._transfers[index] = (self._transfers[index][0], self._services.now() + _FINISHED_TRANSFER_TTL)
-
-        def start() -> Steps[Response]:
-            if (transfer := self._transfers.get(index)) is None:
-                return Response(Status.OK)
-            return (yield from _read_parts(transfer[0], operation.cursor, partial(self._peer.call_soon, on_last)))
-
+        """Send the next part of a state to a replica that is copying it. A request without a cursor begins a copy."""
         index, transfers = operation.log_index, self._transfers
         if operation.cursor is None:
-            # Each state that is kept holds on to old records, so replicas share one when there are many.
+            # Each state that is kept pins old records, so replicas share the newest one when there are many.
             index = max(transfers, default=0)
             if len(transfers) < _TRANSFERS_MAX or index < max(operation.log_index, self._engine.log.snapshot.index):
                 if len(transfers) >= _TRANSFERS_MAX:
                     del transfers[min(transfers)]
                 index = self._state.position.log_index
-                transfers[index] = (self._state, 0.0)
+                transfers[index] = _StateCopy(self._state)
         if index in transfers:
-            transfers[index] = (transfers[index][0], self._services.now() + _TRANSFER_TTL)
+            transfers[index].expires_at = self._services.now() + _TRANSFER_TTL
             self._retain_log(request, index)
-        self._in_background(request, start)
+        self._in_background(request, partial(self._read_state, index, operation.cursor))
+
+    def _read_state(self, index: int, cursor: tuple[str, bytes] | None) -> Response:
+        if (copy := self._transfers.get(index)) is None:
+            return Response(Status.OK)
+        data = bytearray()
+        for part in copy.state.store.parts(cursor):
+            data += part
+            if len(data) >= BATCH_SIZE:
+                return Response(Status.OK, (data, False), copy.state.position)
+        copy.expires_at = self._services.now() + _FINISHED_TRANSFER_TTL
+        return Response(Status.OK, (data, True), copy.state.position)
 
     def _retain_log(self, request: PendingRequest, index: int) -> None:
         if request.route is not None:
             now, is_copying = self._services.now(), isinstance(request.operation, ReadState)
             self._engine.clients.log_readers.record(request.route[0], "an observer", index, now, is_copying=is_copying)
 
-    def _serve_polls(self, polls: deque[tuple[float, PendingRequest]]) -> None:
+    def _serve_polls(self, polls: deque[PendingRequest]) -> None:
         """Respond to requests that have waited for entries. Thousands at once would delay the heartbeats."""
         end = self._services.now() + _POLL_SLICE_SECONDS
         while polls and not self._is_closed:
-            deadline, request = polls.popleft()
-            self._poll(request, deadline)
+            self._poll(polls.popleft())
             if polls and self._services.now() >= end:
                 self._peer.call_soon(partial(self._serve_polls, polls))
                 return
 
-    def _poll(self, request: PendingRequest, deadline: float | None = None) -> None:
-        """Respond with the entries that a replica lacks. If there are none, wait for some until the deadline."""
+    def _poll(self, request: PendingRequest, *, may_wait: bool = True) -> None:
+        """Respond with the entries that a replica lacks. If there are none, wait for some."""
         assert isinstance(request.operation, ReadEntries)
         (index, term), position, log = request.operation, self._state.position, self._engine.log
         value: Any = ()
@@ -726,18 +763,8 @@ class Leader:
                 self._engine.dropped["too many unread replies"] += 1
                 return
             value = pack(log.read(index + 1, position.log_index, BATCH_SIZE))
-        elif deadline != -math.inf:
-            self._polls.append((deadline or self._services.now() + POLL_TIMEOUT, request))
+        elif may_wait:
+            request.expires_at = min(request.expires_at, self._services.now() + POLL_TIMEOUT)
+            self._polls.append(request)
             return
         self._respond(request, Response(Status.OK, value, position))
-
-
-def _read_parts(state: State, cursor: tuple[str, bytes] | None, on_last: Callable[[], None]) -> Steps[Response]:
-    yield from ()
-    data = bytearray()
-    for part in state.store.parts(cursor):
-        data += part
-        if len(data) >= BATCH_SIZE:
-            return Response(Status.OK, (data, False), state.position)
-    on_last()
-    return Response(Status.OK, (data, True), state.position)

@@ -129,7 +129,7 @@ def successor(spaces: Mapping[str, Space], name: str, leader_id: str, reachable:
     for key, data in spaces.get(MEMBERS, EMPTY).items():
         if (member_id := key.decode()) == leader_id or member_id in reachable:
             runnable[member_id], since[member_id] = _runnable(spaces, data[_TIME_SIZE:]), data[:_TIME_SIZE]
-    # Leadership moves to a member that no other one surpasses, and among those only to newer code. That has no cycle.
+    # Leadership moves only toward more complete or newer code, so it cannot bounce.
     best = [member_id for member_id, own in runnable.items() if not any(own < other for other in runnable.values())]
     candidates = [
         member_id

@@ -1,4 +1,12 @@
-"""The state machine of a voting peer: it feeds the replica, and has a `Leader` while the peer leads."""
+"""The state machine that the Raft peer of a voting member drives.
+
+It has three duties:
+
+1. It applies committed entries to the `Replica`, and takes and restores its snapshots. If the replica fails, the log
+   keeps delivering entries. `Node` then fetches the leader's state, which may be behind or ahead of the local log.
+2. It creates a `Leader` when this peer can lead, and closes it when the term ends.
+3. It passes requests to that leader, redirects them to another one, or holds them during an election.
+"""
 
 from __future__ import annotations
 
@@ -48,8 +56,7 @@ logger = get_logger(__name__)
 #: The limits for requests that wait for an election. Beyond them, callers are redirected at once.
 _HELD_COUNT_MAX: Final = 4096
 _HELD_SIZE_MAX: Final = 64 * 1024 * 1024
-#: The bytes that each call adds to the size of its request. This is more than its memory, so that the limits for sizes
-#: also keep the leader's backlog of simple calls to about a second. Callers would give up on a much longer one.
+#: The bytes that each call adds to the size of a held request, so that the limit also bounds their run time.
 _CALL_SIZE: Final = 2048
 #: Seconds between attempts of a leader with a failed replica to transfer leadership.
 _TRANSFER_INTERVAL: Final = 1.0
@@ -78,6 +85,15 @@ class Routing(NamedTuple):
     submit: Callable[[Operation, Callable[[bytes], None]], None] | None
 
 
+class _HeldRequest(NamedTuple):
+    """A request that waits for the end of an election."""
+
+    deadline: float
+    request: PendingRequest
+    #: Its response if this peer does not serve it.
+    status: Status
+
+
 class Threads(Protocol):
     """The sources of concurrency, randomness and cluster time, which the simulator and test peers replace."""
 
@@ -93,7 +109,10 @@ class Threads(Protocol):
 
 
 class Member(HostedMachine):
-    """``on_change`` is called in any thread after the replica or ``route`` has changed."""
+    """The `HostedMachine` for replicated objects.
+
+    ``on_change`` is called in any thread after the replica or ``route`` has changed.
+    """
 
     apply_delay = 0.008
     # A request takes a hundred times as long as a raw update.
@@ -122,8 +141,7 @@ class Member(HostedMachine):
         self._on_change = on_change
         self._leader: Leader | None = None
         self._workers: list[Worker] = []
-        # Requests that wait for an election, each with its deadline and its status if this peer does not serve it.
-        self._held: deque[tuple[float, PendingRequest, Status]] = deque()
+        self._held: deque[_HeldRequest] = deque()
         self._held_size = 0
         self._transfer_at = -math.inf
         # The attempts to transfer leadership since the replica was last repaired.
@@ -199,7 +217,7 @@ class Member(HostedMachine):
         # Set first, so that a concurrent repair cannot end before these entries.
         self._delivered_index = entries.last_index
         leader = self._leader
-        self.replica.apply(entries, {} if leader is None else leader.speculative())
+        self.replica.apply(entries, {} if leader is None else leader.collect_appended())
 
     def snapshot(self) -> Iterable[bytes]:
         position, store = self.replica.state
@@ -279,6 +297,7 @@ class Member(HostedMachine):
         self._peer.call_soon(switch)
 
     def _verify(self, store: Store) -> None:
+        """Run the startup check now, if this peer is elected before `Node` has run it."""
         if not self.is_verified:
             compatibility.check(self._catalog, store, expects_all_objects=False).verify()
             self.is_verified = True
@@ -340,6 +359,7 @@ class Member(HostedMachine):
     def _update(self) -> None:
         """Start or stop the leader, and pass on the state."""
         raft, state = self._peer.engine.raft, self.replica.state
+        # Once an entry of this term is applied, the state includes everything that any earlier leader has committed.
         may_lead = raft.is_leader and self.replica.failure is None and state.position.term == raft.current_term
         if self._leader is not None and not (may_lead and self._leader.term == raft.current_term):
             leader, self._leader = self._leader, None
@@ -351,7 +371,7 @@ class Member(HostedMachine):
             logger.warning("%s: %s", self._id, reason)
         self.restore_wait = reason
         if self._leader is not None:
-            self._leader.refresh()
+            self._leader.on_new_state()
         elif may_lead and reason is None:
             self._leader = Leader(self._services, self._peer, self._start_worker, self.replica)
         if self._held and self._is_settled:
@@ -381,11 +401,12 @@ class Member(HostedMachine):
         if request.route is not None and (len(self._held) >= _HELD_COUNT_MAX or self._held_size >= _HELD_SIZE_MAX):
             self._reject(request, status)
         else:
-            self._held.append((self._peer.now() + POLL_TIMEOUT, request, status))
+            self._held.append(_HeldRequest(self._peer.now() + POLL_TIMEOUT, request, status))
             self._held_size += request.size
 
     def _release(self, now: float) -> None:
-        while self._held and self._held[0][0] <= now:
+        """Serve or reject the held requests whose deadline is not after ``now``."""
+        while self._held and self._held[0].deadline <= now:
             _, request, status = self._held.popleft()
             self._held_size -= request.size
             if self._leader is not None and status is Status.NOT_LEADER:
@@ -424,6 +445,7 @@ class Member(HostedMachine):
                 target = others[(self._transfer_count - 1) % len(others)] if self._transfer_count else None
                 self._transfer_count += 1
                 engine.transfer.begin(target, now, f"the replica of {self._id} has failed", force=False)
+        # The workers of an earlier term stay in the list until their application code has ended or was aborted.
         for worker in self._workers:
             if (check_at := worker.check(now)) is None:
                 self._workers = [each for each in self._workers if each is not worker]
@@ -431,7 +453,7 @@ class Member(HostedMachine):
                 deadline = min(deadline, check_at)
         if self._held:
             self._release(now)
-        return min(deadline, self._held[0][0]) if self._held else deadline
+        return min(deadline, self._held[0].deadline) if self._held else deadline
 
     def status(self) -> dict[str, Any]:
         """Return the fields in docs/monitoring.md, "Status". They must not contain application data."""
@@ -456,7 +478,7 @@ class Member(HostedMachine):
                     name: {"code": definitions[name].version, "data": None if schema is None else schema.version}
                     for name, schema in schemas.items()
                 },
-                "failedMigrations": {} if self._leader is None else self._leader.failures,
+                "failedMigrations": {} if (executor := self.executor) is None else executor.failure_summaries.copy(),
                 "waitingMigrations": {
                     each.name: lagging
                     for each, schema in stored

@@ -44,7 +44,7 @@ _TICKET_SIZE: Final = 16
 _KEY_FIELD_SIZE: Final = KEY_SIZE + 2 * DIGEST_SIZE
 
 #: A call: the full name of the method, the idempotency key or None, the encoded arguments, and the caller's
-#: encoded `Code`.
+#: encoded `Code`. A NamedTuple would cost a Python call for each one.
 Invocation: TypeAlias = tuple[str, bytes | None, bytes, bytes]
 #: A change of a table: the revision, the encoded key, and the record, or None if it was deleted.
 RecordChange: TypeAlias = tuple[int, bytes, bytes | None]
@@ -53,7 +53,7 @@ RecordChange: TypeAlias = tuple[int, bytes, bytes | None]
 class Position(NamedTuple):
     """A place in the log of a cluster."""
 
-    #: `Store.origin`.
+    #: The random id of the cluster's first transaction entry, or empty before that. A new cluster has another one.
     origin: bytes = b""
     term: int = 0
     log_index: int = 0

@@ -1,8 +1,11 @@
-"""The lifecycle of a process that holds a replica, and its background work.
+"""The lifecycle of a process that holds a replica: it starts, catches up, stays up to date, and closes.
 
-A node gets its entries from one `NodeRole`. A member reads its own log. An observer follows the leader, and so does a
-standby worker until it can take over the data directory. The background work consists of routines, which all run in the
-thread of one `CallSession`.
+A *member* runs a Raft peer, and applies its own log. An *observer* copies the leader's state, and then polls it for
+entries. A *standby* is a further process with the id of a member, such as a web worker. It acts as an observer until it
+can lock the data directory, and then becomes the member.
+
+The background work consists of routines: generators that yield a request or a time to sleep until. They all run in the
+thread of one `CallSession`, beginning with `Node._run`.
 """
 
 from __future__ import annotations
@@ -141,7 +144,7 @@ class Node:
         self.catalog = catalog
         self.platform = platform
         self.phase = Phase.NEW
-        self.source = NodeRole.OBSERVER if config.open_peer is None else NodeRole.STANDBY
+        self.role = NodeRole.OBSERVER if config.open_peer is None else NodeRole.STANDBY
         #: The replica that the application reads.
         self.replica = Replica(config.id, self._on_change)
         #: The state machine and its peer, once this process is the member.
@@ -157,6 +160,7 @@ class Node:
         #: Called in the peer's thread with the id of a new leader, or None, and the reason.
         self.on_leader: Callable[[str | None, str], None] = lambda leader_id, reason: None
         self.config = config
+        # From `open_peer` until that peer is started.
         self._opened: tuple[Member, RaftPeer] | None = None
         # Reentrant, because a signal handler may close the peer.
         self._lock = threading.RLock()
@@ -235,7 +239,7 @@ class Node:
 
     def start(self) -> None:
         """Start after `claim_start`. Raises the errors of `build_peer` and `ZmqRaft.start`; then call `close`."""
-        if self.source is NodeRole.STANDBY:
+        if self.role is NodeRole.STANDBY:
             if (member := self._take_over()) is not None:
                 self.replica = member.replica
             else:
@@ -254,7 +258,8 @@ class Node:
         if self._driver is not None:
             self._driver.close()
         if (opened := self._opened) is not None:
-            opened[1].close()
+            _, peer = opened
+            peer.close()
         if self.peer is not None:
             self.peer.close()
 
@@ -275,8 +280,9 @@ class Node:
         member = Member(self.id, self.catalog, self.config.limits, self.platform, self._on_change)
         # A standby worker has already checked its code.
         member.is_verified = self.started.done()
-        self._opened = (member, self.config.open_peer(member, stopped))
-        return self._opened[1]
+        peer = self.config.open_peer(member, stopped)
+        self._opened = (member, peer)
+        return peer
 
     def _take_over(self) -> Member | None:
         """Become the member, unless another process is."""
@@ -296,7 +302,7 @@ class Node:
             with self._lock:
                 if self.phase is not Phase.RUNNING:
                     raise ClosedError("the peer is closed")
-                self.member, self.peer, self.source = member, peer, NodeRole.MEMBER
+                self.member, self.peer, self.role = member, peer, NodeRole.MEMBER
         except BaseException:
             peer.close()
             raise
@@ -352,7 +358,7 @@ class Node:
         self._spawn(self._explain_wait())
         if self.member is None:
             tasks = [self._spawn(self._follow(self.replica)), self._spawn(self._catch_up(self.replica))]
-            if self.source is NodeRole.OBSERVER:
+            if self.role is NodeRole.OBSERVER:
                 return
             yield from self._await_takeover()
             for task in tasks:
@@ -381,6 +387,7 @@ class Node:
         logger.warning("%s: this process has taken over the peer", self.id)
 
     def _explain_wait(self) -> Routine[None]:
+        """Keep `problem` current until the node has started."""
         logged = None
         for count in itertools.count(1):
             yield from self._sleep(_WARNING_DELAY / _EXPLANATIONS_PER_WARNING)
@@ -393,7 +400,7 @@ class Node:
             problem = self._session.explain()
             self.problem = self._session.postponement or problem
             is_due = count % _EXPLANATIONS_PER_WARNING == 0
-            if is_due and self.source is not NodeRole.STANDBY and problem not in (None, logged):
+            if is_due and self.role is not NodeRole.STANDBY and problem not in (None, logged):
                 logged = problem
                 logger.warning("%s: waiting for a majority: %s", self.id, logged)
 
@@ -425,7 +432,7 @@ class Node:
 
     def _check_code(self, store: Store) -> None:
         """Log how the code differs from the data. Raises SchemaError if it must not start."""
-        report = compatibility.check(self.catalog, store, expects_all_objects=self.source is not NodeRole.OBSERVER)
+        report = compatibility.check(self.catalog, store, expects_all_objects=self.role is not NodeRole.OBSERVER)
         if not self.started.done():
             report.verify()
         if self.member is not None:
@@ -441,7 +448,7 @@ class Node:
             )
 
     def _track_orphans(self, member: Member) -> Routine[None]:
-        """Keep the status current after an upgrade or a drop. The search may scan the store, so it is rare."""
+        """Keep `Member.orphans` current. The search may scan the store, so it only runs when a schema has changed."""
         checksum = None
         while True:
             store = member.replica.state.store
@@ -523,7 +530,7 @@ class Node:
                 yield from self._sleep(_RETRY_DELAY)
 
     def _read_snapshot(self, index: int) -> Routine[State | None]:
-        """Return None if the leader no longer has the snapshot that it began to send."""
+        """Fetch a state part by part. Return None if the leader no longer has the one that it began to send."""
         loader = SnapshotLoader()
         first: Position | None = None
         while True:
@@ -531,7 +538,8 @@ class Node:
             first = first or position
             if value is None or position != first:
                 return None
-            loader.feed(value[0])
+            data, is_last = value
+            loader.feed(data)
             index = position.log_index
-            if value[1]:
+            if is_last:
                 return State(position, loader.finish())

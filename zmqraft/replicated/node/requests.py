@@ -1,8 +1,16 @@
 """The caller's side of every request for replicated objects, whether from a `Peer`, an `Observer` or a `Client`.
 
-`CallSession` is sans-I/O, and is driven like any `ClientSession`. Each call has one record and one deadline. The calls
-of one iteration form a batch, which is retried as a whole until the leader responds. If the leader is this process, the
-batch goes to it directly.
+`CallSession` is sans-I/O. Its base class finds the leader and retransmits. Within its one deadline, a `Call` is:
+
+1. *queued*, until the next tick puts the calls of its kind into a batch;
+2. *in flight* in an RPC, which is retried unchanged until a leader responds. A call that the leader has not run returns
+   to step 1, after a delay if it was *postponed*;
+3. *unapplied*, if this process has a replica, until that includes the call, so that the caller reads its own write.
+
+A batch of commands carries the id and the next number of a *client session* (`SessionState`), by which the cluster
+recognizes a retry. One `CallSession` opens several of those, to have several batches in flight.
+
+Background work, such as renewing a lease, runs in the same thread, as the generator of a `Task`.
 """
 
 from __future__ import annotations
@@ -61,6 +69,7 @@ _LATENCY_TTL: Final = 2.0
 #: The maximum latency to allow for, as a fraction of the timeout of an urgent call. A renewal that waits for a frozen
 #: leader then looks for the next one after three times this fraction, well before its holder gives up.
 _URGENT_LATENCY_RATIO: Final = 1 / 8
+#: The ``grace_delay_s`` and ``members_interval_s`` of the base class.
 _GRACE_DELAY: Final = 0.1
 _MEMBERS_INTERVAL: Final = 10.0
 
@@ -110,7 +119,7 @@ class Task:
 
 
 class _TaskSink:
-    """Resumes a task once. A call that has timed out can stay in its batch, while the task waits for another one."""
+    """The `Sink` of one call of a task. Each call has its own, so that a late response cannot resume the task again."""
 
     def __init__(self, task: Task) -> None:
         self._task = task
@@ -138,7 +147,7 @@ class SessionState:
 
 
 class _Rpc(Request):
-    """One message and its calls."""
+    """A request to the leader, and the calls that wait for its response."""
 
     __slots__ = (
         "_link",
@@ -168,6 +177,7 @@ class _Rpc(Request):
         self.session_state: SessionState | None = None
         #: The number of transmissions that a leader may have run.
         self.attempts = 0
+        #: Whether the latest attempt has bypassed the session's connection, as to a leader in this process.
         self.is_local = False
 
     def operation(self) -> Operation:
@@ -231,7 +241,7 @@ class CallSession(ClientSession):
         self._seeds = peers
         self._member_id = member_id
         self._queues = {kind: CallQueue() for kind in CallKind}
-        self._postponed: deque[tuple[float, Call]] = deque()
+        self._postponed: deque[Call] = deque()
         self._rpcs: dict[_Rpc, None] = {}
         # The client sessions without a batch in flight, and the request for another one.
         self._idle_sessions: list[SessionState] = []
@@ -279,7 +289,7 @@ class CallSession(ClientSession):
             return
         is_first, self.route = self.route is None, route
         if is_first:
-            self.set_seeds([seed for seed in self._seeds if seed[0] != self._member_id], now)
+            self.set_seeds([(peer_id, url) for peer_id, url in self._seeds if peer_id != self._member_id], now)
         self.cluster_id = route.cluster_id
         if route.submit is None:
             self.follow(route.leader_id, [*route.urls.items()], now)
@@ -297,7 +307,7 @@ class CallSession(ClientSession):
         """Complete the calls that local reads now include."""
         if self._unapplied and self.applied is not None:
             applied, waiting = self.applied(), self._unapplied
-            self._unapplied = deque(each for each in waiting if not applied.covers(each[0]))
+            self._unapplied = deque((at, calls, results) for at, calls, results in waiting if not applied.covers(at))
             for position, calls, results in waiting:
                 if applied.covers(position):
                     _resolve(zip(calls, results, strict=True))
@@ -306,8 +316,8 @@ class CallSession(ClientSession):
         queues = self._queues
         if now >= self._sweep_at or len(queues[COMMAND].calls) + len(queues[QUERY].calls) > self._sweep_count:
             self._sweep(now)
-        while self._postponed and self._postponed[0][0] <= now:
-            self.submit(self._postponed.popleft()[1])
+        while self._postponed and self._postponed[0].retry_at <= now:
+            self.submit(self._postponed.popleft())
         for task in [task for task, wake_at in self.sleeping.items() if wake_at <= now] if self.sleeping else ():
             if self.sleeping.pop(task, None) is not None:
                 task.resume()
@@ -321,7 +331,7 @@ class CallSession(ClientSession):
         if self._has_work:
             return -math.inf
         inherited = super().next_time()
-        retry_at = self._postponed[0][0] if self._postponed else math.inf
+        retry_at = self._postponed[0].retry_at if self._postponed else math.inf
         earliest = min(self._sweep_at, retry_at, math.inf if inherited is None else inherited, *self.sleeping.values())
         return None if earliest == math.inf else earliest
 
@@ -343,7 +353,7 @@ class CallSession(ClientSession):
         if peers and (members := tuple(peers)) != self.members:
             self.members = members
         # A peer never dials itself.
-        super().learn([peer for peer in peers if self.route is None or peer[0] != self._member_id])
+        super().learn([(each, url) for each, url in peers if self.route is None or each != self._member_id])
 
     def is_other_cluster(self, info: ClusterInfo) -> bool:
         """Switch to a cluster that has replaced the known one, where a restarted process would go too.
@@ -366,6 +376,7 @@ class CallSession(ClientSession):
     # --- sending ------------------------------------------------------------------------------------------------------
 
     def _flush(self, now: float) -> None:
+        """Send the queued calls, as far as the limit of batches in flight allows."""
         commands, queries, singles = self._queues.values()
         while commands.calls and commands.batch_count < _BATCHES_MAX and self._idle_sessions:
             if now >= self._idle_sessions[-1].used_at + _SESSION_IDLE_MAX:
@@ -396,7 +407,8 @@ class CallSession(ClientSession):
 
     def _postpone(self, call: Call, reason: str, now: float) -> None:
         call.reason = self.postponement = reason
-        self._postponed.append((now + _RETRY_DELAY, call))
+        call.retry_at = now + _RETRY_DELAY
+        self._postponed.append(call)
 
     def _new_rpc(self, operation: _Message, calls: list[Call], now: float, state: SessionState | None = None) -> _Rpc:
         self._limit_latency(calls, now)
@@ -407,7 +419,7 @@ class CallSession(ClientSession):
         return rpc
 
     def _limit_latency(self, calls: list[Call], now: float) -> None:
-        """Keep an earlier slow call from delaying the failover of these."""
+        """Shorten the RPC timeout again after a slow batch has extended it, so that these calls fail over quickly."""
         queues = self._queues
         if now > self._measured_at + _LATENCY_TTL and not (queues[COMMAND].batch_count or queues[QUERY].batch_count):
             self.detector.limit_latency(0.0)
@@ -427,6 +439,8 @@ class CallSession(ClientSession):
             self.follow(route.leader_id, [*route.urls.items()], now)
 
     # --- the direct path ----------------------------------------------------------------------------------------------
+
+    # A caller that makes one call at a time borrows a client session, and sends by itself; see `DirectPath`.
 
     def is_sequential(self, kind: CallKind) -> bool:
         """Return whether calls of a kind have been coming one at a time, so batching gains nothing. Thread-safe."""
@@ -480,7 +494,8 @@ class CallSession(ClientSession):
         if status is Status.OK and rpc.calls and rpc.calls[0].kind is not CallKind.OPERATION:
             self._on_results(rpc, value, position, now)
         elif status in (Status.NOT_LEADER, Status.LEADERSHIP_LOST):
-            rpc.attempts -= status is Status.NOT_LEADER
+            if status is Status.NOT_LEADER:
+                rpc.attempts -= 1
             if rpc.is_local:
                 self._send(rpc, now)
             else:
@@ -529,7 +544,7 @@ class CallSession(ClientSession):
             self.detector.allow_latency(now - rpc.link_sent_at)
         self._retire(rpc)
         calls = rpc.calls
-        # The results of calls that were not run sort last.
+        # `POSTPONED` and `SKIPPED` have the highest first bytes, so this finds any call that was not run.
         if max(results) >= POSTPONED:
             calls, results = self._resubmit(rpc, results, now)
         self._complete(position, calls, results)
@@ -563,7 +578,7 @@ class CallSession(ClientSession):
             if self.applied().covers(position):
                 self.on_applied()
             else:
-                _resolve(outcome for outcome in outcomes if not outcome[0].awaits_replica)
+                _resolve((call, result) for call, result in outcomes if not call.awaits_replica)
 
     def on_refusal(self, rpc: _Rpc, error: BaseException) -> None:
         """Fail the calls of a message whose latest attempt was not run."""
@@ -618,8 +633,7 @@ class CallSession(ClientSession):
 
         for queue in self._queues.values():
             queue.calls = deque(live(queue.calls))
-        postponed = {*live([call for _, call in self._postponed])}
-        self._postponed = deque(each for each in self._postponed if each[1] in postponed)
+        self._postponed = deque(live(self._postponed))
         for rpc in [*self._rpcs]:
             calls = live(rpc.calls, "the leader did not respond in time" if rpc.attempts else None)
             is_needed = self._queues[COMMAND].calls if rpc is self._opening else calls
@@ -628,7 +642,7 @@ class CallSession(ClientSession):
                 self.cancel(rpc)
                 self._retire(rpc)
                 self._requeue(rpc, calls)
-        self._unapplied = deque(each for each in self._unapplied if live(each[1], REPLICA_LAG))
+        self._unapplied = deque((at, each, results) for at, each, results in self._unapplied if live(each, REPLICA_LAG))
         interval = max(_SWEEP_INTERVAL, len(deadlines) * _SWEEP_INTERVAL_PER_CALL)
         self._sweep_at = max(min(deadlines, default=math.inf), now + interval)
         self._sweep_count = max(2 * len(deadlines), _SWEEP_COUNT_MIN)

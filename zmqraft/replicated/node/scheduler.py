@@ -56,7 +56,7 @@ class Scheduler:
 
     def next_due_us(self, spaces: Mapping[str, Space]) -> float:
         """Return the cluster time at which the next queue is due, or infinity."""
-        return min(self._queues(spaces), default=(math.inf,))[0]
+        return min((due_us for due_us, _ in self._queues(spaces)), default=math.inf)
 
     def due_queues(
         self, spaces: Mapping[str, Space], time_us: int, now: float, ready: Container[str]

@@ -112,6 +112,7 @@ def recall(spaces: Mapping[str, Space], key: bytes, name: str, code: bytes, limi
     # First, because an upgrade may also have changed the arguments.
     if caller.version not in (version, CLI_VERSION):
         raise _unreadable(f"it has version {version}, but the caller has version {caller.version}")
+    # A fingerprint has two digests, and it is the same call if either one matches.
     if all(key[KEY_SIZE + at :][:DIGEST_SIZE] != record[_TIME_SIZE + at :][:DIGEST_SIZE] for at in (0, DIGEST_SIZE)):
         raise IdempotencyKeyError(
             f"{name} was not run: its idempotency key was already used for another command or other arguments"

@@ -26,6 +26,8 @@ _Id: TypeAlias = tuple[str, int]
 
 
 class _Poll(NamedTuple):
+    """A pending `Wait` request. Its ticket is the caller's place in line, which it keeps from poll to poll."""
+
     request: PendingRequest
     queues: tuple[str, ...]
     ticket: bytes
@@ -66,7 +68,10 @@ class Waiters:
         """Respond to the polls that have expired or have an item, and return the next deadline."""
         if not self._polls and not self._woken:
             return math.inf
-        while self._woken and self._woken[waiter := next(iter(self._woken))][0] <= now:
+        while self._woken:
+            waiter, (deadline, _) = next(iter(self._woken.items()))
+            if deadline > now:
+                break
             self._end_wakeup(waiter)
         while self._polls and self._polls[waiter := next(iter(self._polls))].deadline <= now:
             self._end_poll(waiter, is_woken=False)
@@ -92,5 +97,6 @@ class Waiters:
         self._respond(poll.request, (is_woken, poll.ticket))
 
     def _end_wakeup(self, waiter: _Id) -> None:
-        if (wakeup := self._woken.pop(waiter, None)) is not None:
-            self._woken_counts[wakeup[1]] -= 1
+        if waiter in self._woken:
+            _, queue = self._woken.pop(waiter)
+            self._woken_counts[queue] -= 1

@@ -1,17 +1,21 @@
-"""Serves `WatchTable` requests from the Raft log, on a worker of its own.
+"""Sends the changes of tables to their watchers. The changes come from the Raft log, so there is no second history.
 
-The peer's thread only reads the log, one bounded piece at a time. The worker decodes each piece once for all watchers
-that need it. Watchers of a table that has not changed need no log at all, because a space knows its last revision.
+A watch is a long poll: "send what has changed in this range of a table after this revision". A worker thread serves the
+watches in rounds:
 
-The worker proceeds in rounds. In each, a key gets a slice of time and builds a bounded amount of responses, however
-many watches it has. The watches of a key that has used up its `ReadBudget` are set aside until it has recovered.
+1. Watchers of the same table at the same log position form a *group*, which advances as one.
+2. If the table has not changed, the group jumps to the latest position without reading the log.
+3. Otherwise, the worker decodes the next *page* of log entries, and sends each watcher the changes in its range.
+4. A watcher that has waited until its deadline gets an empty response, and polls again.
+
+Only the peer's thread may use the log and the sockets, so the worker asks it to read entries and to send responses.
 """
 
 from __future__ import annotations
 
 import math
 from bisect import bisect_left
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -40,7 +44,7 @@ from zmqraft.replicated.store import entries, gaps, timers
 from zmqraft.replicated.store.codec import defaults_for
 from zmqraft.replicated.store.records import TABLE, Store, changed_at_in_snapshot
 from zmqraft.replicated.store.schema import NO_SCHEMA, Schema, UpgradePendingError, check_code, read_schema
-from zmqraft.server.engine.clients.read_budget import ReadBudget
+from zmqraft.server.engine.clients.read_budget import FairQueue, ReadBudget
 
 _T = TypeVar("_T")
 
@@ -52,10 +56,10 @@ _OUTBOX_SIZE: Final = 1024 * 1024
 _RESPONSES_MAX: Final = 256
 #: The bytes of memory that a selected change takes besides its key and record.
 _CHANGE_OVERHEAD: Final = 64
-#: Seconds after which the remaining groups of a key wait for the next round.
+#: Seconds after which the remaining groups wait for the next round.
 _SLICE_SECONDS: Final = 0.01
 #: The estimated seconds that a round spends on a group even if it has no changes.
-_GROUP_SECONDS: Final = 5e-6
+_GROUP_SECONDS: Final = 10e-6
 #: The number of revisions after which an earlier state is released, because it keeps replaced records in memory.
 _STATE_AGE_MAX: Final = 10_000
 
@@ -63,11 +67,14 @@ _COMPACTED: Final = "the log no longer reaches back that far (see ObjectLimits.h
 _REPLACED: Final = "the cluster has another history, as after a recovery or a restore from a backup"
 
 
+#: The encoded table keys with ``start <= key < stop``.
 _Range: TypeAlias = tuple[bytes, bytes | None]
 
 
 @dataclass(slots=True)
 class _Watcher:
+    """One pending `WatchTable` request."""
+
     request: PendingRequest
     #: The revision of the request, or of its latest response.
     revision: int
@@ -77,7 +84,7 @@ class _Watcher:
 
 @dataclass(eq=False, slots=True)
 class _Group:
-    """One key's watchers of a space at one position. They advance together, so an idle one costs almost nothing."""
+    """One caller's watchers of a table at one position. They advance together, so an idle one costs almost nothing."""
 
     caller: Caller
     #: The watchers' encoded `Code`.
@@ -91,8 +98,6 @@ class _Group:
     #: ... nor up to this position, which is None until the entry of the revision is found.
     position: Position | None
     watchers: dict[_Range, list[_Watcher]]
-    #: The number of rounds for which it has waited, because other groups have used up the slice of its key.
-    skip_count: int = 0
 
     @property
     def index(self) -> int:
@@ -103,23 +108,25 @@ class _Group:
             self.position, self.revision = position, max(revision, self.revision)
 
     def absorb(self, other: _Group) -> None:
-        self.deadline, self.skip_count = min(self.deadline, other.deadline), max(self.skip_count, other.skip_count)
+        self.deadline = min(self.deadline, other.deadline)
         for keys, watchers in other.watchers.items():
             self.watchers.setdefault(keys, []).extend(watchers)
 
 
 @dataclass(slots=True)
-class _Piece:
-    """The writes of consecutive, whole entries."""
+class _LogPage:
+    """Consecutive log entries, decoded into their changes of the watched tables."""
 
     #: The index of the entry before them.
     after: int
+    #: The position and the revision after them.
     end: Position = field(default_factory=Position)
     revision: int = 0
-    #: By space: the last write of each transaction to each key.
+    #: By space, and then by table key and revision: the new record, or None for a deletion.
     changes: defaultdict[str, dict[tuple[bytes, int], bytes | None]] = field(default_factory=lambda: defaultdict(dict))
     #: By space: the revision at which it was last dropped.
     drops: dict[str, int] = field(default_factory=dict)
+    # By space: the sorted keys of `changes`, once a group has needed them.
     _sorted: dict[str, list[tuple[bytes, int]]] = field(default_factory=dict)
 
     def add(self, data: bytes, spaces: set[str]) -> None:
@@ -144,8 +151,11 @@ class _Piece:
         if not (changes := self.changes[space]):
             return {}, {}
         keys = self._sorted.get(space) or self._sorted.setdefault(space, sorted(changes))
-        first, last, selected, rest, room = keys[0][0], keys[-1][0], {}, {}, _OUTBOX_SIZE
-        for start, stop in [each for each in ranges if each[0] <= last and (each[1] is None or first < each[1])]:
+        (lowest, _), (highest, _) = keys[0], keys[-1]
+        selected, rest, room = {}, {}, _OUTBOX_SIZE
+        for start, stop in [*ranges]:
+            if start > highest or (stop is not None and stop <= lowest):
+                continue
             if room <= 0:
                 rest[start, stop] = ranges.pop((start, stop))
                 continue
@@ -190,19 +200,22 @@ class Watches:
         self._respond = respond
         self._start_worker = start_worker
         self._worker: Worker | None = None
-        # The latest state, and the one before the latest change of a watched space.
+        # The latest state, and the one before the latest change of a watched space. An idle group jumps to the latter,
+        # so that it need not read the entries in between.
         self._state = self._state_before = state
         self._has_changes = False
         # The entries of that change, which save the worker a round trip to the peer's thread.
         self._recent: EntryBatch | None = None
+        # A group is new, in the current round, or waiting until its caller has budget.
         self._inbox: deque[_Group] = deque()
         self._groups: list[_Group] = []
-        # By key: the groups that wait for its budget.
-        self._paused: dict[str, list[_Group]] = {}
+        self._waiting = FairQueue[_Group](budget)
+        # The arguments for `respond`.
         self._outbox: list[tuple[PendingRequest, bytes, bool]] = []
         self._outbox_size = 0
         # The total seconds for which the worker has waited for the peer's thread, which are not charged to any key.
         self._waited_seconds = 0.0
+        # The spaces that the groups of the current round watch.
         self._spaces: set[str] = set()
 
     def close(self) -> None:
@@ -225,11 +238,11 @@ class Watches:
         if self._recent is not None and self._recent.first_index <= first:
             self._recent = None
         if self.is_ahead(watch) or gaps.is_skipped(self._state.store, watch.revision):
-            self._respond(request, _lost(watch.space, watch.revision, _REPLACED), True)
+            self._respond(request, _history_lost(watch.space, watch.revision, _REPLACED), True)
         # By the Log Matching Property, an entry of the same term at or after the position implies the same history.
         elif seen is not None and self._log.term_at(max(seen.log_index, first)) != seen.term:
             reason = _COMPACTED if seen.log_index < first else _REPLACED
-            self._respond(request, _lost(watch.space, watch.revision, reason), True)
+            self._respond(request, _history_lost(watch.space, watch.revision, reason), True)
         else:
             watcher = _Watcher(request, watch.revision, PAGE_SIZE if watch.is_stream else 0)
             deadline, watchers = self._now() + WATCH_WAIT * watch.wait, {(watch.start, watch.stop): [watcher]}
@@ -262,7 +275,7 @@ class Watches:
     def _steps(self) -> Steps[None]:
         while True:
             self._admit()
-            # In this order, `on_applied` either reports a change, or the state includes it.
+            # Publish the spaces before reading the state. A concurrent change is then in that state, or sets the flag.
             self._spaces, self._has_changes = {each.space for each in self._groups}, False
             before = self._state_before
             state = self._state
@@ -276,19 +289,18 @@ class Watches:
             yield from self._flush()
             is_behind = any(each.index < state.position.log_index for each in self._groups)
             if not (self._inbox or self._has_changes or is_behind):
-                deadlines = [*(each.deadline for each in self._groups), *map(self._budget.ready_at, self._paused)]
-                yield min(deadlines, default=math.inf)
+                yield min([self._waiting.ready_at(), *(each.deadline for each in self._groups)])
 
     def _admit(self) -> None:
-        """Choose the groups for the next round: those whose keys have budget."""
-        budget, now, groups, self._groups = self._budget, self._now(), self._groups, []
+        """Choose the groups for the next round, and their order."""
+        now = self._now()
         while self._inbox:
-            groups.append(self._inbox.popleft())
-        for group in groups:
-            self._paused.setdefault(group.caller.key, []).append(group)
-        for key in [each for each in self._paused if budget.ready_at(each) <= now]:
-            self._groups += (groups := self._paused.pop(key))
-            budget.charge(groups[0].caller, len(groups) * _GROUP_SECONDS, now)
+            self._groups.append(self._inbox.popleft())
+        for group in self._groups:
+            self._waiting.put(group.caller.key, group)
+        self._groups = [*iter(partial(self._waiting.take, now), None)]
+        for caller, count in Counter(group.caller for group in self._groups).items():
+            self._budget.charge(caller, count * _GROUP_SECONDS, now)
 
     def _flush(self) -> Steps[None]:
         responses, self._outbox, self._outbox_size = self._outbox, [], 0
@@ -307,50 +319,53 @@ class Watches:
         self._groups = [*merged.values()]
 
     def _serve(self, before: State, state: State) -> Steps[None]:
-        """Advance each group by up to one piece, so that those that are far behind do not starve the others."""
+        """Advance each group by up to one page, so that those that are far behind do not starve the others."""
         for group in self._groups:
             for position, store in (before, state):
                 space = store.spaces.get(group.space)
                 if space is not None and space.revision <= group.revision <= store.revision:
                     group.advance(position, store.revision)
         self._merge_groups()
-        behind = [each for each in self._groups if each.position is None or each.index < state.position.log_index]
-        spent = defaultdict[str, float](float)
-        piece: _Piece | None = None
-        for group in sorted(behind, key=lambda each: (-each.skip_count, each.index)):
-            if spent[group.caller.key] >= _SLICE_SECONDS:
-                group.skip_count += 1
+        pages: list[_LogPage] = []
+        spent = 0.0
+        for number, group in enumerate(self._groups):
+            if group.position is not None and group.index >= state.position.log_index:
                 continue
-            group.skip_count, started_at = 0, self._now() - self._waited_seconds
+            if spent >= _SLICE_SECONDS:
+                # The next round begins with this group.
+                self._groups = self._groups[number:] + self._groups[:number]
+                return
+            started_at = self._now() - self._waited_seconds
             if group.position is None:
                 group.position = yield from self._locate(group.revision, state)
             if group.index < state.position.log_index:
-                if piece is None or not piece.after <= group.index < piece.end.log_index:
-                    piece = yield from self._read_piece(group.index, state.position, PAGE_SIZE)
-                yield from self._advance(group, piece, state)
+                page = next((each for each in pages if each.after <= group.index < each.end.log_index), None)
+                if page is None and (page := (yield from self._read_page(group.index, state.position, PAGE_SIZE))):
+                    pages.append(page)
+                yield from self._advance(group, page, state)
             seconds = self._now() - self._waited_seconds - started_at
-            spent[group.caller.key] += seconds
+            spent += seconds
             self._budget.charge(group.caller, seconds, self._now())
             if self._outbox_size >= _OUTBOX_SIZE:
                 yield from self._flush()
 
-    def _advance(self, group: _Group, piece: _Piece | None, state: State) -> Steps[None]:
-        """Send a group its changes in a piece, which is None if it is compacted."""
+    def _advance(self, group: _Group, page: _LogPage | None, state: State) -> Steps[None]:
+        """Send a group its changes in a page, which is None if it is compacted."""
         if (schema := self._pass_gate(group, state.store)) is None:
             return
-        if piece is None:
+        if page is None:
             yield from self._skip_snapshot(group, state.position.origin)
-        elif (dropped_at := piece.drops.get(group.space, 0)) > group.revision:
+        elif (dropped_at := page.drops.get(group.space, 0)) > group.revision:
             self._refuse(group, f"the table was dropped at revision {dropped_at}")
         else:
-            changes, rest = piece.select(group.space, group.watchers, group.revision)
+            changes, rest = page.select(group.space, group.watchers, group.revision)
             if rest:
                 # They stay at the old position, and continue in the next round.
-                self._inbox.append(replace(group, watchers=rest, skip_count=1))
-            if any(selected[0][0] < schema.upgraded_at for selected in changes.values()):
+                self._inbox.append(replace(group, watchers=rest))
+            if any(revision < schema.upgraded_at for selected in changes.values() for revision, _, _ in selected[:1]):
                 self._refuse(group, f"its next changes predate the upgrade at revision {schema.upgraded_at}")
             else:
-                group.advance(piece.end, piece.revision)
+                group.advance(page.end, page.revision)
                 self._send(group, changes, schema, may_continue=True)
 
     def _pass_gate(self, group: _Group, store: Store) -> Schema | None:
@@ -366,6 +381,7 @@ class Watches:
     def _send(
         self, group: _Group, changes: dict[_Range, list[RecordChange]], schema: Schema, *, may_continue: bool
     ) -> None:
+        """Respond to the watchers of some ranges. A stream with credit left stays in the group, if it may continue."""
         assert group.position is not None
         for keys, selected in changes.items():
             size = max(_size_of(selected), _RESPONSE_SIZE_MIN)
@@ -375,10 +391,8 @@ class Watches:
                 watcher.credit -= size
                 after, is_last = watcher.revision, watcher.credit <= 0 or not may_continue
                 if (after, is_last) not in frames:
-                    status, value = (
-                        Status.OK if is_last else Status.PARTIAL,
-                        (after, group.revision, selected, defaults),
-                    )
+                    status = Status.OK if is_last else Status.PARTIAL
+                    value = (after, group.revision, selected, defaults)
                     frames[after, is_last] = Response(status, value, group.position).encode()
                     self._outbox_size += size
                 self._outbox.append((watcher.request, frames[after, is_last], is_last))
@@ -388,7 +402,9 @@ class Watches:
 
     def _refuse(self, group: _Group, reason: str) -> None:
         for watchers in group.watchers.values():
-            self._outbox += [(each.request, _lost(group.space, each.revision, reason), True) for each in watchers]
+            self._outbox += [
+                (each.request, _history_lost(group.space, each.revision, reason), True) for each in watchers
+            ]
         group.watchers.clear()
 
     def _in_peer_thread(self, function: Callable[[], _T]) -> Steps[_T]:
@@ -413,35 +429,38 @@ class Watches:
         return (yield from self._in_peer_thread(partial(self._read_log, first, last)))
 
     def _locate(self, revision: int, head: State) -> Steps[Position | None]:
-        """Return the last position that has no later revision, or None if the log has none."""
+        """Find the last position whose revision is not above ``revision`` by binary search, or return None."""
         low, high, found = 0, head.position.log_index, None
         while low < high:
             middle = (low + high + 1) // 2
             if (probe := (yield from self._probe(middle, head))) is None:
                 low = middle
-            elif probe[1] <= revision:
-                low, found = probe[0].log_index, probe[0]
+                continue
+            position, probed_revision = probe
+            if probed_revision <= revision:
+                low, found = position.log_index, position
             else:
                 high = middle - 1
         return found
 
     def _probe(self, index: int, head: State) -> Steps[tuple[Position, int] | None]:
-        """Return the first position from an index on whose revision is known, and that. Return None if compacted."""
+        """Return the position and the revision of the first whole entry from an index on, or None if compacted."""
         if (batch := (yield from self._read(index, index))) is None:
             return None
         if batch.type(0) == EntryType.STATE and (header := entries.read_header(batch.payload(0))) is not None:
             return Position(head.position.origin, batch.term(0), index), header.revision
         # Fragments and Raft's own entries have no header.
-        if (piece := (yield from self._read_piece(index - 1, head.position, 1))) is None:
+        if (page := (yield from self._read_page(index - 1, head.position, 1))) is None:
             return None
-        return piece.end, head.store.revision if piece.end == head.position else piece.revision
+        return page.end, head.store.revision if page.end == head.position else page.revision
 
-    def _read_piece(self, after: int, head: Position, size_min: int) -> Steps[_Piece | None]:
+    def _read_page(self, after: int, head: Position, size_min: int) -> Steps[_LogPage | None]:
         """Decode the entries after an index, until they have ``size_min`` bytes. Return None if some are compacted."""
         index = after + 1
-        while (batch := (yield from self._read(index, head.log_index))) is not None and _continues(batch):
+        # A large transaction spans several entries, so go back to its first fragment.
+        while (batch := (yield from self._read(index, head.log_index))) is not None and _is_later_fragment(batch):
             index -= 1
-        piece, size = _Piece(after), 0
+        page, size = _LogPage(after), 0
         fragments: tuple[bytes, ...] = ()
         while batch is not None:
             for offset in range(len(batch)):
@@ -449,11 +468,11 @@ class Watches:
                 if batch.type(offset) == EntryType.STATE:
                     fragments, data = entries.assemble(fragments, batch.payload(offset))
                 if data is not None:
-                    piece.add(data, self._spaces)
+                    page.add(data, self._spaces)
                     size += len(data)
                 if index == head.log_index or (size >= size_min and data is not None and index > after):
-                    piece.end = Position(head.origin, batch.term(offset), index)
-                    return piece
+                    page.end = Position(head.origin, batch.term(offset), index)
+                    return page
                 index += 1
             batch = yield from self._read(index, head.log_index)
         return None
@@ -474,9 +493,8 @@ class Watches:
             self._refuse(group, _COMPACTED)
 
 
-def read_table(state: State, operation: ReadTable, time: float) -> Steps[Response]:
+def read_table(state: State, operation: ReadTable, time: float) -> Response:
     """Serve a `ReadTable` request, on a worker. ``time`` is the cluster time in seconds."""
-    yield from ()
     (path, _, name), store = operation.space.rpartition("."), state.store
     try:
         schema = _checked_schema(store, path, operation.code)
@@ -512,10 +530,10 @@ def _size_of(changes: list[RecordChange]) -> int:
     return sum(len(key) + len(record or b"") for _, key, record in changes)
 
 
-def _continues(batch: EntryBatch) -> bool:
+def _is_later_fragment(batch: EntryBatch) -> bool:
     return batch.type(0) == EntryType.STATE and entries.is_later_fragment(batch.payload(0))
 
 
-def _lost(space: str, revision: int, reason: str) -> bytes:
+def _history_lost(space: str, revision: int, reason: str) -> bytes:
     message = f"cannot watch {space} after revision {revision}: {reason}; watch again without a revision"
     return Response(Status.REFUSED, refusal(HistoryLostError(message))).encode()

@@ -1,7 +1,7 @@
 """Runs application code on a thread of its own, with a time limit.
 
 The logic around that code is a generator, which yields a `TimedCall` for each piece of application code. A suspended
-generator can be resumed on any thread. So when a job exceeds its limit, the worker abandons the thread and resumes the
+generator can be resumed on any thread. So when a call exceeds its limit, the worker abandons the thread and resumes the
 generator on a new one. The simulator drives the same generators in virtual time.
 """
 
@@ -22,7 +22,7 @@ from zmqraft.server.engine.queues import Wakeup
 
 _T = TypeVar("_T")
 
-#: The modules whose frames precede those of the application in a job's stack.
+#: The modules whose frames precede those of the application in a call's stack.
 _OUTER_MODULES = ("threading.", "zmqraft.replicated.node.", "zmqraft.replicated.store.")
 
 
@@ -36,14 +36,14 @@ class TimedCall:
 
 
 class Aborted(NamedTuple):
-    """The outcome of a job that exceeded its time limit."""
+    """The outcome of a call that exceeded its time limit."""
 
     #: Where its thread was at that time.
     stack: str
 
 
-#: Yields a job, and receives its return value or `Aborted`. Or yields the monotonic time until which it is idle, unless
-#: `Worker.wake` is called earlier.
+#: Yields a call, and receives its return value or `Aborted`. Or yields the monotonic time until which it is idle,
+#: unless `Worker.wake` is called earlier.
 Steps: TypeAlias = Generator[TimedCall | float, Any, _T]
 
 
@@ -61,10 +61,10 @@ class Worker(Protocol):
         """End the current or next idle wait."""
 
     def check(self, now: float) -> float | None:
-        """Abort an overdue job. Return when to check again, or None once the worker has no thread left."""
+        """Abort an overdue call. Return when to check again, or None once the worker has no thread left."""
 
     def stop(self) -> None:
-        """Resume the generator no more. A running job continues until it returns or is aborted."""
+        """Resume the generator no more. A running call continues until it returns or is aborted."""
 
 
 class _Interrupt(BaseException):
@@ -80,7 +80,7 @@ class ThreadWorker:
         self._on_error = on_error
         self._is_stopped = False
         self.wakeup = Wakeup()
-        # Holds the deadline of the running job. Whoever removes it owns the generator: the job's thread, or `check`.
+        # Holds the deadline of the running call. Whoever removes it owns the generator: the call's thread, or `check`.
         self._claim: list[float] = []
         self._abandoned: list[threading.Thread] = []
         self._thread = self._start(None)

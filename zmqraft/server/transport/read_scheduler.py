@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections import deque
+from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
 from zmqraft.constants import REQUEST_ENTRIES
 from zmqraft.protocol.keys import Caller
-from zmqraft.server.engine.clients.read_budget import ReadBudget, transfer_seconds
+from zmqraft.server.engine.clients.read_budget import FairQueue, ReadBudget, transfer_seconds
 from zmqraft.server.engine.engine import Engine
 
 #: The limits for the waiting requests of one key, and for their bytes.
@@ -21,13 +20,6 @@ _SIZE_MAX: Final = 32 * 1024 * 1024
 _FRAME_OVERHEAD: Final = 48
 #: Seconds after which an iteration starts no more reads.
 _SLICE_SECONDS: Final = 0.005
-
-
-@dataclass(slots=True)
-class _Backlog:
-    #: The frames of each request, and its size.
-    requests: deque[tuple[Sequence[bytes], int]] = field(default_factory=deque)
-    size: int = 0
 
 
 class ReadScheduler:
@@ -52,47 +44,45 @@ class ReadScheduler:
         self._handle = handle
         self._now = now
         self._budget = ReadBudget(engine.written_at)
-        self._backlogs: dict[str, _Backlog] = {}
+        # The key, the frames and the size of each request, and the total size by key.
+        self._queue = FairQueue[tuple[str, Sequence[bytes], int]](self._budget)
+        self._sizes = Counter[str]()
         self._last_index = engine.log.last_index
         #: When `serve` is due.
         self.deadline = math.inf
 
     def add(self, key: str, frames: Sequence[bytes]) -> None:
         """Queue a request, or drop it if its key has too many."""
-        backlog = self._backlogs.get(key) or self._backlogs.setdefault(key, _Backlog())
-        if len(backlog.requests) >= _COUNT_MAX or backlog.size >= _SIZE_MAX:
+        if len(self._queue.by_key.get(key, ())) >= _COUNT_MAX or self._sizes[key] >= _SIZE_MAX:
             self._engine.dropped["too many waiting reads"] += 1
             # Even dropping takes time, so the connection is closed if this continues.
             self._engine.malformed[frames[0]] += 1
             return
         size = sum(map(len, frames)) + len(frames) * _FRAME_OVERHEAD
-        backlog.requests.append((frames, size))
-        backlog.size += size
+        self._queue.put(key, (key, frames, size))
+        self._sizes[key] += size
         self.deadline = min(self.deadline, self._budget.ready_at(key))
 
     def serve(self) -> None:
         """Pass requests to the engine for one time slice, as far as their keys have budget."""
-        engine, budget, backlogs, now = self._engine, self._budget, self._backlogs, self._now()
+        engine, budget, now = self._engine, self._budget, self._now()
         if self._last_index != engine.log.last_index and engine.open_commands is None:
             # Only the leader of replicated objects knows whose writes these are.
             engine.written_at[""] = now
         self._last_index, end = engine.log.last_index, now + _SLICE_SECONDS
-        while now < end and (key := next((each for each in backlogs if budget.ready_at(each) <= now), None)):
-            backlog = backlogs.pop(key)
+        while now < end and (request := self._queue.take(now)) is not None:
+            key, frames, size = request
+            self._sizes[key] -= size
             if (caller := self._identify(key)) is None:
-                engine.dropped["not allowed"] += len(backlog.requests)
+                engine.dropped["not allowed"] += 1
                 continue
-            frames, size = backlog.requests.popleft()
-            backlog.size -= size
-            if backlog.requests:
-                backlogs[key] = backlog
             started_at, pending_size = now, engine.unread.pending_size
             self._handle(frames, now, caller)
             if REQUEST_ENTRIES in frames[2:3]:
                 engine.clients.streams.report_deferred((frames[0], frames[1]), partial(self._charge_deferred, caller))
             now, size = self._now(), size + engine.unread.pending_size - pending_size
             budget.charge(caller, now - started_at + transfer_seconds(size), now)
-        self.deadline = min(map(budget.ready_at, backlogs), default=math.inf)
+        self.deadline = self._queue.ready_at()
 
     def _charge_deferred(self, caller: Caller, size: int) -> None:
         self._budget.charge(caller, transfer_seconds(size), self._now())

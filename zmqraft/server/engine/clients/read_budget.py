@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import math
-from typing import Final
+from collections import deque
+from typing import Final, Generic, TypeVar
 
 from zmqraft.protocol.keys import Caller, KeyRole
+
+_T = TypeVar("_T")
 
 #: The fraction of the time that the reads of one key may take.
 SHARE: Final = 0.2
@@ -59,3 +62,30 @@ class ReadBudget:
 
     def _last_other_write(self, key: str) -> float:
         return max([time for writer, time in self.written_at.copy().items() if writer != key], default=-math.inf)
+
+
+class FairQueue(Generic[_T]):
+    """A round-robin queue of reads. The keys take turns, and one that has used up its budget is skipped."""
+
+    def __init__(self, budget: ReadBudget) -> None:
+        self._budget = budget
+        #: The waiting reads of each key that has any. The first key is next.
+        self.by_key: dict[str, deque[_T]] = {}
+
+    def put(self, key: str, read: _T) -> None:
+        """Add a read behind the others of its key."""
+        self.by_key.setdefault(key, deque()).append(read)
+
+    def take(self, now: float) -> _T | None:
+        """Remove the next read, or return None if none may run now. The caller charges the budget for it."""
+        for key, reads in self.by_key.items():
+            if self._budget.ready_at(key) <= now:
+                del self.by_key[key]
+                if len(reads) > 1:
+                    self.by_key[key] = reads
+                return reads.popleft()
+        return None
+
+    def ready_at(self) -> float:
+        """Return when to call `take` again, or infinity if the queue is empty."""
+        return min(map(self._budget.ready_at, self.by_key), default=math.inf)
