@@ -102,7 +102,7 @@ def _select(
         if queue is not None and queue not in paths:
             raise click.ClickException(f"no job queue {queue!r}; the queues are: {', '.join(paths) or 'none'}")
         for path in paths if queue is None else [queue]:
-            for job_id, job, payload in list_jobs(store, path):
+            for job_id, job, payload, traceback in list_jobs(store, path):
                 if (not wanted or job_id in wanted) and (not states or job.state in states):
                     found.add(job_id)
                     yield {
@@ -119,7 +119,7 @@ def _select(
                         "lease": job.lease if job.state == "running" else None,
                         "payload": render_value(payload),
                         "error": job.error,
-                        "traceback": job.traceback,
+                        "traceback": traceback,
                     }
     if unknown := ", ".join(map(str, sorted(wanted - found))):
         raise click.ClickException(f"no matching job has the id {unknown}; see zmqraft jobs list")
@@ -153,10 +153,13 @@ def _change(
     if running and not force:
         raise click.ClickException(
             f"nothing was changed, because job {running[0]['id']} is running on {running[0]['worker']}. If it is "
-            "stuck, pass --force, and then restart that worker"
+            "stuck, pass --force, and then restart that worker. A retry may hang the next worker, too"
         )
     if selected and not selection["ids"] and not yes:
         click.confirm(f"{len(selected):,} job(s) of {queues} will be {outcome}. Continue?", abort=True)
+        # Someone may have retried a job while the prompt was open.
+        confirmed = {(job["queue"], job["id"]) for job in selected}
+        selected = [job for job in _select(cluster, None, **selection) if (job["queue"], job["id"]) in confirmed]
     with CliClient.connect(cluster) as client, ThreadPoolExecutor(_CONCURRENCY) as pool:
         results = pool.map(lambda job: change(client.at(job["queue"]), int(job["id"]), job["lease"]), selected)
         missed = [job for job, is_changed in zip(selected, results, strict=True) if not is_changed]

@@ -23,6 +23,8 @@ _STATUS_NO_MATCH = 1
 #: The number of keys that ``scan`` reads at once, unless their values do not fit in one result.
 _PAGE_LENGTH = 100
 _DELETE_COUNT = 1000
+#: Where the group leaves its option for the subcommands.
+_PATH = "zmqraft.kv.path"
 
 _revision_option = click.option(
     "--revision",
@@ -36,11 +38,13 @@ _idempotency_key_option = click.option(
 
 
 @click.group(cls=OrderedGroup)
-def kv() -> None:
+@click.option("--object", "path", default="KeyValue", metavar="PATH", help="Another store, such as Shop.prices.")
+def kv(path: str) -> None:
     """Run and use a replicated key-value store.
 
     Reads are linearizable: they include every write acknowledged before them.
     """
+    click.get_current_context().meta[_PATH] = path
 
 
 @kv.command()
@@ -204,7 +208,7 @@ def _client(cluster: ClusterAddress, idempotency_key: str | None = None) -> Iter
     """Connect to the store, and translate its exceptions into command errors."""
     try:
         with CliClient.connect(cluster) as client:
-            yield client.options(idempotency_key=idempotency_key)
+            yield client.at(click.get_current_context().meta[_PATH]).options(idempotency_key=idempotency_key)
     except OutcomeUnknownError as error:
         advice = "retry it with the same" if idempotency_key is not None else "to make retries safe, pass"
         raise RequestTimeoutError(f"the write may still take effect; {advice} --idempotency-key") from error

@@ -789,11 +789,11 @@ def _quotas(cluster: Cluster) -> Iterator[Finding]:
         yield Finding(
             "state quota",
             (),
-            f"The state uses {usage:.0%} of its quota of {objects['sizeMax']:,} bytes. From 100%, commands that make "
-            f"it grow are refused. The largest parts are {objects['largest']}.",
+            f"The state uses {usage:.0%} of its quota of {objects['sizeMax']:,} bytes. New jobs are refused from 90%, "
+            f"and any growth from 100%. The largest parts are {objects['largest']}.",
             "If the hosts have the memory, raise ObjectLimits.state_size (objectLimits.stateSize) on all members. Or "
             "inspect the data with zmqraft state, and delete some: with the application's commands, zmqraft jobs "
-            "cancel, or zmqraft kv delete --prefix.",
+            "cancel, or for a part named PATH._items, zmqraft kv --object PATH delete --prefix KEY.",
             blocks_writes=usage >= 1,
         )
     if (usage := objects["idempotencySize"] / objects["idempotencySizeMax"]) > _QUOTA_USAGE_MAX:
@@ -822,7 +822,7 @@ def describe_queues(cluster: Cluster) -> dict[str, str]:
 def _jobs(cluster: Cluster) -> Iterator[Finding]:
     for path, queue in (cluster.leader_objects or {}).get("jobs", {}).items():
         counts, listing = queue["counts"], f"zmqraft jobs list {cluster.option} --queue {path} --state"
-        if (age := queue["oldestRunningSeconds"]) > _JOB_AGE_MAX_S and queue["oldestRunningLacksTimeout"]:
+        if (age := queue["oldestWithoutTimeoutSeconds"]) > _JOB_AGE_MAX_S:
             yield Finding(
                 "long job",
                 (),

@@ -266,6 +266,9 @@ def test_stuck_waiting_and_dead_jobs(hosts: Hosts, monkeypatch: pytest.MonkeyPat
         peer.apply(jobs.done, lease.id, first, PRIVATE)
         peer.apply(jobs.take, lease.id)
         hosts.expect("job backlog", "dead letters")
+        with peer.lease(ttl=600) as other:
+            peer.apply(jobs.take, other.id)
+            hosts.expect("long job", "dead letters")
 
 
 def test_undecodable_job(hosts: Hosts) -> None:

@@ -1,4 +1,4 @@
-"""``zmqraft jobs``."""
+"""``zmqraft jobs`` and ``zmqraft kv``, on nested objects."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from support.command import assert_fails_in_one_line, free_url, printed, run_command
-from zmqraft import JobQueue, Peer, Replicated, command
+from zmqraft import JobQueue, KeyValue, Peer, Replicated, command
 
 
 @dataclass
@@ -22,6 +22,7 @@ class Shop(Replicated):
     def __init__(self) -> None:
         self.emails = JobQueue[Email]()
         self.reports = JobQueue()
+        self.cache = KeyValue()
 
     @command
     def order(self) -> int:
@@ -56,3 +57,11 @@ def test_list_retry_and_cancel(tmp_path: Path) -> None:
         printed("jobs", "retry", *cluster, poison)
         printed("jobs", "cancel", *cluster, "--state", "ready", "--queue", "Shop.emails", "--yes")
         assert [job["state"] for job in listed()] == ["delayed", "ready"]
+
+
+def test_kv_deletes_any_number_of_keys_from_a_nested_store(tmp_path: Path) -> None:
+    with Peer("a", {"a": (url := free_url())}, shop := Shop(), data_dir=tmp_path, secret="s") as peer:
+        peer.apply(shop.cache.update, dict.fromkeys(["kept", *(f"old/{number}" for number in range(1500))], 1))
+        printed("kv", "--object", "Shop.cache", "delete", "-u", url, "-k", "s", "--prefix", "old/")
+        peer.refresh()
+        assert [*shop.cache] == ["kept"]

@@ -34,11 +34,12 @@ class Shop(Replicated):
 
     @command
     def remove(self, key: str) -> None:
-        del self.blobs[key]
+        self.blobs.pop(key, None)
 
     @command
     def plan(self) -> None:
         self.call_later(1, self.store, "by a timer", 1000)
+        self.call_later(2, self.remove, "old")
 
 
 @pytest.fixture
@@ -80,8 +81,42 @@ def test_workers_drain_the_queue(peer: MemoryPeer, shop: Shop, fill: Callable[[]
                     peer.pass_time(5)
         peer.pass_time(1)
     assert runs == ["ok", "fail", "hang", "fail", "hang"]
-    assert [(len(job.error), job.traceback) for job in jobs.dead_letters()] == [(100, None)]
+    assert [(len(job.error), job.traceback) for job in jobs.dead_letters()] == [(200, None)]
     assert peer.apply(jobs.retry, ids["fail"])
+
+
+def test_backlog_leaves_room_for_the_results_of_its_jobs(peer: MemoryPeer, shop: Shop) -> None:
+    ids: list[int] = []
+    with pytest.raises(QuotaExceededError, match="90% of its quota"):
+        ids.extend(peer.apply(shop.jobs.put, bytes(3000)) for _ in range(100))
+    for job in shop.jobs.consume(peer, wait=0, ttl=600):
+        with job:
+            peer.apply(shop.store, str(job.id), 1)
+    assert [*map(int, shop.blobs)] == ids
+
+
+def test_lack_of_space_costs_a_job_no_attempt(peer: MemoryPeer, shop: Shop, fill: Callable[[], object]) -> None:
+    peer.apply(shop.jobs.put, "x", attempts=1, backoff=0)
+    fill()
+    attempts = []
+    for _ in range(2):
+        for job in shop.jobs.consume(peer, wait=0, ttl=600):
+            with job:
+                attempts.append(job.attempts)
+                peer.apply(shop.store, "result", 1)
+        peer.pass_time(60)
+    assert attempts == [1, 1]
+
+
+def test_only_the_latest_tracebacks_are_kept(peer: MemoryPeer, shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zmqraft.replicated.recipes.job_queue._TRACEBACK_COUNT", 2)
+    ids = [peer.apply(shop.jobs.put, "x", attempts=1) for _ in range(3)]
+    for job in shop.jobs.consume(peer, wait=0, ttl=600):
+        with job:
+            raise ValueError
+    assert [bool(job.traceback) for job in shop.jobs.dead_letters()] == [False, True, True]
+    assert all(peer.apply(shop.jobs.cancel, each) for each in ids)
+    assert not shop.jobs._tracebacks
 
 
 def test_keys_locks_and_leases(peer: MemoryPeer, shop: Shop, fill: Callable[[], object]) -> None:
@@ -134,14 +169,17 @@ def test_quota_refuses_only_growth(shop: Shop) -> None:
     leader.apply(shop.store, "new", 1)
 
 
-def test_timer_that_waits_for_space_holds_up_no_other(shop: Shop) -> None:
+def test_timers_that_wait_for_space_keep_their_order_but_stop_no_recipe(shop: Shop) -> None:
     leader = Leader(shop, state_size=QUOTA)
+    leader.apply(shop.store, "old", 1)
     leader.apply(shop.plan)
     leader.apply(shop.keys.put, "key", 1, ttl=2)
     leader.apply(shop.jobs.put, "job", delay=2)
     leader.apply(shop.store, "filler", 2 * QUOTA)
     leader.pass_time(3600)
-    assert ([*shop.blobs], len(shop.keys._items), shop.jobs.counts()["ready"]) == (["filler"], 0, 1)
+    assert ([*shop.blobs], len(shop.keys._items), shop.jobs.counts()["ready"]) == (["old", "filler"], 0, 1)
+    leader = Leader(shop := Shop(), leader.store, state_size=QUOTA)
+    assert "old" in shop.blobs
     leader.apply(shop.remove, "filler")
     leader.pass_time(1)
     assert [*shop.blobs] == ["by a timer"]

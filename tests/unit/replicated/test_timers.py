@@ -358,3 +358,15 @@ def test_command_keeps_its_order_after_a_few_failures_or_a_success(failures: int
         leader.apply(app.plan, ["fail", "record"][number % 2], 0.1, [number])
     leader.pass_time(0.1)
     assert app.events[-6:] == [*range(6)]
+
+
+def test_command_that_mostly_fails_does_not_delay_a_later_timer() -> None:
+    class Flaky(Base):
+        @command
+        def special(self, event: Any) -> None:
+            assert event % 5 == 0
+
+    leader = Leader(app := Flaky())
+    leader.apply(app.plan, "special", 1, [*range(1000)])
+    leader.apply(app.plan, "record", 1, ["event"])
+    assert len(entries_until(leader, 1, "Flaky.events", 1)) == 1

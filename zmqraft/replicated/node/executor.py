@@ -107,8 +107,9 @@ _REPLAN_INTERVAL: Final = 0.25
 _SUSPICION_FACTOR: Final = 10
 #: Seconds between rounds after a refusal for lack of disk space. Each takes an entry, and callers may retry at once.
 _SHORTAGE_PAUSE: Final = 0.02
-#: Timers may use this multiple of the quota, so that callers who fill it do not stop work that was already accepted.
-_TIMER_QUOTA_FACTOR: Final = 1.1
+#: The fractions of the quota up to which new jobs, other commands, and timers may make the state grow. So new work
+#: cannot stop the work that was already accepted.
+_JOB_USAGE_MAX, _COMMAND_USAGE_MAX, _TIMER_USAGE_MAX = 0.9, 1.0, 1.1
 #: Seconds between checks of whether the timers that wait for space can run.
 _SHORTAGE_INTERVAL: Final = 0.25
 _ENTRY_ID_SIZE: Final = 8
@@ -309,7 +310,8 @@ class Executor:
         # When to plan the upgrades that wait again.
         self._replan_at = math.inf
         self._scheduler = Scheduler(store.spaces, services.now())
-        self._timers_await_space = False
+        # The objects with a timer that waits for space. Their later timers wait too, so that all keep their order.
+        self._awaiting_space: set[str] = set()
         # The commands whose timers were logged, and what happened to them.
         self._reported_timers: set[tuple[str, str]] = set()
         # By command: until when its timers get a short time limit.
@@ -403,9 +405,10 @@ class Executor:
     def _maintain(self, now: float) -> Steps[None]:
         """Expire leases, run timers, and sweep sessions and idempotency keys, as far as they are due."""
         self._expire_leases()
-        if self._timers_await_space and self.shortage() is None and self._state_size < self._services.limits.state_size:
+        size_max = _TIMER_USAGE_MAX * self._services.limits.state_size
+        if self._awaiting_space and self.shortage() is None and self._state_size < size_max:
             # A new scheduler starts with the waiting timers.
-            self._scheduler, self._timers_await_space = Scheduler(self._spaces, now), False
+            self._scheduler, self._awaiting_space = Scheduler(self._spaces, now), set()
         yield from self._run_timers()
         if now >= self._sweep_at:
             if leap_us := self._clock.pending_leap_us:
@@ -426,7 +429,7 @@ class Executor:
     def _schedule_maintenance(self) -> None:
         self._schedules = [*map(self._spaces.get, _SCHEDULES)]
         self._due_at = min(self._sweep_at, self._scheduler.poll_at)
-        if self._timers_await_space:
+        if self._awaiting_space:
             self._due_at = min(self._due_at, self._services.now() + _SHORTAGE_INTERVAL)
         self._due_time_us, self._due_uptime_us = self.next_timer_us, timers.next_expiry_us(self._space(timers.EXPIRY))
 
@@ -445,8 +448,8 @@ class Executor:
 
     def _begin(self, definition: Definition, caller: Caller, versioning: Versioning) -> Transaction:
         is_admin = caller.role >= KeyRole.ADMIN
-        is_full = self._state_size >= self._services.limits.state_size or self.shortage() is not None
-        context = Context(self._time_us, self._uptime_us, caller.key, caller.name, is_admin, versioning, is_full)
+        usage = self._state_size / self._services.limits.state_size if self.shortage() is None else math.inf
+        context = Context(self._time_us, self._uptime_us, caller.key, caller.name, is_admin, versioning, usage)
         return Transaction(definition, self._spaces, context, self._revision + 1)
 
     def _add_transaction(self, writes: WriteSet, record: bytes) -> None:
@@ -456,9 +459,10 @@ class Executor:
             self._records.append(record)
             self._round_size += len(record)
 
-    def _space_error(self, name: str, transaction: Transaction, quota_factor: float = 1) -> DiskFullError | None:
-        """Return why the transaction of a command must be discarded during a shortage, or None to keep it."""
-        if not transaction.writes or self._services.catalog.commands[name].ignores_shortage:
+    def _space_error(self, name: str, transaction: Transaction, usage_max: float) -> DiskFullError | None:
+        """Return why the transaction of a command must be discarded for lack of space, or None to keep it."""
+        is_exempt = not transaction.writes or self._services.catalog.commands[name].ignores_shortage
+        if is_exempt or transaction.context.usage < usage_max:
             return None
         growth, quota = state_size(transaction.spaces) - state_size(self._spaces), self._services.limits.state_size
         # On disk, even an overwrite takes space.
@@ -466,11 +470,11 @@ class Executor:
             return DiskFullError(
                 f"{name} changed nothing, because only commands that delete data are accepted: {shortage}"
             )
-        if growth > 0 and self._state_size >= quota * quota_factor:
+        if growth > 0 and self._state_size >= quota * usage_max:
             return QuotaExceededError(
-                f"{name} changed nothing, because the state has reached its quota of {quota:,} bytes. The largest "
-                f"parts are {describe_largest(self._spaces)}. Delete data, or raise ObjectLimits.state_size on all "
-                "members"
+                f"{name} changed nothing, because the state has reached {usage_max:.0%} of its quota of {quota:,} "
+                f"bytes. The largest parts are {describe_largest(self._spaces)}. Delete data, or raise "
+                "ObjectLimits.state_size on all members"
             )
         return None
 
@@ -540,11 +544,12 @@ class Executor:
                     latest = [first]
                 else:
                     # Further calls with the same idempotency key are retries. And growth is checked call by call.
-                    is_single = first.context.is_full or key is not None
+                    is_single = first.context.usage >= _JOB_USAGE_MAX or key is not None
                     series = Series(name, services.catalog.commands[name], calls[:1] if is_single else calls)
                     room = capacity - self._round_size
                     latest, record, last = yield from services.invoker.transact_series(series, first, deadline, room)
-                    if last is not None and last.context.is_full and (error := self._space_error(name, last)):
+                    usage_max = _JOB_USAGE_MAX if first.adds_job else _COMMAND_USAGE_MAX
+                    if last is not None and is_single and (error := self._space_error(name, last, usage_max)):
                         latest = [refusal(error)]
                         if not isinstance(error, QuotaExceededError):
                             self._resume_at = services.now() + _SHORTAGE_PAUSE
@@ -662,36 +667,39 @@ class Executor:
                     scheduler.pause(queue, name, now())
                     return
                 missing.add(name)
-            has_succeeded = False
+            has_failed = True
             if name not in missing:
                 count += 1
-                has_succeeded = yield from self._run_timer(item.timer_id, timer)
+                has_failed = yield from self._run_timer(item.timer_id, timer)
             elif not timer.is_waiting:
                 reason = f"the code of the leader has no command {shown(name)}"
                 self._keep_waiting(item.timer_id, name, reason, reason)
-            scheduler.advance(queue, item, name, has_succeeded)
+            scheduler.advance(queue, item, name, has_failed)
             if count >= share * _CHUNK or self._round_size >= capacity or now() >= deadline:
                 return
 
     def _run_timer(self, timer_id: int, timer: timers.TimerRecord) -> Steps[bool]:
-        """Try a timer, and return whether it has succeeded. If not, it is set aside, so that later timers can run."""
+        """Try a timer, and return whether it has failed. Either way, it leaves its queue, unless it keeps waiting."""
         services, name = self._services, timer.name
         target, is_suspect = services.catalog.commands[name], services.now() < self._suspect_until.get(name, -math.inf)
+        if timer.object_name in self._awaiting_space and not target.ignores_shortage:
+            self._keep_waiting(timer_id, name, NO_SPACE, NO_SPACE)
+            return False
         transaction = self._begin(target.definition, _CLUSTER, target.definition.versioning(self._spaces))
         args = (timer_id, target, timer.arguments)
         outcome = yield from services.invoker.transact(name, transaction, _fire, args, is_suspect=is_suspect)
         if outcome.error is None:
-            if transaction.context.is_full and self._space_error(name, transaction, _TIMER_QUOTA_FACTOR):
-                self._timers_await_space = True
+            if self._space_error(name, transaction, _TIMER_USAGE_MAX) is None:
+                self._add_transaction(transaction, outcome.record)
+            else:
+                self._awaiting_space.add(timer.object_name)
                 self._keep_waiting(timer_id, name, NO_SPACE, NO_SPACE)
-                return False
-            self._add_transaction(transaction, outcome.record)
-            return True
+            return False
         if outcome.is_aborted and not is_suspect:
             self._suspect_until[name] = services.now() + _SUSPICION_FACTOR * services.limits.command_timeout
         if outcome.is_mismatch:
             self._keep_waiting(timer_id, timer.name, outcome.error, outcome.summary)
-            return False
+            return True
         writes = WriteSet(self._spaces)
         # With the full timeout, a timer that was aborted early might succeed.
         if timer.attempts + 1 < timers.ATTEMPTS_MAX * (2 if is_suspect and outcome.is_aborted else 1):
@@ -704,7 +712,7 @@ class Executor:
                 message = "%s: evicted the failed timer %d for %s, because the list of failed timers is full: %s"
                 logger.warning(message, self._services.peer_id, evicted_id, each.name, each.error)
         self._add_writes(writes)
-        return False
+        return True
 
     def _keep_waiting(self, timer_id: int, name: str, error: str, summary: str) -> None:
         writes = WriteSet(self._spaces)

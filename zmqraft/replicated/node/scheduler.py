@@ -8,7 +8,6 @@ store (`zmqraft.replicated.store.timers`). This module has what only the current
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Container, Iterator, Mapping
 from typing import Final, NamedTuple
 
@@ -19,7 +18,7 @@ from zmqraft.replicated.store.records import EMPTY, Space
 _PAUSE_SECONDS: Final = 0.25
 #: Seconds between reviews. A review tries each waiting timer once.
 _REVIEW_INTERVAL: Final = 60.0
-#: After this many consecutive failures, the timers of a command no longer hold up those of other commands.
+#: While a command's timers have this many more failures than successes, they do not hold up those of other commands.
 _FAILURES_MAX: Final = 32
 
 
@@ -44,8 +43,8 @@ class Scheduler:
         # By paused object: the command that could not run.
         self._paused: dict[str, str] = {}
         self._resume_at = math.inf
-        # By command: how many of its timers have failed since one has succeeded.
-        self._failures: Counter[str] = Counter()
+        # By command: that difference, kept between 0 and `_FAILURES_MAX`, so that one success restores the order.
+        self._failures: dict[str, int] = {}
         # By index: the space that was last searched, and the first item of each queue. Most rounds change no timer.
         self._heads: dict[str, tuple[Space, list[timers.QueueItem]]] = {}
 
@@ -86,12 +85,13 @@ class Scheduler:
             self._catching_up.discard(name)
         return item if item is not None and _due_us(index_name, item) <= time_us else None
 
-    def advance(self, queue: TimerQueue, item: timers.QueueItem, command: str, has_succeeded: bool) -> None:
+    def advance(self, queue: TimerQueue, item: timers.QueueItem, command: str, has_failed: bool) -> None:
         """Move past a timer that was tried. Only a waiting one can still be in its queue."""
-        if has_succeeded:
-            del self._failures[command]
+        failures = self._failures.get(command, 0)
+        if not has_failed:
+            self._failures[command] = max(failures - 1, 0)
         elif queue.index_name == timers.SCHEDULE:
-            self._failures[command] += 1
+            self._failures[command] = min(failures + 1, _FAILURES_MAX)
         if queue.index_name == timers.WAITING:
             self._reviews[queue.object_name] = item
 

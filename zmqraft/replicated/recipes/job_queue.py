@@ -50,8 +50,13 @@ logger = get_logger(__name__)
 
 #: The longest delay between two attempts, in seconds.
 _BACKOFF_MAX: Final = 3600
-#: The stored characters of a traceback, of an error, and of a label or an error while space is short.
-_TRACEBACK_LENGTH, _ERROR_LENGTH, _SHORT_LENGTH = 3000, 500, 100
+#: The stored characters of a traceback, an error and a label.
+_TRACEBACK_LENGTH, _ERROR_LENGTH, _LABEL_LENGTH = 3000, 200, 100
+#: A queue keeps this many tracebacks, and adds none beyond this fraction of the quota. Otherwise, an outage that fails
+#: a whole backlog would fill the quota.
+_TRACEBACK_COUNT, _TRACEBACK_USAGE_MAX = 1000, 0.8
+#: Seconds before a job that has failed for lack of space is retried.
+_NO_SPACE_DELAY: Final = 60
 #: Seconds after which an idle worker calls `take` again. A call that has timed out may have given it a job since.
 _TAKE_INTERVAL: Final = 60.0
 #: The errors after which a worker retries a call, and the seconds before it does.
@@ -72,7 +77,7 @@ class Job(Generic[_T]):
         payload: The value that was passed to `JobQueue.put`.
         attempts: The number of attempts so far, including a running one.
         error: Why the last attempt has failed, or None.
-        traceback: The end of its traceback, or None. None is stored while the disk or the quota is full.
+        traceback: The end of its traceback, or None. A queue keeps the latest 1,000, and adds none if space is short.
     """
 
     id: int
@@ -104,6 +109,8 @@ class JobQueue(Replicated, Generic[_T]):
         #: All jobs but the dead letters.
         self._jobs: Table[int, JobRecord] = Table()
         self._dead: Table[int, JobRecord] = Table()
+        #: By job id, oldest first.
+        self._tracebacks: Table[int, str] = Table()
         #: The jobs that a worker can take, and those that one could not decode. The keys are ``(ready_us, job id)``.
         self._ready: Table[tuple[int, int], None] = Table()
         self._undecodable: Table[tuple[int, int], None] = Table()
@@ -144,6 +151,8 @@ class JobQueue(Replicated, Generic[_T]):
             raise ValueError(f"backoff must be a number of seconds from 0 to {_BACKOFF_MAX}, not {backoff!r}")
         if timeout is not None and not microseconds("timeout", timeout):
             raise ValueError(f"timeout must be None or a positive number of seconds, not {timeout!r}")
+        if isinstance(transaction := source_of(self), Transaction):
+            transaction.adds_job = True
         # Revisions do not repeat after a restore, but one transaction can add several jobs.
         self._last_id = job_id = max(self._last_id + 1, self.revision)
         self._payloads[job_id], self._jobs[job_id] = payload, JobRecord(attempts, backoff, timeout)
@@ -224,13 +233,15 @@ class JobQueue(Replicated, Generic[_T]):
         if lease not in self._running or self._running[lease][0] != job_id:
             return False
         job = self._withdraw(job_id)
+        self._tracebacks.pop(job_id, None)
         if error is None:
             del self._jobs[job_id], self._payloads[job_id]
             return True
-        job.error, job.traceback = str(error)[:_ERROR_LENGTH], str(traceback or "")[-_TRACEBACK_LENGTH:] or None
-        # This command ignores the quota, so a backlog of failing jobs could otherwise multiply the state.
-        if isinstance(transaction := source_of(self), Transaction) and transaction.context.is_full:
-            job.error, job.traceback = job.error[:_SHORT_LENGTH], None
+        job.error, transaction = str(error)[:_ERROR_LENGTH], source_of(self)
+        if traceback and isinstance(transaction, Transaction) and transaction.context.usage < _TRACEBACK_USAGE_MAX:
+            self._tracebacks[job_id] = str(traceback)[-_TRACEBACK_LENGTH:]
+            if len(self._tracebacks) > _TRACEBACK_COUNT:
+                del self._tracebacks[next(iter(self._tracebacks))]
         if job.attempts < job.attempts_max:
             self._schedule(job_id, min(job.backoff * 2 ** min(job.attempts - 1, 64), _BACKOFF_MAX))
         else:
@@ -280,6 +291,7 @@ class JobQueue(Replicated, Generic[_T]):
         """
         if is_idle := self._is_idle(job_id):
             self._withdraw(job_id)
+            self._tracebacks.pop(job_id, None)
             del self._jobs[job_id], self._payloads[job_id]
         return is_idle
 
@@ -301,7 +313,7 @@ class JobQueue(Replicated, Generic[_T]):
         return job_id in self._dead or (job_id in self._jobs and self._jobs[job_id].state != "running")
 
     def _describe(self, job_id: int, job: JobRecord) -> Job[_T]:
-        return Job(job_id, self._payloads[job_id], job.attempts, job.error, job.traceback)
+        return Job(job_id, self._payloads[job_id], job.attempts, job.error, self._tracebacks.get(job_id))
 
     def _withdraw(self, job_id: int) -> JobRecord:
         """Take a job out of its current state, so that it is only in `_jobs`, and has no timer."""
@@ -328,7 +340,7 @@ class JobQueue(Replicated, Generic[_T]):
             raise empty_error(*tables)
         job = self._withdraw(job_id)
         job.state, job.attempts, job.started_us = "running", job.attempts + 1, steady_time_us(self)
-        job.lease, job.worker = lease, str(label)[:_SHORT_LENGTH]
+        job.lease, job.worker = lease, str(label)[:_LABEL_LENGTH]
         error = "the worker has died, lost its lease, or left its loop during the job"
         self._running[lease] = (job_id, self.call_on_lease_end(lease, self.done, lease, job_id, error))
         if job.timeout is not None:
@@ -364,6 +376,14 @@ class JobQueue(Replicated, Generic[_T]):
                 self._undecodable[job.ready_us, job_id] = None
             else:
                 job.state, self._ready[job.ready_us, job_id] = "ready", None
+
+    @command
+    def _await_space(self, lease: int, job_id: int, error: str, traceback: str) -> bool:
+        """Like `done`, but the attempt does not count. A backlog of dead letters would keep the quota full."""
+        if was_held := self.done(lease, job_id, error, traceback):
+            self._withdraw(job_id).attempts -= 1
+            self._schedule(job_id, _NO_SPACE_DELAY)
+        return was_held
 
     def _schedule(self, job_id: int, delay: float) -> None:
         job = self._jobs[job_id]
@@ -564,10 +584,12 @@ class Consumer(Generic[_T]):
             logger.error("job %d has failed", job_id, exc_info=failure)
             reason = "".join(traceback.format_exception_only(failure)).strip()[:_ERROR_LENGTH]
             # A long message must not displace the frames.
-            trace = "".join(each[:_ERROR_LENGTH] for each in traceback.format_exception(failure))[-_TRACEBACK_LENGTH:]
+            trace = "".join(each[: _TRACEBACK_LENGTH // 3] for each in traceback.format_exception(failure))
+        lacks_space = isinstance(failure, DiskFullError)
+        end = self._queue._await_space if lacks_space else self._queue.done
         arguments, was_held, successor = (lease.id, job_id, reason, trace), None, None
         try:
-            if takes_next and not self._is_stopped():
+            if takes_next and not self._is_stopped() and not lacks_space:
                 was_held, successor = await self._taker._apply(self._queue._advance, (*arguments, self._label), {})
         except (CommandError, LeaseLostError, *_OUTAGES) as error:
             # `done` passes the version gate, and needs no payload. If the lease has got a job, `take` returns it again.
@@ -576,7 +598,7 @@ class Consumer(Generic[_T]):
             was_held = True if isinstance(error, DecodeError) and "the call has succeeded" in str(error) else None
         while was_held is None:
             try:
-                was_held = await self._caller._apply(self._queue.done, arguments, {})
+                was_held = await self._caller._apply(end, arguments, {})
             except (SchemaError, *_OUTAGES) as error:
                 await self._back_off(error, deadline)
         if not was_held:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any, Final
 
 from zmqraft.replicated.store import timers
@@ -13,11 +14,13 @@ from zmqraft.replicated.store.objects import Timer
 from zmqraft.replicated.store.records import Store
 
 STATES: Final = ("delayed", "ready", "undecodable", "running", "dead")
+#: The number of running jobs that the status examines, oldest first.
+_RUNNING_COUNT_MAX: Final = 100
 
 
 @dataclass
 class JobRecord:
-    """Everything about a job but its payload."""
+    """Everything about a job but its payload and its traceback."""
 
     attempts_max: int
     backoff: float
@@ -35,7 +38,6 @@ class JobRecord:
     worker: str = ""
     #: Of the last failed attempt.
     error: str | None = None
-    traceback: str | None = None
 
 
 _CODEC: Final = Codec((), [JobRecord, Timer])
@@ -47,11 +49,12 @@ def queue_paths(store: Store) -> list[str]:
     return sorted(path for path in paths if f"{path}._payloads" in store.spaces)
 
 
-def list_jobs(store: Store, path: str) -> Iterator[tuple[int, JobRecord, bytes]]:
-    """Iterate over the ids, records and encoded payloads of the jobs in a queue, by id."""
+def list_jobs(store: Store, path: str) -> Iterator[tuple[int, JobRecord, bytes, str | None]]:
+    """Iterate over the ids, records, encoded payloads and tracebacks of the jobs in a queue, by id."""
     pending, dead = store.space(f"{path}._jobs"), store.space(f"{path}._dead")
     for key, payload in store.space(f"{path}._payloads").items():
-        yield decode_key(key), _CODEC.decode(pending.get(key) or dead.get(key) or b""), payload
+        job, traceback = pending.get(key) or dead.get(key) or b"", store.space(f"{path}._tracebacks").get(key)
+        yield decode_key(key), _CODEC.decode(job), payload, _CODEC.decode(traceback) if traceback else None
 
 
 def summarize(store: Store, path: str, wall_seconds: float) -> dict[str, Any]:
@@ -60,18 +63,20 @@ def summarize(store: Store, path: str, wall_seconds: float) -> dict[str, Any]:
     pending, tables = store.space(f"{path}._jobs"), {state: store.space(f"{path}._{state}") for state in STATES}
     counts = {state: table.length for state, table in tables.items()}
     counts["delayed"] = pending.length - counts["ready"] - counts["undecodable"] - counts["running"]
-    ready_us = started_us = now_us
-    is_unlimited = False
+    ready_us = started_us = unlimited_us = now_us
     if counts["ready"]:
         key, _ = next(tables["ready"].items())
         ready_us, _ = decode_key(key)
-    if counts["running"]:
-        job_id, _ = _CODEC.decode(tables["running"].get(next(tables["running"].keys())) or b"")
+    for lease in islice(tables["running"].keys(), _RUNNING_COUNT_MAX):
+        job_id, _ = _CODEC.decode(tables["running"].get(lease) or b"")
         job = _CODEC.decode(pending.get(encode_key(job_id)) or b"")
-        started_us, is_unlimited = job.started_us, job.timeout is None
+        started_us = min(started_us, job.started_us)
+        if job.timeout is None:
+            unlimited_us = job.started_us
+            break
     return {
         "counts": counts,
         "oldestReadySeconds": (now_us - ready_us) / 1e6,
         "oldestRunningSeconds": (now_us - started_us) / 1e6,
-        "oldestRunningLacksTimeout": is_unlimited,
+        "oldestWithoutTimeoutSeconds": (now_us - unlimited_us) / 1e6,
     }

@@ -42,8 +42,8 @@ class Context:
     caller_name: str = ""
     is_admin: bool = True
     versioning: Versioning = Versioning()  # noqa: RUF009
-    #: Whether the disk or the quota is full.
-    is_full: bool = False
+    #: The fraction of the quota that the state uses, or infinity while the disk is full.
+    usage: float = 0.0
 
 
 def is_convertible(value: object, marker: bytes | None, *, is_exact: bool = False) -> bool:
@@ -77,6 +77,8 @@ class Transaction(TransactionBase, WriteSet):
     definition: Definition
     failure: str | None = None
     is_read_only = False
+    #: Whether the command has added a job, so that it must leave some of the quota for running that.
+    adds_job = False
     #: In an upgrade: the arguments that `timer_arguments` has returned, by timer id.
     migrated_timers: dict[int, dict[str, Any]]
     _empty_queues: tuple[str, ...] = ()
