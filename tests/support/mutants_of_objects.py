@@ -126,7 +126,7 @@ OBJECTS = (
     Mutant(
         "objects: an idempotency key is forgotten",
         "",
-        changed(Executor, "_run_batch", "self._remember(key, name, latest[0])", "pass"),
+        changed(Executor, "_run_batch", "self._remember(key, name, new_results[0])", "pass"),
     ),
     RareMutant(
         "objects: a call that has timed out definitely is sent with its batch",

@@ -194,7 +194,7 @@ def reject(
     """Decide what becomes of a call that this leader's code lacks, or that has not passed the gate.
 
     It is postponed if an upgrade or another leader may help, and refused otherwise. ``code`` is that of the caller, or
-    None for a timer.
+    None if it need not pass the gate, as for a timer.
     """
     root, leader = name.partition(".")[0], f"the leader, {services.peer_id},"
     schema = read_schema(spaces, root)
@@ -209,7 +209,7 @@ def reject(
         if target is None:
             raise SchemaError(f"the code of {leader} has no {_describe_missing(services.catalog, name)}")
         check_code(schema, root, target.definition.code, leader)
-        raise UpgradePendingError(f"the leader has not stored {root} yet")
+        reason, is_temporary = f"the leader has not stored {root} yet", True
     except SchemaError as error:
         reason, is_temporary = str(error), isinstance(error, UpgradePendingError)
     find_successor, now = partial(manifests.successor, spaces, name, services.peer_id), services.now()
@@ -270,7 +270,7 @@ class Executor:
     ) -> None:
         self.inbox: deque[PendingRequest] = deque()
         #: Adds further requests to the inbox, and returns whether there were any. Called in the worker's thread.
-        self.refill: Callable[[], bool] = bool
+        self.refill: Callable[[], bool] = lambda: False
         #: Returns why the cluster is low on disk space, or None. Called in the worker's thread.
         self.shortage: Callable[[], str | None] = lambda: None
         #: For a test peer: advances the wall clock, and returns whether it did. Called in the worker's thread.
@@ -533,33 +533,35 @@ class Executor:
     def _run_batch(self, batch: list[Invocation], caller: Caller, deadline: float) -> Steps[list[bytes]]:
         """Return a result for each call. Those beyond the deadline or the size limit are `SKIPPED`, and sent again."""
         results: list[bytes] = []
-        services, capacity = self._services, self._round_size + BATCH_SIZE
+        services, size_before, results_size = self._services, self._round_size, 0
         for (name, sent_key, code), group in groupby(batch, _all_but_arguments):
             key = sent_key and sessions.scoped(sent_key, caller)
             calls = [*map(_arguments, group)]
             while calls:
-                if results and (self._round_size >= capacity or services.now() >= deadline):
+                room = BATCH_SIZE - (self._round_size - size_before) - results_size
+                if results and (room <= 0 or services.now() >= deadline):
                     return results + [SKIPPED] * (len(batch) - len(results))
-                if isinstance(first := self._admit(name, key, calls[0], caller, code), bytes):
-                    latest = [first]
+                if isinstance(admitted := self._admit(name, key, calls[0], caller, code), bytes):
+                    new_results = [admitted]
                 else:
                     # Further calls with the same idempotency key are retries. And growth is checked call by call.
-                    is_single = first.context.usage >= _JOB_USAGE_MAX or key is not None
+                    is_single = admitted.context.usage >= _JOB_USAGE_MAX or key is not None
                     series = Series(name, services.catalog.commands[name], calls[:1] if is_single else calls)
-                    room = capacity - self._round_size
-                    latest, record, last = yield from services.invoker.transact_series(series, first, deadline, room)
-                    usage_max = _JOB_USAGE_MAX if first.adds_job else _COMMAND_USAGE_MAX
-                    if last is not None and is_single and (error := self._space_error(name, last, usage_max)):
-                        latest = [refusal(error)]
+                    steps = services.invoker.transact_series(series, admitted, deadline, room)
+                    # The transaction has the state after the series. It is None if no call has succeeded.
+                    new_results, record, transaction = yield from steps
+                    usage_max = _JOB_USAGE_MAX if admitted.adds_job else _COMMAND_USAGE_MAX
+                    if transaction and is_single and (error := self._space_error(name, transaction, usage_max)):
+                        new_results = [refusal(error)]
                         if not isinstance(error, QuotaExceededError):
                             self._resume_at = services.now() + _SHORTAGE_PAUSE
-                    elif last is not None:
-                        self._add_transaction(last, record)
+                    elif transaction:
+                        self._add_transaction(transaction, record)
                         if key is not None:
-                            self._remember(key, name, latest[0])
-                results += latest
-                capacity -= sum(map(len, latest))
-                calls = calls[len(latest) :]
+                            self._remember(key, name, new_results[0])
+                results += new_results
+                results_size += sum(map(len, new_results))
+                calls = calls[len(new_results) :]
         return results
 
     def _admit(
@@ -578,20 +580,21 @@ class Executor:
         if name == RESET_TIME:
             return self._reset_time(int.from_bytes(arguments[:8]), caller)
         target = self._services.catalog.commands.get(name)
+        # A few commands of the recipes take no application values, so callers of any version may use them.
         stated = code if target is None or target.is_gated else None
         if target is not None and name in self._runnable:
             try:
                 return self._begin(target.definition, caller, target.definition.versioning(self._spaces, stated))
             except SchemaError:
                 pass
-        return self._rejection(name, target, stated)
+        return self._reject_or_hand_over(name, target, stated)
 
     def _remember(self, key: bytes, name: str, result: bytes) -> None:
         writes = WriteSet(self._spaces)
         sessions.remember(writes, key, name, result, self._time_us)
         self._add_writes(writes)
 
-    def _rejection(self, name: str, target: Target | None, code: bytes | None) -> bytes:
+    def _reject_or_hand_over(self, name: str, target: Target | None, code: bytes | None) -> bytes:
         """Return the result of a command that must not run now, and hand over if another member can run it."""
         if (root := name.partition(".")[0]) in self._migrations:
             return POSTPONED + f"{root} is being migrated".encode()
@@ -662,8 +665,9 @@ class Executor:
             assert timer is not None
             name, target = timer.name, self._services.catalog.commands.get(timer.name)
             if name not in self._runnable and name not in missing:
-                # If an upgrade or another leader will run it, the object's timers wait, so that they keep their order.
-                if self._rejection(name, target, None).startswith(POSTPONED) or target is not None:
+                is_postponed = self._reject_or_hand_over(name, target, None).startswith(POSTPONED)
+                # After a handover or a deploy, it can run. Until then, the object's timers wait in their order.
+                if is_postponed or target is not None:
                     scheduler.pause(queue, name, now())
                     return
                 missing.add(name)

@@ -106,11 +106,12 @@ _OVERLOADED: Final = Response(
     Status.REFUSED, refusal(CommandError("the call was not run: too many are pending; retry it later"))
 )
 
-#: The queues recognize a request by the start of its header, without decoding it.
+#: The queues recognize a request by the start of its header, without decoding it. A header is a MessagePack array: one
+#: byte with its length, and then the name of the operation.
 _ENCODED_REFRESH: Final = encode_request(REFRESH)
 _, (_REFRESH_HEADER, _) = _ENCODED_REFRESH
 _QUERIES_START: Final = _REFRESH_HEADER[:1] + msgpack.packb("Queries")
-_ANNOUNCE_START: Final = msgpack.packb(("Announce", "", 0))[:-2]
+_ANNOUNCE_START: Final = msgpack.Packer().pack_array_header(3) + msgpack.packb("Announce")
 
 #: The caller of the queries of this process.
 _SELF: Final = Caller("#self", "", KeyRole.PEER)
@@ -307,7 +308,7 @@ class Leader:
                 self._when_confirmed(request, watch)
             else:
                 watch()
-        elif operation.log_index > self._state.position.log_index:
+        elif operation.log_index > self._state.position.log_index:  # ReadEntries
             # Either this leader is deposed, or the cluster was recovered and has lost those entries.
             self._when_confirmed(request, partial(self._poll, request))
         else:
@@ -518,8 +519,8 @@ class Leader:
         for request, status, value in proposal.responses:
             assert request.number is not None
             # An encoded `Response` without its last field, the log index, which the queue appends once it is known.
-            start = request.route and packer.pack((status, value, proposal.store.origin, self.term, 0))[:-1]
-            replies.append((request.number, start or b""))
+            fields = (status, value, proposal.store.origin, self.term, 0)
+            replies.append((request.number, b"" if request.route is None else packer.pack(fields)[:-1]))
             if isinstance(request.operation, Commands) and request.operation.member_id is not None:
                 member_ids.append(request.operation.member_id.encode())
         with self._lock:
@@ -544,7 +545,8 @@ class Leader:
             return False
         # The fix for a failed upgrade has the same manifest. The member must not report ready before that has run.
         definitions = self._services.catalog.definitions.values()
-        if store.term != self.term and any(each.version > each.data_version(store.spaces) for each in definitions):
+        has_executor_committed = store.term == self.term
+        if not has_executor_committed and any(each.version > each.data_version(store.spaces) for each in definitions):
             return False
         request.reply(Response(Status.OK, None, self._state.position).encode())
         self._command_worker.wake()
@@ -712,8 +714,8 @@ class Leader:
         index, transfers = operation.log_index, self._transfers
         if operation.cursor is None:
             # Each state that is kept pins old records, so replicas share the newest one when there are many.
-            index = max(transfers, default=0)
-            if len(transfers) < _TRANSFERS_MAX or index < max(operation.log_index, self._engine.log.snapshot.index):
+            index, oldest_usable = max(transfers, default=0), max(operation.log_index, self._engine.log.snapshot.index)
+            if len(transfers) < _TRANSFERS_MAX or index < oldest_usable:
                 if len(transfers) >= _TRANSFERS_MAX:
                     del transfers[min(transfers)]
                 index = self._state.position.log_index
@@ -725,7 +727,7 @@ class Leader:
 
     def _read_state(self, index: int, cursor: tuple[str, bytes] | None) -> Response:
         if (copy := self._transfers.get(index)) is None:
-            return Response(Status.OK)
+            return Response(Status.OK, None)  # It has expired, so the replica starts over.
         data = bytearray()
         for part in copy.state.store.parts(cursor):
             data += part
@@ -752,11 +754,11 @@ class Leader:
         """Respond with the entries that a replica lacks. If there are none, wait for some."""
         assert isinstance(request.operation, ReadEntries)
         (index, term), position, log = request.operation, self._state.position, self._engine.log
-        value: Any = ()
+        value: Any = ()  # no new entries
         self._retain_log(request, index)
         # The terms differ if a recovery has discarded the replica's last entry.
         if index > position.log_index or log.term_at(index) != term:
-            value = None
+            value = None  # The replica must copy the state again.
         elif index < position.log_index:
             if request.route is not None and not self._engine.unread.has_capacity(request.route[0]):
                 self._reads.remove(request)

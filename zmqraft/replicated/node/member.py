@@ -90,7 +90,7 @@ class _HeldRequest(NamedTuple):
 
     deadline: float
     request: PendingRequest
-    #: Its response if this peer does not serve it.
+    #: Its response if this peer does not serve it. Only with NOT_LEADER has it never run, so that this peer may.
     status: Status
 
 
@@ -235,6 +235,7 @@ class Member(HostedMachine):
             self.replica.replace(state, force=False)
 
     def on_deferred_snapshot(self, snapshot: SnapshotBase) -> bool:
+        """At startup, begin at a snapshot that is newer than the start of the log; see `History`."""
         try:
             state = _load(snapshot)
         except CorruptionError as error:
@@ -345,12 +346,12 @@ class Member(HostedMachine):
             logger.warning("%s: created a new, empty cluster, as is normal on the first start", self._id)
 
     def _on_replica_change(self) -> None:
-        if self.peer is not None and self._needs_update():
+        if self.peer is not None and self._notify_leader():
             self.peer.call_soon(self._update)
         # Last, because it may wake the application's thread, which should find the results of its calls waiting.
         self._on_change()
 
-    def _needs_update(self) -> bool:
+    def _notify_leader(self) -> bool:
         """Pass a new state to the leader, and return whether the peer's thread must see it, too."""
         if (leader := self._leader) is not None:
             return leader.on_applied(self.replica.state) or self.replica.failure is not None
@@ -365,6 +366,7 @@ class Member(HostedMachine):
             leader, self._leader = self._leader, None
             for request in leader.close():
                 self._hold(request, Status.LEADERSHIP_LOST)
+        # After a restore, a majority must have left the old cluster before this one serves.
         is_restored = may_lead and self._leader is None and state.store.entry_id == RESTORED
         reason = explain_wait(self._peer.engine, self._peer.now()) if is_restored else None
         if reason not in (None, self.restore_wait):
@@ -422,7 +424,7 @@ class Member(HostedMachine):
             )
             request.reply(Response(Status.REFUSED, refusal(error)).encode())
         elif status is Status.NOT_LEADER and self.restore_wait is not None:
-            # The session of a batch is from the old cluster, which may have run it, so it must not be submitted again.
+            # The session of a batch is from the old cluster, which may have run it. POSTPONED would deny that.
             status = Status.SESSION_EXPIRED if isinstance(request.operation, Commands) else Status.POSTPONED
             request.reply(Response(status, self.restore_wait).encode())
         else:

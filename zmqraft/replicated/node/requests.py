@@ -166,7 +166,7 @@ class _Rpc(Request):
     def __init__(
         self, session: CallSession, operation: _Message, calls: list[Call], queue: CallQueue, now: float
     ) -> None:
-        super().__init__([b""], self)
+        super().__init__([b""], sink=self)
         self._session = session
         self._operation = operation
         self.calls = calls
@@ -356,7 +356,7 @@ class CallSession(ClientSession):
         super().learn([(each, url) for each, url in peers if self.route is None or each != self._member_id])
 
     def is_other_cluster(self, info: ClusterInfo) -> bool:
-        """Switch to a cluster that has replaced the known one, where a restarted process would go too.
+        """Return whether to ignore a peer. If its cluster has replaced the known one, switch to that instead.
 
         Nothing carries over: the new leader knows neither the sessions nor the positions of watches.
         """
@@ -377,7 +377,7 @@ class CallSession(ClientSession):
 
     def _flush(self, now: float) -> None:
         """Send the queued calls, as far as the limit of batches in flight allows."""
-        commands, queries, singles = self._queues.values()
+        commands, queries, singles = self._queues[COMMAND], self._queues[QUERY], self._queues[CallKind.OPERATION]
         while commands.calls and commands.batch_count < _BATCHES_MAX and self._idle_sessions:
             if now >= self._idle_sessions[-1].used_at + _SESSION_IDLE_MAX:
                 self._idle_sessions.pop()
@@ -584,8 +584,9 @@ class CallSession(ClientSession):
         """Fail the calls of a message whose latest attempt was not run."""
         if rpc not in self._rpcs:
             return
+        was_sent = rpc is not self._opening
         for call in self._withdraw(rpc):
-            is_ambiguous = call.kind is COMMAND and rpc.calls and rpc.attempts > 1
+            is_ambiguous = call.kind is COMMAND and was_sent and rpc.attempts > 1
             cause = f"an earlier attempt got no response ({error})"
             call.fail(call.outcome_unknown(cause) if is_ambiguous else error)
 
@@ -625,6 +626,7 @@ class CallSession(ClientSession):
         deadlines: list[float] = []
 
         def live(calls: Collection[Call], waiting: str | None = None) -> list[Call]:
+            """Return the calls to keep, and note the others. ``waiting`` is None if they have certainly not run."""
             kept = [call for call in calls if call.deadline > now and not call.sink.done()]
             if len(kept) < len(calls):
                 overdue.extend([(call, waiting) for call in calls if call.deadline <= now and not call.sink.done()])
@@ -656,7 +658,7 @@ def queries_for(calls: list[Call], now: float) -> Queries:
 
 def _batch(calls: list[Call], now: float) -> tuple[list[Invocation], float]:
     """Return the last two fields of `Commands` and `Queries`."""
-    # An overloaded leader must run only what can still succeed. It may get no further than the first call.
+    # An overloaded leader must run only what can still succeed, so half of the time is left for the commit and reply.
     wait_max = (calls[0].deadline - now) / 2
     return [(call.name, call.key, call.arguments, call.code) for call in calls], wait_max
 

@@ -101,6 +101,7 @@ class _Group:
 
     @property
     def index(self) -> int:
+        """The last entry that it has passed. Without a position, it starts before the snapshot."""
         return 0 if self.position is None else self.position.log_index
 
     def advance(self, position: Position, revision: int) -> None:
@@ -138,7 +139,7 @@ class _LogPage:
                     continue
                 if key is not None:
                     self.changes[name][key, revision] = record  # type: ignore[assignment]
-                elif not record:
+                elif not record:  # A write without a key creates or drops the space.
                     self.drops[name] = revision
 
     def select(
@@ -146,7 +147,8 @@ class _LogPage:
     ) -> tuple[dict[_Range, list[RecordChange]], dict[_Range, list[_Watcher]]]:
         """Return the changes after a revision in each range that has any, ordered by revision and then by key.
 
-        The watchers whose responses would exceed `_OUTBOX_SIZE` are removed from ``ranges``, and also returned.
+        Each watcher gets a copy, so one large value could take gigabytes. The watchers beyond `_OUTBOX_SIZE` are
+        therefore moved from ``ranges`` to the second result, for the next round.
         """
         if not (changes := self.changes[space]):
             return {}, {}
@@ -171,7 +173,7 @@ class _LogPage:
 
 
 class Watches:
-    """The pending watches of one leader. The public methods run in the peer's thread, and the others on the worker.
+    """The pending watches of one leader. The methods before `_steps` run in the peer's thread.
 
     Args:
         log: The log, which only the peer's thread may use.
@@ -234,14 +236,14 @@ class Watches:
 
     def add(self, request: PendingRequest, watch: WatchTable) -> None:
         """Serve a watch. If it `is_ahead`, confirm the leadership first, because it is then refused."""
-        seen, first = watch.position, self._log.snapshot.index
-        if self._recent is not None and self._recent.first_index <= first:
+        seen, snapshot_index = watch.position, self._log.snapshot.index
+        if self._recent is not None and self._recent.first_index <= snapshot_index:
             self._recent = None
         if self.is_ahead(watch) or gaps.is_skipped(self._state.store, watch.revision):
             self._respond(request, _history_lost(watch.space, watch.revision, _REPLACED), True)
         # By the Log Matching Property, an entry of the same term at or after the position implies the same history.
-        elif seen is not None and self._log.term_at(max(seen.log_index, first)) != seen.term:
-            reason = _COMPACTED if seen.log_index < first else _REPLACED
+        elif seen is not None and self._log.term_at(max(seen.log_index, snapshot_index)) != seen.term:
+            reason = _COMPACTED if seen.log_index < snapshot_index else _REPLACED
             self._respond(request, _history_lost(watch.space, watch.revision, reason), True)
         else:
             watcher = _Watcher(request, watch.revision, PAGE_SIZE if watch.is_stream else 0)
@@ -452,6 +454,7 @@ class Watches:
         # Fragments and Raft's own entries have no header.
         if (page := (yield from self._read_page(index - 1, head.position, 1))) is None:
             return None
+        # At the end of the log, the page may have no transaction.
         return page.end, head.store.revision if page.end == head.position else page.revision
 
     def _read_page(self, after: int, head: Position, size_min: int) -> Steps[_LogPage | None]:
