@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import weakref
 from collections.abc import Iterator
 from datetime import datetime, timedelta
 
 import pytest
 
 from support.command import WAIT_TIMEOUT_S
+from support.local_cluster import wait_for
 from zmqraft import Queue, Replicated, SchemaError, command, query, timer_arguments
 from zmqraft.errors import CommandError
 from zmqraft.replicated import KeyValue, Table
@@ -175,3 +178,21 @@ def test_deploy_reports_orphans_and_their_timers(peer: MemoryPeer) -> None:
         peer.pass_time(600)
     peer.deploy(office)
     assert not office.seats
+
+
+def test_former_leader_is_freed_without_garbage_collection() -> None:
+    """Each would pin a version of the state, and a full collection can be hours away."""
+    gc.disable()
+    try:
+        with MemoryPeer(store := KeyValue()) as peer:
+            watch = store.watch(peer)
+            for value in (1, 2):
+                peer.apply(store.put, "key", value)
+                next(watch)
+            leader = peer._node.member._leader
+            parts = [weakref.ref(each) for each in (leader, leader.executor, leader._watches)]
+            del leader
+            peer.deploy(KeyValue())
+            wait_for(lambda: not any(each() for each in parts), "the end of the leader")
+    finally:
+        gc.enable()

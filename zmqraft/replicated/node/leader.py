@@ -263,6 +263,13 @@ class Leader:
         requests = self._requests_at([*routes, *((b"", message_id) for message_id in self._local.copy())])
         requests += [*self._reads.requests.values(), *self._waits.requests.values()]
         self._reads, self._waits = _PendingTable(), _PendingTable()
+        # Break the reference cycles, or this leader would pin its state until the next full garbage collection.
+        self._waiters, self._queries.on_local_reply = Waiters(self.term, lambda *_: None), lambda *_: None
+        self._confirmed.clear()
+        self.collect_appended()
+        with self._lock:
+            self._proposed.clear()
+            self._appended.clear()
         return requests
 
     def _requests_at(self, routes: list[tuple[bytes, bytes]]) -> list[PendingRequest]:

@@ -221,7 +221,8 @@ class Watches:
         self._spaces: set[str] = set()
 
     def close(self) -> None:
-        """Stop the worker."""
+        """Stop the worker, and drop the reference to the leader."""
+        self._respond = lambda *_: None
         if self._worker is not None:
             self._worker.stop()
             self._worker = None

@@ -102,6 +102,7 @@ class ThreadWorker:
                 else:
                     outcome = None
                     self.wakeup.wait(step - time.monotonic())
+            self._steps.close()
         except _Interrupt:
             pass
         except BaseException as error:
