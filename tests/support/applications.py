@@ -122,6 +122,16 @@ class KeyValueCluster(ProcessCluster):
         prefix = self.network.prefix(node) if self.network else ()
         return self.adopt(node, Process(*prefix, sys.executable, "-u", "-c", _SOURCE, arguments))
 
+    def roll(self, code: str) -> None:
+        """Deploy code to one peer after the other."""
+        for peer_id in self.ids:
+            if peer_id in self.running:
+                self.kill(peer_id)
+            self.launch(peer_id, code=code)
+            if len(self.history[peer_id]) > 1:
+                self.wait([peer_id], "peer.ready")
+        self.wait(self.ids, "peer.ready")
+
     def wipe(self, node: str) -> None:
         """Kill a peer, and delete its data."""
         self.kill(node)

@@ -139,6 +139,19 @@ multiprocessing.get_context("fork").Process(target=_logging.get_logger("zmqraft.
     assert b"last\n" in subprocess.run([*PYTHON, "-c", program], capture_output=True, check=True).stderr
 
 
+def server_command(tmp_path: Path, url: str) -> list[str]:
+    config = tmp_path / "zmqraft.toml"
+    config.write_text(f'[raft]\nsecret = "s"\ndata.path = "{tmp_path}"\n[[raft.peers]]\nid = "a"\nurl = "{url}"\n')
+    return [*PYTHON, "-m", "zmqraft", "kv", "run", "-c", str(config), "--log-level", "debug", "a"]
+
+
+def check_serves_and_stops(server: subprocess.Popen[bytes], url: str) -> None:
+    with Client({"a": url}, secret="s", timeout=WAIT_TIMEOUT_S) as client:
+        client.apply(KeyValue.put, "k", 1)
+    server.terminate()
+    assert server.wait(WAIT_TIMEOUT_S) == 0
+
+
 @pytest.mark.slow
 def test_server_runs_and_stops_with_unread_stderr(tmp_path: Path) -> None:
     reader, writer = os.pipe()
@@ -147,15 +160,10 @@ def test_server_runs_and_stops_with_unread_stderr(tmp_path: Path) -> None:
         while True:
             os.write(writer, b"x" * 4096)
     os.set_blocking(writer, True)
-    url, config = free_url(), tmp_path / "zmqraft.toml"
-    config.write_text(f'[raft]\nsecret = "s"\ndata.path = "{tmp_path}"\n[[raft.peers]]\nid = "a"\nurl = "{url}"\n')
-    command = [*PYTHON, "-m", "zmqraft", "kv", "run", "-c", str(config), "--log-level", "debug", "a"]
+    command = server_command(tmp_path, url := free_url())
     with open(reader), open(writer, "w"), subprocess.Popen(command, stderr=writer) as server:
         try:
-            with Client({"a": url}, secret="s", timeout=WAIT_TIMEOUT_S) as client:
-                client.apply(KeyValue.put, "k", 1)
-            server.terminate()
-            assert server.wait(WAIT_TIMEOUT_S) == 0
+            check_serves_and_stops(server, url)
         finally:
             server.kill()
 
@@ -163,18 +171,13 @@ def test_server_runs_and_stops_with_unread_stderr(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_server_outlives_reader_of_its_output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
-    url, config = free_url(), tmp_path / "zmqraft.toml"
-    config.write_text(f'[raft]\nsecret = "s"\ndata.path = "{tmp_path}"\n[[raft.peers]]\nid = "a"\nurl = "{url}"\n')
-    command = [*PYTHON, "-m", "zmqraft", "kv", "run", "-c", str(config), "--log-level", "debug", "a"]
+    command = server_command(tmp_path, url := free_url())
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as server:
         try:
             assert server.stdout is not None
             assert f"{url}\n".encode() in server.stdout
             server.stdout.close()
-            with Client({"a": url}, secret="s", timeout=WAIT_TIMEOUT_S) as client:
-                client.apply(KeyValue.put, "k", 1)
-            server.terminate()
-            assert server.wait(WAIT_TIMEOUT_S) == 0
+            check_serves_and_stops(server, url)
         finally:
             server.kill()
 

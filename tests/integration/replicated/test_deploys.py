@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from support.applications import KeyValueCluster
 from support.command import WAIT_TIMEOUT_S
 from support.embedded import SECRET, Cluster
 from support.local_cluster import admitted, wait_for
@@ -298,3 +299,51 @@ def test_data_of_earlier_builds_is_refused_and_untouched(single: Cluster, magic:
     with pytest.raises(ConfigurationError, match=r"objects from an earlier build .* left unchanged"):
         single.peer("a", {"Counter": Old()}).start()
     assert files() == before
+
+
+def read_everywhere(cluster: KeyValueCluster, expression: str) -> list[Any]:
+    return [cluster.evaluate(peer_id, f"peer.refresh() or {expression}") for peer_id in cluster.ids]
+
+
+def test_edited_command_keeps_committed_data(tmp_path: Path) -> None:
+    code = """
+class Account(Replicated):
+    def __init__(self):
+        self.balance = 1000
+    @command
+    def pay(self, amount):
+        if amount > 100:
+            raise ValueError("over the limit")
+        self.balance -= amount
+objects.append(account := Account())
+"""
+    with KeyValueCluster(tmp_path, members="a") as cluster:
+        cluster.roll(code)
+        errors = [cluster.evaluate("a", f"error_of(peer.apply, account.pay, {amount})") for amount in (50, 400)]
+        assert errors == [None, "ValueError('over the limit')"]
+        cluster.roll(code.replace("> 100", "> 500").replace("= 1000", "= 0"))
+        assert read_everywhere(cluster, "account.balance") == [950]
+        assert cluster.evaluate("a", "peer.apply(account.pay, 400) or account.balance") == 550
+
+
+def test_upgrade_runs_once_across_restarts(tmp_path: Path) -> None:
+    code = """
+class Account(Replicated):
+    version = {}
+    def __init__(self):
+        self.balance, self.upgrades = 0, []
+    @command
+    def add(self, euros):
+        self.balance += euros * (100 if self.version >= 3 else 1)
+    def upgrade(self, old_version):
+        self.upgrades.append(old_version)
+        if old_version < 3 <= type(self).version:
+            self.balance *= 100
+objects.append(account := Account())
+"""
+    with KeyValueCluster(tmp_path, members="a") as cluster:
+        cluster.roll(code.format(1))
+        cluster.evaluate("a", "peer.apply(account.add, 7)")
+        for version in (2, 3, 3):
+            cluster.roll(code.format(version))
+        assert read_everywhere(cluster, "[account.balance, account.upgrades]") == [[700, [1, 2]]]

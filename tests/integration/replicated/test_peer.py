@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import re
 import shutil
 import threading
 import time
 from collections import defaultdict
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -15,6 +17,7 @@ from typing import Any
 
 import pytest
 
+import zmqraft.asyncio
 from support.command import WAIT_TIMEOUT_S, free_url, run_command, write_config
 from support.embedded import HOOKS, SECRET, Cluster, Item, Shop, TooManyError, timeout_error
 from support.local_cluster import running_cluster, wait_for
@@ -23,13 +26,16 @@ from zmqraft import (
     Client,
     ClosedError,
     CommandError,
+    IdempotencyKeyError,
     KeyValue,
     ObjectLimits,
     Observer,
     OutcomeUnknownError,
     ReplicaFailedError,
+    Replicated,
     RequestTimeoutError,
     ZmqRaftError,
+    command,
 )
 from zmqraft.client import ZmqRaftClient, ZmqRaftSubscriber
 from zmqraft.client.io.driver import Driver
@@ -38,6 +44,7 @@ from zmqraft.monitor.source import source_of
 from zmqraft.protocol.url import split_key, with_key
 from zmqraft.replicated.hosting import host
 from zmqraft.replicated.node.member import Member
+from zmqraft.replicated.store.records import SnapshotLoader
 from zmqraft.server import DataSettings, PeerAddress, Settings
 from zmqraft.server.runtime.offline import move_offline
 from zmqraft.storage import SnapshotFile
@@ -186,6 +193,47 @@ def test_client_of_cluster_without_objects(tmp_path: Path) -> None:
                 call()
 
 
+def test_options_keep_idempotency_key(single: Cluster) -> None:
+    peer, shop = single.start()
+    once = peer.options(idempotency_key="order 1")
+    assert once.apply(shop.add, 100) == once.options(timeout=60).apply(shop.add, 100) == 100
+    with pytest.raises(IdempotencyKeyError):
+        once.apply(shop.add, -30)
+    assert shop.total == 100
+
+
+def test_decorated_commands_keep_their_names(single: Cluster) -> None:
+    def without_wraps(method: Callable[[Any, int], int]) -> Callable[[Any, int], int]:
+        return lambda self, amount: method(self, amount)
+
+    class Account(Replicated):
+        @command
+        @without_wraps
+        def deposit(self, amount: int) -> int:
+            return amount
+
+        @command
+        @without_wraps
+        def withdraw(self, amount: int) -> int:
+            return -amount
+
+    peer, account = single.start(Account)
+    assert (peer.apply(account.deposit, 100), peer.apply(account.withdraw, 100)) == (100, -100)
+    assert single.client().apply(Account.deposit, 100) == 100
+
+
+def test_result_outlasts_many_other_calls(single: Cluster) -> None:
+    async def scenario() -> None:
+        async with single.peer("a", shop := Shop(), zmqraft.asyncio.Peer) as peer:
+            once = peer.options(idempotency_key="first")
+            assert await once.apply(shop.add) == 1
+            for _ in range(17):
+                await asyncio.gather(*(peer.apply(shop.add) for _ in range(1000)))
+            assert (await once.apply(shop.add), shop.total) == (1, 17_001)
+
+    asyncio.run(scenario())
+
+
 # --- reads and events -------------------------------------------------------------------------------------------------
 
 
@@ -255,6 +303,48 @@ def test_logs_what_start_waits_for(cluster: Cluster, caplog: pytest.LogCaptureFi
     assert not (member.ready)
     assert not (learner.ready)
     assert not (observer.ready)
+
+
+def test_refresh_waits_for_repair(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The leader commits more after the repair has copied its state."""
+    leader, leader_shop = cluster.start()
+    cluster.pin_leader("a")
+    peer, shop = cluster["c"]
+    is_copied, may_continue, finish = threading.Event(), threading.Event(), SnapshotLoader.finish
+
+    def finish_late(loader: SnapshotLoader) -> Any:
+        is_copied.set()
+        may_continue.wait(WAIT_TIMEOUT_S)
+        return finish(loader)
+
+    monkeypatch.setattr(SnapshotLoader, "finish", finish_late)
+    cluster.callback(may_continue.set)
+    cluster.corrupt("c")
+    leader.apply(leader_shop.add)
+    assert is_copied.wait(WAIT_TIMEOUT_S)
+    assert [leader.apply(leader_shop.add) for _ in range(2)] == [2, 3]
+    assert not peer.ready
+    timeout_error(peer, lambda caller: caller.refresh(), "did not catch up")
+    with ThreadPoolExecutor(1) as thread:
+        total = thread.submit(lambda: peer.refresh() or shop.total)
+        may_continue.set()
+        assert total.result() == 3
+
+
+def test_read_never_sees_half_a_command(single: Cluster) -> None:
+    """Another thread reads in the middle of a command that replaces the key."""
+    peer, shop = single.start()
+    peer.apply(shop.settings.put, "flag", "old")
+
+    def replace(draft: Shop) -> Any:
+        draft.settings.delete("flag")
+        with ThreadPoolExecutor(1) as thread:
+            seen = thread.submit(lambda: shop.settings.get("flag")).result()
+        draft.settings.put("flag", "new")
+        return seen
+
+    HOOKS["replace"] = replace
+    assert (peer.apply(shop.call, "replace"), shop.settings["flag"]) == ("old", "new")
 
 
 # --- storage and repair -----------------------------------------------------------------------------------------------
