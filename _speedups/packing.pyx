@@ -16,7 +16,7 @@ from libc.string cimport memcmp, memcpy
 
 from datetime import UTC, datetime
 
-# Keep in sync with layout.py and _packing.py.
+# Most of these are copies from layout.py and _packing.py. tests/unit/test_fallbacks.py compares the values.
 cdef enum:
     SHORT_STR = 0x80
     NONE = 0xA0
@@ -45,7 +45,7 @@ cdef enum:
     RECENT_COUNT = 64
     SHARD_SIZE = 65536
 
-cdef struct Budget:
+cdef struct ItemCounter:
     Py_ssize_t items, containers
 
 # The error handler that layout.py registers.
@@ -60,7 +60,11 @@ cdef const char *ISO_PATTERN = b"0000-00-00T00:00:00.000000"
 
 
 def pack(value, registry, seen, unknown):
-    """Encode a value. Mutable values are added to ``seen``. ``unknown`` has what instances cannot carry, by id."""
+    """Encode a value.
+
+    Mutable values are added to ``seen``, and refused if they are already there. ``unknown`` has the `UnknownFields` of
+    the instances that cannot carry them, by id.
+    """
     return write_value(value, plans_of(registry), registry, seen, unknown)
 
 
@@ -76,24 +80,24 @@ cdef class ScopeBase:
     """The part of `Scope` that runs for every record. The subclass handles errors and other versions of classes."""
 
     cdef readonly object _codec, _registry, _versioning
-    cdef readonly dict _seen, _unknown
-    cdef readonly list unread, _reads, _changed
+    cdef readonly dict _seen, _uncarried, _filled
+    cdef readonly list unread, _stored_instances, _changed, _carriers
     cdef readonly bint _is_argument
-    cdef public object _mixed
+    cdef public bint _has_adapted
     cdef _Plans plans
 
     def __init__(self, codec, versioning):
         self._codec = codec
-        self._registry = codec._registry
+        self._registry = codec.registry
         self.plans = plans_of(self._registry)
         self._versioning = versioning
-        self._seen, self._unknown = {}, {}
-        self.unread, self._reads, self._changed = [], [], []
+        self._seen, self._uncarried, self._filled = {}, {}, {}
+        self.unread, self._stored_instances, self._changed, self._carriers = [], [], [], []
 
     def decode(self, data):
         """Decode a record. Raises `DecodeError`."""
         try:
-            return read_value(as_bytes(data), self.plans, self._registry, None, self, False, self._reads)
+            return read_value(as_bytes(data), self.plans, self._registry, None, self, False, self._stored_instances)
         except Exception as error:
             self._raise_decode_error(error)
 
@@ -117,10 +121,10 @@ cdef class ScopeBase:
             ValueError: Likewise, or a mutable value was already encoded in this scope.
         """
         try:
-            new = write_value(value, self.plans, self._registry, self._seen, self._unknown)
+            new = write_value(value, self.plans, self._registry, self._seen, self._uncarried)
         except Exception as error:
             self._raise_encode_error(error, value)
-        if old is not None and (new == old or (self._mixed is not None and self._is_equivalent(old, new))):
+        if old is not None and (new == old or (self._has_adapted and self._is_equivalent(old, new))):
             return old
         self._changed.append(value)
         return new
@@ -128,15 +132,15 @@ cdef class ScopeBase:
     def encode_result(self, result):
         """Encode a result. If it may lack fields that the caller has, also return their defaults."""
         try:
-            data = write_value(result, self.plans, self._registry, None, self._unknown)
+            data = write_value(result, self.plans, self._registry, None, self._uncarried)
         except Exception as error:
             self._raise_encode_error(error, result)
-        is_mixed = self._mixed is not None or self._versioning.is_mixed
+        is_mixed = self._has_adapted or self._versioning.is_mixed
         return data, self._defaults_of(result, data) if is_mixed else None
 
     def finish(self, result=None, transaction=None):
         """Check that a transaction has lost no field that this code or the caller lacks. Raises `SchemaError`."""
-        if self._mixed is not None or self._versioning.is_mixed or (self.unread and self._changed):
+        if self._has_adapted or self._versioning.is_mixed or (self.unread and self._changed):
             self._check_fields(result, transaction)
 
     def claim(self, container):
@@ -207,30 +211,30 @@ cdef inline bytes as_bytes(data):
 
 
 cdef bytes write_value(value, _Plans plans, registry, dict seen, dict unknown):
-    cdef _Writer writer = _Writer.__new__(_Writer)
-    writer.plans = plans
-    writer.registry = registry
-    writer.seen = seen
-    writer.unknown = unknown
-    writer.write(value, DEPTH_MAX)
-    return writer.since(0)
+    cdef _Encoder encoder = _Encoder.__new__(_Encoder)
+    encoder.plans = plans
+    encoder.registry = registry
+    encoder.seen = seen
+    encoder.unknown = unknown
+    encoder.write(value, DEPTH_MAX)
+    return encoder.since(0)
 
 
 cdef read_value(bytes data, _Plans plans, registry, adapt, scope, bint is_frozen, list instances):
     """Without ``adapt``, use the method of ``scope``, which is then only looked up if it is needed."""
-    cdef _Reader reader = _Reader.__new__(_Reader)
-    reader.data = <const unsigned char *> PyBytes_AsString(data)
-    reader.size = len(data)
-    if reader.size > SIZE_MAX_BYTES:
+    cdef _Decoder decoder = _Decoder.__new__(_Decoder)
+    decoder.data = <const unsigned char *> PyBytes_AsString(data)
+    decoder.size = len(data)
+    if decoder.size > SIZE_MAX_BYTES:
         raise too_large()
-    reader.plans = plans
-    reader.registry = registry
-    reader.adapt = adapt
-    reader.scope = scope
-    reader.is_frozen = is_frozen
-    reader.instances = instances
-    value = reader.read(DEPTH_MAX)
-    if reader.position != reader.size:
+    decoder.plans = plans
+    decoder.registry = registry
+    decoder.adapt = adapt
+    decoder.scope = scope
+    decoder.is_frozen = is_frozen
+    decoder.instances = instances
+    value = decoder.read(DEPTH_MAX)
+    if decoder.position != decoder.size:
         raise ValueError("the value is followed by other data")
     return value
 
@@ -251,13 +255,13 @@ cdef too_many(subject, limit, unit):
     return ValueError(f"{subject} has more than {limit} {unit}; split it up, for example into the items of a Table")
 
 
-cdef inline int charge(Budget *budget, int tag, Py_ssize_t count) except -1:
+cdef inline int charge(ItemCounter *counter, int tag, Py_ssize_t count) except -1:
     """Count a container with ``count`` values."""
-    budget.items += count
-    budget.containers += 1
-    if budget.items > ITEMS_MAX:
+    counter.items += count
+    counter.containers += 1
+    if counter.items > ITEMS_MAX:
         raise too_many("the value", ITEMS_MAX, "items")
-    if budget.containers > CONTAINERS_MAX:
+    if counter.containers > CONTAINERS_MAX:
         raise too_many("the value", CONTAINERS_MAX, "containers and instances")
     if tag >= SET and count > (2 * KEYS_MAX if tag == DICT else KEYS_MAX):
         raise too_many("a dict or set", KEYS_MAX, "keys")
@@ -362,11 +366,13 @@ cdef list plain_parts(value, _Plan plan):
 @cython.final
 @cython.internal
 @cython.no_gc
-cdef class _Writer:
+cdef class _Encoder:
+    """Writes one value. In its methods, ``depth`` is the number of levels of containers that may still follow."""
+
     cdef unsigned char *data
     cdef Py_ssize_t size, capacity
     cdef size_t steps
-    cdef Budget budget
+    cdef ItemCounter counter
     cdef object registry
     cdef _Plans plans
     cdef dict seen, unknown
@@ -405,7 +411,7 @@ cdef class _Writer:
 
     cdef int head(self, int tag, Py_ssize_t number) except -1:
         if tag >= LIST:
-            charge(&self.budget, tag, number)
+            charge(&self.counter, tag, number)
         self.byte(tag)
         while number >= 0x80:
             self.byte(number & 0x7F | 0x80)
@@ -575,13 +581,13 @@ cdef class _Writer:
 
     cdef int encoded(self, bytes data, int depth) except -1:
         """Append an encoded value, which counts toward the limits."""
-        cdef _Reader reader = _Reader.__new__(_Reader)
-        reader.data = <const unsigned char *> PyBytes_AsString(data)
-        reader.size = len(data)
-        reader.registry = self.registry
-        reader.budget, reader.steps = self.budget, self.steps
-        reader.skip(depth)
-        self.budget, self.steps = reader.budget, reader.steps
+        cdef _Decoder decoder = _Decoder.__new__(_Decoder)
+        decoder.data = <const unsigned char *> PyBytes_AsString(data)
+        decoder.size = len(data)
+        decoder.registry = self.registry
+        decoder.counter, decoder.steps = self.counter, self.steps
+        decoder.skip(depth)
+        self.counter, self.steps = decoder.counter, decoder.steps
         return self.append(data, len(data))
 
     cdef inline int header(self, _Plan plan, Py_ssize_t count) except -1:
@@ -608,11 +614,13 @@ cdef class _Writer:
 @cython.final
 @cython.internal
 @cython.no_gc
-cdef class _Reader:
+cdef class _Decoder:
+    """Builds one value from untrusted bytes. `unpack` describes its inputs, and `_Encoder` its ``depth``."""
+
     cdef const unsigned char *data
     cdef Py_ssize_t size, position
     cdef size_t steps
-    cdef Budget budget
+    cdef ItemCounter counter
     cdef object registry, adapt, scope
     cdef _Plans plans
     cdef list instances
@@ -684,7 +692,7 @@ cdef class _Reader:
             raise ValueError("a key has no value")
         if tag == OBJECT and not count:
             raise ValueError("an object has no header")
-        return charge(&self.budget, tag, count)
+        return charge(&self.counter, tag, count)
 
     cdef list items(self, Py_ssize_t count, int depth):
         cdef list items

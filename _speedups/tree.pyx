@@ -36,23 +36,23 @@ cdef enum:
 cdef object crc32 = zlib.crc32
 
 
-cdef struct _Field:
+cdef struct _LeafField:
     # A key or a value, borrowed from a bytes object.
     const char *data
     Py_ssize_t size
 
 
-cdef struct _Item:
+cdef struct _LeafItem:
     # The offsets of its start and its end in a leaf.
     Py_ssize_t low
     Py_ssize_t high
-    _Field key
-    _Field value
+    _LeafField key
+    _LeafField value
 
 
 def get(tree, bytes key not None):
     """Return the value of a key, or None if it is missing."""
-    cdef _Item item
+    cdef _LeafItem item
     cdef tuple keys, children
     while type(tree) is not bytes:
         keys, children = tree
@@ -62,7 +62,7 @@ def get(tree, bytes key not None):
 
 def put(tree, bytes key not None, bytes value not None):
     """Return a tree in which the key has this value, and the previous value or None."""
-    cdef _Item item
+    cdef _LeafItem item
     cdef bint appended = True
     root = _put(tree, key, value, &item, &appended)
     return _split(root, appended) if _is_overfull(root) else root, _copy(item.value) if item.low < item.high else None
@@ -70,14 +70,14 @@ def put(tree, bytes key not None, bytes value not None):
 
 def delete(tree, bytes key not None):
     """Return a tree without the key, and the previous value. If the key is missing, return the same tree and None."""
-    cdef _Item item
+    cdef _LeafItem item
     root = _delete(tree, key, &item)
     return root if type(root) is bytes or root[0] else root[1][0], _copy(item.value) if item.low < item.high else None
 
 
 def items(tree, bytes start=None, bytes stop=None, *, reverse=False):
     """Iterate lazily over the items with ``start <= key < stop``, in key order. None means no bound."""
-    cdef _Item item
+    cdef _LeafItem item
     cdef bytes leaf
     cdef list found
     cdef bint backward = reverse
@@ -100,7 +100,7 @@ def leaves(tree, bytes start=None):
 
 def cut(bytes data not None):
     """Divide packed items into full leaves. Return their first keys and the leaves, or raise ValueError."""
-    cdef _Item item
+    cdef _LeafItem item
     cdef Py_ssize_t low = 0
     cdef list keys = [], nodes = []
     item.high = 0
@@ -117,7 +117,7 @@ def cut(bytes data not None):
 
 def summarize(bytes data not None):
     """Return the number of packed items, and the sum of ``crc32(key + value)`` over them."""
-    cdef _Item item
+    cdef _LeafItem item
     cdef uint64_t count = 0, total = 0
     cdef bytes joined
     item.high = 0
@@ -130,24 +130,24 @@ def summarize(bytes data not None):
     return count, total
 
 
-cdef inline _Field _field(bytes data) noexcept:
-    return _Field(PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data))
+cdef inline _LeafField _field(bytes data) noexcept:
+    return _LeafField(PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data))
 
 
-cdef inline bytes _copy(_Field field):
+cdef inline bytes _copy(_LeafField field):
     return PyBytes_FromStringAndSize(field.data, field.size)
 
 
-cdef inline int _compare(_Field left, _Field right) noexcept:
+cdef inline int _compare(_LeafField left, _LeafField right) noexcept:
     cdef int order = memcmp(left.data, right.data, min(left.size, right.size))
     return order or (left.size > right.size) - (left.size < right.size)
 
 
-cdef inline Py_ssize_t _packed_size(_Field field) noexcept:
+cdef inline Py_ssize_t _packed_size(_LeafField field) noexcept:
     return field.size + (1 if field.size < _LONG else 5)
 
 
-cdef inline char *_pack(char *target, _Field field) noexcept:
+cdef inline char *_pack(char *target, _LeafField field) noexcept:
     """Write a key or value, and return its end."""
     cdef int index
     target[0] = <char> min(field.size, <Py_ssize_t> _LONG)
@@ -159,7 +159,7 @@ cdef inline char *_pack(char *target, _Field field) noexcept:
     return target + 1 + field.size
 
 
-cdef inline Py_ssize_t _read(_Field leaf, Py_ssize_t offset, _Field *field) except -1:
+cdef inline Py_ssize_t _read(_LeafField leaf, Py_ssize_t offset, _LeafField *field) except -1:
     """Set ``field`` to the key or value at an offset, and return its end."""
     cdef const unsigned char *head = <const unsigned char *> leaf.data + offset
     cdef size_t size = head[0] if offset < leaf.size else 0
@@ -168,13 +168,13 @@ cdef inline Py_ssize_t _read(_Field leaf, Py_ssize_t offset, _Field *field) exce
         size = <size_t> head[1] << 24 | <size_t> head[2] << 16 | <size_t> head[3] << 8 | head[4]
     if offset > leaf.size or size > <size_t> (leaf.size - offset):
         raise ValueError("the last item is incomplete")
-    field[0] = _Field(leaf.data + offset, size)
+    field[0] = _LeafField(leaf.data + offset, size)
     return offset + size
 
 
-cdef inline bint _next(bytes leaf, _Item *item) except -1:
+cdef inline bint _next(bytes leaf, _LeafItem *item) except -1:
     """Advance to the item at ``item.high``. Return False at the end of the leaf."""
-    cdef _Field data = _field(leaf)
+    cdef _LeafField data = _field(leaf)
     item.low = item.high
     if item.low >= data.size:
         return False
@@ -182,7 +182,7 @@ cdef inline bint _next(bytes leaf, _Item *item) except -1:
     return True
 
 
-cdef bint _find(bytes leaf, bytes key, _Item *item) except -1:
+cdef bint _find(bytes leaf, bytes key, _LeafItem *item) except -1:
     """Set ``item`` to that of a key, and return True. If it is missing, set both offsets to its place."""
     cdef int order
     item.high = 0
@@ -229,7 +229,7 @@ cdef tuple _replace(tuple source, Py_ssize_t position, item):
 
 
 cdef inline bint _is_overfull(node) except -1:
-    cdef _Item item
+    cdef _LeafItem item
     if type(node) is not bytes:
         return len(<tuple> (<tuple> node)[1]) > _FANOUT
     item.high = 0
@@ -240,8 +240,8 @@ cdef inline bint _is_underfull(node) except -1:
     return len(node) < _LEAF_SIZE >> 2 if type(node) is bytes else len(node[1]) < _FANOUT >> 2
 
 
-cdef bytes _put_in_leaf(bytes leaf, bytes key, bytes value, _Item *item):
-    cdef _Field data = _field(leaf)
+cdef bytes _put_in_leaf(bytes leaf, bytes key, bytes value, _LeafItem *item):
+    cdef _LeafField data = _field(leaf)
     _find(leaf, key, item)
     cdef Py_ssize_t rest = data.size - item.high
     cdef bytes result = PyBytes_FromStringAndSize(
@@ -253,7 +253,7 @@ cdef bytes _put_in_leaf(bytes leaf, bytes key, bytes value, _Item *item):
     return result
 
 
-cdef _put(node, bytes key, bytes value, _Item *item, bint *appended):
+cdef _put(node, bytes key, bytes value, _LeafItem *item, bint *appended):
     """Return the new node, which may be overfull. Set ``item`` as in `_find`, borrowed from the old tree.
 
     ``appended`` is whether the path so far is the right edge of the tree. At the end: whether the key is a new maximum.
@@ -272,7 +272,7 @@ cdef _put(node, bytes key, bytes value, _Item *item, bint *appended):
     return _inner(keys, _replace(children, index, child))
 
 
-cdef _delete(node, bytes key, _Item *item):
+cdef _delete(node, bytes key, _LeafItem *item):
     """Return the new node, which may be underfull. Set ``item`` as in `_find`, borrowed from the old tree."""
     cdef tuple keys, children
     if type(node) is bytes:
@@ -290,7 +290,7 @@ cdef _delete(node, bytes key, _Item *item):
 
 
 cdef tuple _split(node, bint appended):
-    cdef _Item item
+    cdef _LeafItem item
     cdef tuple keys, children
     cdef Py_ssize_t size, count
     if type(node) is bytes:
@@ -318,7 +318,7 @@ cdef tuple _splice(tuple node, Py_ssize_t low, Py_ssize_t high, tuple parent):
 
 cdef bytes _slice(bytes leaf, bytes start, bytes stop):
     """Return the part of a leaf within the bounds."""
-    cdef _Item item
+    cdef _LeafItem item
     cdef Py_ssize_t low = 0
     if start is not None:
         _find(leaf, start, &item)

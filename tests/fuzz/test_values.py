@@ -69,7 +69,7 @@ def random_tree(random: Random, depth: int = 3) -> bytes:
     def scrambled(node: Any) -> bytes:
         if depth and random.random() < 0.15:
             return random_tree(random, depth - 1)
-        return container(node.tag, map(scrambled, node.children)) if type(node) is layout.Node else encode(node)
+        return container(node.tag, map(scrambled, node.children)) if type(node) is layout.Parsed else encode(node)
 
     return scrambled(layout.Cursor(random.choice(RECORDS)).parse())
 

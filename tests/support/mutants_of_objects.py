@@ -220,7 +220,7 @@ OBJECTS = (
     Mutant(
         "objects: old code drops the fields that it lacks",
         "",
-        changed(Codec, "_rebuild", "if not unknown:", "if True:"),
+        changed(Codec, "rebuild", "if not unknown:", "if True:"),
     ),
     RareMutant(
         "objects: leadership moves to any member that has the command",

@@ -35,10 +35,10 @@ _CACHED_COUNT_MAX: Final = 65_536
 _MASK: Final = 2**32 - 1
 
 
-def read_record(space: tuple[Any, ...], key: bytes) -> bytes | None:
+def read_record(space: Any, key: bytes) -> bytes | None:
     """Return a record of a space, or None."""
-    record = tree.get(space[0], key)
-    return record if record is None or space[1] is None else record[:-NUMBER_SIZE]
+    record = tree.get(space.records, key)
+    return record if record is None or space.order is None else record[:-NUMBER_SIZE]
 
 
 def write_record(space: _Space, key: bytes, data: bytes | None, revision: int) -> _Space:
@@ -223,7 +223,7 @@ class TransactionBase:
         draft = self.draft(target.path)
         # The compiled version gains from loading the tables in advance, and that determines the order of the writes.
         for name, full_path in target.tables:
-            if (space := self.spaces.get(full_path)) is not None and space[1] is not None:
+            if (space := self.spaces.get(full_path)) is not None and space.order is not None:
                 self.load(draft, target.path, name)
         return self._as_result(target.function(draft, **self.scope.decode_arguments(arguments)))
 

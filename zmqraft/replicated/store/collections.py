@@ -82,16 +82,11 @@ def _pydantic_serializer() -> Any:
     return core.SchemaSerializer(schemas.any_schema(serialization=copy))
 
 
-class _Serializable:
-    """Lets pydantic, and so FastAPI, serialize a collection where it expects `typing.Any`."""
-
-    __slots__ = ()
-
-    @property
-    def __pydantic_serializer__(self) -> Any:
-        if "pydantic_core" not in sys.modules:
-            raise AttributeError("__pydantic_serializer__")
-        return _pydantic_serializer()
+def _serializer_of(collection: object) -> Any:
+    """Let pydantic, and so FastAPI, serialize a collection where it expects `typing.Any`."""
+    if "pydantic_core" not in sys.modules:
+        raise AttributeError("__pydantic_serializer__")
+    return _pydantic_serializer()
 
 
 class _KeysView(KeysView[_K]):
@@ -126,7 +121,7 @@ class _ItemsView(ItemsView[_K, _V]):
         return zip(reversed(self._mapping), reversed(_ValuesView(self._mapping)), strict=True)
 
 
-class Table(_Serializable, MutableMapping[_K, _V]):
+class Table(MutableMapping[_K, _V]):
     """A mapping for state that grows. A command pays only for the items that it touches.
 
     It works like a dict, and iterates in insertion order. `range` and `prefix` read in key order, so a second table can
@@ -143,6 +138,7 @@ class Table(_Serializable, MutableMapping[_K, _V]):
 
     __slots__ = ("_items",)
     __zmqraft_not_a_value__ = "a Table must be an attribute of a Replicated object; use dict(table) for a copy"
+    __pydantic_serializer__ = property(_serializer_of)
 
     def __init__(self, items: Mapping[_K, _V] | Iterable[tuple[_K, _V]] = (), /) -> None:
         self._items = Items(EMPTY_ORDERED)
@@ -273,7 +269,7 @@ class Table(_Serializable, MutableMapping[_K, _V]):
         return (decode_key(key) for key, _ in items.space.items(start, stop) if key in items)
 
 
-class Queue(_Serializable, MutableSequence[_V]):
+class Queue(MutableSequence[_V]):
     """A sequence for state that grows, like `collections.deque`. A command pays only for the items that it touches.
 
     Indexing, and adding or removing at either end, take O(log n). Inserting or removing elsewhere rewrites the items up
@@ -286,6 +282,7 @@ class Queue(_Serializable, MutableSequence[_V]):
 
     __slots__ = ("_first", "_items")
     __zmqraft_not_a_value__ = "a Queue must be an attribute of a Replicated object; use list(queue) for a copy"
+    __pydantic_serializer__ = property(_serializer_of)
     #: Always None, as for a deque without a size limit.
     maxlen: None = None
 

@@ -1,5 +1,7 @@
 """The code that runs for every call and every record: selects the compiled module or its pure-Python fallback."""
 
+# ruff: noqa: F403, F405
+
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
@@ -8,25 +10,9 @@ from zmqraft._accel import EXTENSIONS
 from zmqraft.replicated.store._kernel import NUMBER_SIZE, SIZE_MAX, SPLICE_SIZE_MIN
 
 if TYPE_CHECKING or not EXTENSIONS:
-    from zmqraft.replicated.store._kernel import (
-        Items,
-        TransactionBase,
-        checksum_of,
-        pack_tuple,
-        read_record,
-        simple_key,
-        write_record,
-    )
+    from zmqraft.replicated.store._kernel import *
 else:
-    from zmqraft._speedups.kernel import (
-        Items,
-        TransactionBase,
-        checksum_of,
-        pack_tuple,
-        read_record,
-        simple_key,
-        write_record,
-    )
+    from zmqraft._speedups.kernel import *
 
 __all__ = [
     "NUMBER_SIZE",

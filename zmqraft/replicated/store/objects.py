@@ -59,11 +59,11 @@ class Source(Protocol):
     def querying(self) -> AbstractContextManager[object]:
         """Like `reading`, but values have their exact types, as in a command."""
 
-    def writable(self, path: str, name: str) -> Writer:
+    def writable(self, path: str, name: str) -> DraftSource:
         """Return the transaction, or raise RuntimeError if ``name`` cannot be changed or called now."""
 
 
-class Writer(Source, Protocol):
+class DraftSource(Source, Protocol):
     """The source of a draft."""
 
     #: Why the transaction must fail even if its command returns, or None.

@@ -54,6 +54,7 @@ class _QueryReader(_FrozenDecoder):
         self.scope = Scope(definition.codec, versioning)
         #: False once the query has ended. It may have returned a collection, or an iterator.
         self.is_open = True
+        #: The mutable values that were read: the path, the key (None for an attribute), the record and the value.
         self.values: list[tuple[str, bytes | None, bytes, Any]] = []
 
     def decode_item(self, path: str, key: bytes | None, data: bytes) -> Any:
@@ -61,7 +62,7 @@ class _QueryReader(_FrozenDecoder):
             return super().decode_item(path, key, data)
         if len(self.values) >= _QUERY_VALUES_MAX and not self.scope.has_unknown_fields:
             self.check_unmodified()
-            self.values = [each for each in self.values if each[1] is None]
+            self.values = [(name, None, old, value) for name, item, old, value in self.values if item is None]
             self.scope = self.definition.codec.scope(self.versioning)
         cls = type(value := decode_at(self.scope.decode, data, path, key))
         if not (cls in _SCALARS or (cls is tuple and _SCALARS.issuperset(map(type, value)))):

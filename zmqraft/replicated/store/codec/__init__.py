@@ -3,11 +3,16 @@
 A value comes back equal and with the same type, or encoding refuses it. Decoding treats its input as untrusted: it
 imports nothing, and runs none of the application's constructors or validators. It does not check annotations.
 
-A value may come from another version of its class. An optional field that it lacks gets its recorded default.
-A field that the class lacks travels with the instance, and a `Scope` refuses a transaction that would lose one.
+Most of this module is for rolling deploys, in which a value may come from another version of its class:
 
-`layout` describes the format, and `packing` has the loops. `kinds` and `shapes` split values into parts, `discovery`
-finds the application's classes, and `registry` holds them. `encoded` examines values without their classes.
+- A field that the value lacks is *filled* with its recorded default: the one in the schema, on which all code agrees.
+- A field that the class lacks is *unknown*. It stays encoded, and the instance *carries* it in its ``__dict__``, so
+  that it is written back. For an instance that cannot carry it, the `Scope` keeps it.
+- A transaction could still lose such a field by replacing the instance. `Scope` detects and refuses that.
+
+Read `layout` first, for the format. `packing` writes and reads it, with `kinds` and `shapes` to split values into
+parts. `discovery` finds the application's classes, and `registry` holds them. `frozen` makes values read-only,
+`exceptions` carries errors to the caller, and `encoded` examines values without their classes.
 """
 
 from __future__ import annotations
@@ -37,7 +42,7 @@ from zmqraft.replicated.store.codec.encoded import (
 )
 from zmqraft.replicated.store.codec.exceptions import exception_classes, join_error, split_error
 from zmqraft.replicated.store.codec.kinds import RefusedError
-from zmqraft.replicated.store.codec.layout import MODEL_STATE, UNKNOWN, Node
+from zmqraft.replicated.store.codec.layout import MODEL_STATE, UNKNOWN, Parsed
 from zmqraft.replicated.store.codec.packing import ScopeBase, pack, unpack
 from zmqraft.replicated.store.codec.registry import Registry, UnknownFields
 from zmqraft.replicated.store.codec.shapes import UNSET, ModelShape, Shape
@@ -55,7 +60,7 @@ DIGEST_SIZE: Final = 16
 _NO_DEFAULTS: Final[Defaults] = MappingProxyType({})
 
 #: The unknown fields of the instances that cannot carry them, by id. An entry lives as long as its scope.
-_uncarried: WeakValueDictionary[int, UnknownFields] = WeakValueDictionary()
+_uncarried_by_id: WeakValueDictionary[int, UnknownFields] = WeakValueDictionary()
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +71,7 @@ class Versioning:
     defaults: Defaults = field(default_factory=dict)
     #: The fields that the caller has, for its classes that cannot carry other ones.
     caller_fields: Fields = field(default_factory=dict)
-    #: As `Schema.required`. A field whose values are stale may be dropped.
+    #: `Schema.required`, by class and field. False means that the stored values are stale, and may be dropped.
     required: Mapping[str, Mapping[str, bool]] = field(default_factory=dict)
     #: Whether the schema has a field that this code lacks, or this code has one that is not in ``caller_fields``.
     is_mixed: bool = False
@@ -82,6 +87,7 @@ class Codec:
         types: More value and exception classes.
 
     Attributes:
+        registry: How each supported class is stored.
         shapes: The classes with fields, by stored name.
         fields: The field names of each class, and the member names of each enum, whose name has `layout.ENUM_PREFIX`.
 
@@ -91,7 +97,7 @@ class Codec:
 
     def __init__(self, owners: Iterable[type], types: Iterable[type] = ()) -> None:
         classes = find_classes(owners, types)
-        self._registry = registry = Registry(classes)
+        self.registry = registry = Registry(classes)
         self._exceptions = exception_classes(classes)
         self.shapes: Mapping[str, Shape] = registry.shapes
         self.fields: Mapping[str, tuple[str, ...]] = {name: shape.names for name, shape in self.shapes.items()} | {
@@ -111,7 +117,7 @@ class Codec:
 
     @cached_property
     def names(self) -> dict[str, dict[str, bool]]:
-        """Like ``fields``, for the application's classes, and with whether other code may lack each name."""
+        """For each of the application's classes: its fields or members, and whether other code may lack each one."""
         names = {}
         for cls, fields in self.fields.items():
             if not cls.removeprefix(layout.ENUM_PREFIX).startswith("zmqraft."):
@@ -121,7 +127,8 @@ class Codec:
         return names
 
     @cached_property
-    def _other_layouts(self) -> Any:
+    def other_layouts(self) -> Any:
+        """A pattern that finds encoded instances with other fields than their class has in this code."""
         return unexpected_layouts(self.shapes, {shape.header for shape in self.shapes.values()})
 
     def encode(self, value: object, unknown: dict[int, UnknownFields] | None = None) -> bytes:
@@ -132,9 +139,9 @@ class Codec:
             ValueError: The value is too large or too deep, or would not come back as it is.
         """
         try:
-            return pack(value, self._registry, None, unknown)
+            return pack(value, self.registry, None, unknown)
         except RefusedError as error:
-            raise self._registry.explain(error, value) from None
+            raise self.registry.explain(error, value) from None
 
     def decode(self, data: bytes, defaults: Defaults = _NO_DEFAULTS, *, is_frozen: bool = False) -> Any:
         """Return a private copy of a value. Raises `DecodeError`.
@@ -143,7 +150,7 @@ class Codec:
         """
         adapt = partial(self._adapt, defaults=defaults) if defaults else self._adapt
         try:
-            return unpack(data, self._registry, adapt, is_frozen, None)
+            return unpack(data, self.registry, adapt, is_frozen, None)
         except Exception as error:
             raise _decode_error(error) from error
 
@@ -174,13 +181,13 @@ class Codec:
         The first has all fields and parameters, so it survives new and edited defaults. The second omits those that
         have their defaults, so it survives added and removed ones.
         """
-        children, usual = parse(arguments).children, {}
+        encoded_defaults = {}
         for parameter, default in parameter_defaults.items():
             with suppress(TypeError, ValueError):
-                usual[parameter] = self.encode(default)
-        given = {key: parse(data) for key, data in usual.items()} | dict(zip(children[::2], children[1::2]))  # noqa: B905
-        call = Node(layout.OBJECT, [layout.SEPARATOR.join((name, *given)), *given.values()])
-        forms = canonical(call, {}), canonical(call, {**self.defaults, name: usual})
+                encoded_defaults[parameter] = self.encode(default)
+        given = {key: parse(data) for key, data in encoded_defaults.items()} | dict(parse(arguments).pairs())
+        call = Parsed(layout.OBJECT, [layout.SEPARATOR.join((name, *given)), *given.values()])
+        forms = canonical(call, {}), canonical(call, {**self.defaults, name: encoded_defaults})
         return b"".join([hashlib.blake2b(form, digest_size=DIGEST_SIZE).digest() for form in forms])
 
     def scope(self, versioning: Versioning = Versioning()) -> Scope:
@@ -190,10 +197,12 @@ class Codec:
     def _adapt(
         self, shape: Shape, names: list[str], parts: list[Any], is_frozen: bool, defaults: Defaults = _NO_DEFAULTS
     ) -> Any:
+        """Build an instance of another version of its class for `unpack`, outside a scope."""
         decode = partial(self.decode, defaults=defaults, is_frozen=is_frozen)
-        return self._rebuild(shape, dict(zip(names, parts, strict=True)), defaults, decode, is_frozen=is_frozen)[0]
+        value, _, _ = self.rebuild(shape, dict(zip(names, parts, strict=True)), defaults, decode, is_frozen=is_frozen)
+        return value
 
-    def _rebuild(
+    def rebuild(
         self,
         shape: Shape,
         stored: dict[str, Any],
@@ -203,7 +212,9 @@ class Codec:
         is_frozen: bool = False,
         is_upgrade: bool = False,
     ) -> tuple[Any, UnknownFields | None, dict[str, bytes]]:
-        """Build an instance from the fields of another version of its class. Those that it lacks are still encoded.
+        """Build an instance from the ``stored`` fields of another version of its class.
+
+        The unknown fields in ``stored`` are still encoded. ``decode`` decodes the defaults of the missing ones.
 
         Returns:
             The instance, its unknown fields, and the encoded values of the fields that were filled in.
@@ -216,13 +227,13 @@ class Codec:
                 key: data for key, data in defaults.get(shape.name, {}).items() if key not in shape.defaults
             } | unknown
         fields = {name: stored[name] for name in shape.names if name in stored}
-        if state is not None and not is_model:
+        if state is not None and not is_model:  # The class was a pydantic model when the value was stored.
             state = decode(state)
         given, extra, private = state or (tuple(stored), None, None)
         if type(given) is not tuple:  # The limit on items does not count the characters of a string.
             raise ValueError(f"malformed {shape.name}")
         if extra:
-            # To a model that lacks a field, that is an extra.
+            # A version of the model that lacks a field may have stored it as an extra.
             fields |= {name: extra[name] for name in shape.names if name in extra}
             extra = {name: value for name, value in extra.items() if name not in shape.defaults}
         if (extra or private) and not is_model:
@@ -255,7 +266,7 @@ class Codec:
 
 
 def _merge(first: Mapping[str, bytes], second: Mapping[str, bytes]) -> dict[str, bytes]:
-    """Combine the defaults of one class. An empty one prevails."""
+    """Combine two sets of defaults of one class. An empty default, which forbids filling, prevails."""
     return {**first, **second} | {name: b"" for name in first if not first[name]}
 
 
@@ -265,35 +276,29 @@ def _explain_missing(shape: Shape, name: str, default: bytes | None) -> str:
     return f"a stored {shape.name} has no field {name}; give it a constant default, or set it in upgrade()"
 
 
-class _Mixed:
-    """The instances of other versions of their classes that a scope has decoded."""
-
-    def __init__(self) -> None:
-        #: Those with unknown fields.
-        self.carriers: list[tuple[Shape, Any, UnknownFields]] = []
-        #: By class and field: the encoded values that were filled into arguments, because the caller lacks that field.
-        self.filled: defaultdict[_Field, set[bytes]] = defaultdict(set)
-
-
 class Scope(ScopeBase):
-    """Tracks aliases and the fields of other versions during one transaction or query. Not thread-safe."""
+    """Encodes and decodes the values of one transaction or query. Not thread-safe.
+
+    Because it sees all of them, it can refuse two mistakes that no single value shows: a mutable value that is stored
+    in two places, and the loss of a field that another version of the code needs. `ScopeBase` has the attributes.
+    """
 
     __slots__ = ()
 
     def encode_again(self, value: object) -> bytes:
         """Encode a value whose parts this scope has already encoded."""
-        return self._codec.encode(value, self._unknown)  # type: ignore[no-any-return]
+        return self._codec.encode(value, self._uncarried)  # type: ignore[no-any-return]
 
     def encode_timer(self, arguments: dict[str, Any]) -> bytes:
         """Encode the arguments of a timer. Raises the errors of `Codec.encode`."""
         self._changed.append(arguments)
         data = self.encode_again(arguments)
-        if self._mixed is None or not self._mixed.filled:
+        if not self._filled:
             return data
         # What the caller has left out stays out, so that the timer cannot overwrite that field either.
         omitted = {
             (shape.name, name, _comparable(name, each))
-            for (shape, name), values in self._mixed.filled.items()
+            for (shape, name), values in self._filled.items()
             for each in values
             if self._is_default(shape, name, each)
         }
@@ -301,12 +306,12 @@ class Scope(ScopeBase):
 
     def _defaults_of(self, result: object, data: bytes) -> Defaults | None:
         """Return the defaults of the fields that an encoded result may lack."""
-        carriers = () if self._mixed is None else self._mixed.carriers
-        if not (carriers or self._versioning.is_mixed):
+        if not (self._carriers or self._versioning.is_mixed):
             return None
         defaults = defaults_for([data], self._versioning.defaults)
-        # An instance that was neither read nor stored may be derived from one with unknown fields.
-        unknown = self._unknown_values(carriers)
+        # An instance that was neither read nor stored may be derived from one with unknown fields. The default could
+        # be wrong for it, so an empty one tells the caller not to fill the field.
+        unknown = self._unknown_names(lambda _: True)
         written = {id(value) for _, value in self._instances(self._changed if unknown else (), unknown)}
         for shape, value in self._new_instances([result], unknown):
             for name in unknown[shape] if id(value) not in written else ():
@@ -323,25 +328,26 @@ class Scope(ScopeBase):
         Raises:
             SchemaError: A field would be lost, as after `dataclasses.replace`.
         """
-        filled = {} if self._mixed is None else self._mixed.filled
+        # Records that were overwritten without being read may have unknown fields, too.
         for record in self.unread if self._changed else ():
-            if filled or self._codec._other_layouts.search(record):
+            if self._filled or self._codec.other_layouts.search(record):
                 with suppress(DecodeError):  # Such a record must not block its own repair.
                     self.decode(record)
-        if self._mixed is None and not self._versioning.is_mixed:
+        if not self._has_adapted and not self._versioning.is_mixed:
             return  # No overwritten record came from another version.
-        carriers = [each for each in (self._mixed.carriers if self._mixed else ()) if not each[2].is_dropped]
-        # This also covers arguments, which have no record.
-        unstored = self._unknown_values(each for each in carriers if not each[2].is_kept)
-        unknown = self._unknown_values(carriers)
-        blank, handed = self._blank_fields([*self._changed, result], unknown, filled), self._handed_fields(result)
-        if not blank and not handed:
+        unknown = self._unknown_names(lambda fields: not fields.is_dropped)
+        # Those that were not written back. Unlike the comparison of records below, this also covers arguments.
+        unstored = self._unknown_names(lambda fields: not (fields.is_dropped or fields.is_kept))
+        blank = self._blank_fields([*self._changed, result], unknown)
+        lost_by_caller = self._fields_lost_by_caller(result)
+        if not blank and not lost_by_caller:
             return
-        before, after = self._stored_values(transaction.changed_records() if transaction else (), {*blank, *handed})
+        records = transaction.changed_records() if transaction else ()
+        before, after = self._stored_values(records, {*blank, *lost_by_caller})
         for (shape, name), culprit in blank.items():
             if name in unstored.get(shape, ()) or before[shape, name] - after[shape, name]:
                 raise _loss(shape, name, culprit)
-        for shape, name in handed:
+        for shape, name in lost_by_caller:
             if name in unstored.get(shape, ()) or before[shape, name].total() > after[shape, name].total():
                 raise _loss(shape, name, "the caller")
 
@@ -357,7 +363,7 @@ class Scope(ScopeBase):
     @property
     def has_unknown_fields(self) -> bool:
         """Whether an instance with unknown fields was decoded."""
-        return self._mixed is not None and bool(self._mixed.carriers)
+        return bool(self._carriers)
 
     def is_modified(self, value: object, old: bytes) -> bool:
         """Return whether a value differs from its record by more than the keys that reading a defaultdict adds."""
@@ -374,49 +380,48 @@ class Scope(ScopeBase):
             return (new := self.encode(value, old)) is not old and without_defaults(new) != without_defaults(old)
         except (DecodeError, TypeError, ValueError):
             # New fields can take an unmodified value over a limit.
-            return self._mixed is None or bool(value != self._codec.decode(old, self._versioning.defaults))
+            return not self._has_adapted or bool(value != self._codec.decode(old, self._versioning.defaults))
 
     def release(self) -> None:
         """Free the values in small steps. Freeing millions at once would hold the GIL for a second."""
         while self._seen:
             self._seen.popitem()
-        for values in (self._reads, self._changed, self._mixed.carriers if self._mixed else []):
+        for values in (self._stored_instances, self._changed, self._carriers):
             while values:
                 del values[-64:]
-        self._mixed = None
+        self._has_adapted = False
+        self._filled.clear()
         self.unread.clear()
 
-    def _blank_fields(
-        self, roots: list[object], unknown: dict[Shape, set[str]], filled: Mapping[_Field, set[bytes]]
-    ) -> dict[_Field, str]:
-        """Return the fields that a new instance has no value for, each with whose code lacks it."""
+    def _blank_fields(self, roots: list[object], unknown: dict[Shape, set[str]]) -> dict[_Field, str]:
+        """Return the unknown or filled fields that a new instance has no real value for, and whose code lacks each."""
         suspects = {shape: {*names} for shape, names in unknown.items()}
-        for shape, name in filled:
+        for shape, name in self._filled:
             suspects.setdefault(shape, set()).add(name)
         blank = {}
         for shape, value in self._new_instances(roots, suspects):
             for name in suspects[shape]:
-                if (data := self._field(shape, value, name)) is None or data in filled.get((shape, name), ()):
+                if (data := self._field(shape, value, name)) is None or data in self._filled.get((shape, name), ()):
                     blank[shape, name] = "this version of the code" if data is None else "the caller"
         return blank
 
-    def _handed_fields(self, result: object) -> set[_Field]:
+    def _fields_lost_by_caller(self, result: object) -> set[_Field]:
         """Return the fields that have a value in a result, and that the caller can neither read nor carry."""
-        shapes, handed = self._codec.shapes, set()
+        shapes, lost_by_caller = self._codec.shapes, set()
         known = {shapes[name]: names for name, names in self._versioning.caller_fields.items() if name in shapes}
         for shape, value in self._instances(() if result is None else [result], known):
             unknown = self._carried(shape, value)
             for name in {*shape.stored_names, *(unknown.fields if unknown else ())}.difference(known[shape]):
                 if not self._is_default(shape, name, self._field(shape, value, name)):
-                    handed.add((shape, name))
-        return handed
+                    lost_by_caller.add((shape, name))
+        return lost_by_caller
 
     def _stored_values(self, records: Iterable[Any], fields: set[_Field]) -> list[defaultdict[_Field, Counter[Any]]]:
         """Count the values of some fields by record and place, in the old and in the new records. Skip defaults."""
         by_name = {(shape.name, name): (shape, name) for shape, name in fields}
         skipped = {(*key, b"") for key in by_name}
         for cls, name in by_name:
-            defaults = {self._versioning.defaults.get(cls, {}).get(name), *self._mixed_values(*by_name[cls, name])}
+            defaults = {self._versioning.defaults.get(cls, {}).get(name), *self._expendable_values(*by_name[cls, name])}
             skipped |= {(cls, name, _comparable(name, data)) for data in defaults if data}
         counts: list[defaultdict[_Field, Counter[Any]]] = [defaultdict(Counter), defaultdict(Counter)]
         for number, versions in enumerate(records):
@@ -426,41 +431,42 @@ class Scope(ScopeBase):
                         count[by_name[cls, name]][number, place, value] += 1
         return counts
 
-    def _mixed_values(self, shape: Shape, name: str) -> Iterator[bytes]:
+    def _expendable_values(self, shape: Shape, name: str) -> Iterator[bytes]:
         """Yield the values of a field that were filled into arguments, or that an upgrade has dropped."""
-        if self._mixed is not None:
-            yield from self._mixed.filled.get((shape, name), ())
-            for other, _, unknown in self._mixed.carriers:
-                if other is shape and unknown.is_dropped and name in unknown.fields:
-                    yield unknown.fields[name]
+        yield from self._filled.get((shape, name), ())
+        for other, _, unknown in self._carriers:
+            if other is shape and unknown.is_dropped and name in unknown.fields:
+                yield unknown.fields[name]
 
-    def _unknown_values(self, carriers: Iterable[tuple[Shape, Any, UnknownFields]]) -> dict[Shape, set[str]]:
-        """Return the unknown fields that have another value than the one that they would get if they were missing."""
+    def _unknown_names(self, is_included: Callable[[UnknownFields], bool]) -> dict[Shape, set[str]]:
+        """Return the unknown fields whose loss would matter, because some instance has a value besides the default."""
         found: dict[Shape, set[str]] = {}
-        for shape, _, unknown in carriers:
+        for shape, _, unknown in self._carriers:
             for name, data in unknown.fields.items():
-                if not self._is_default(shape, name, data):
+                if is_included(unknown) and not self._is_default(shape, name, data):
                     found.setdefault(shape, set()).add(name)
         return found
 
     def _is_default(self, shape: Shape, name: str, data: bytes | None) -> bool:
+        """Return whether losing this value of a field is harmless: it is absent, stale, or the recorded default."""
         is_stale = not self._versioning.required.get(shape.name, {}).get(name, True)
         return not data or is_stale or data == self._versioning.defaults.get(shape.name, {}).get(name)
 
     def _field(self, shape: Shape, value: Any, name: str) -> bytes | None:
         """Return the encoded value of a field, or None if the instance neither has nor carries it."""
         if name == MODEL_STATE and isinstance(shape, ModelShape):
-            attributes = shape.state(value)[1:]
-            return self.encode_again(((), *attributes)) if any(attributes) else b""
+            _, extra, private = shape.state(value)
+            return self.encode_again(((), extra, private)) if extra or private else b""
         if name in shape.defaults:
             with suppress(AttributeError, TypeError, ValueError):
                 return self.encode_again(getattr(value, name))
         return None if (unknown := self._carried(shape, value)) is None else unknown.fields.get(name)
 
     def _carried(self, shape: Shape, value: Any) -> UnknownFields | None:
-        return vars(value).get(UNKNOWN) if shape.can_carry else self._unknown.get(id(value))
+        return vars(value).get(UNKNOWN) if shape.can_carry else self._uncarried.get(id(value))
 
     def _instances(self, roots: Iterable[object], shapes: Iterable[Shape]) -> Iterator[tuple[Shape, Any]]:
+        """Yield the instances of some classes, at any depth in ``roots``."""
         by_class = {shape.cls: shape for shape in shapes}
         for root in roots if by_class else ():
             for _, value in self._registry.walk(root):
@@ -470,31 +476,32 @@ class Scope(ScopeBase):
     def _new_instances(self, roots: Iterable[object], shapes: Iterable[Shape]) -> Iterator[tuple[Shape, Any]]:
         """Yield the instances that do not come from a record, or have lost the unknown fields that they had there."""
         classes = {shape.cls for shape in shapes}
-        stored = {id(value) for value in (self._reads if classes else ()) if type(value) in classes}
-        for shape, value, _ in self._mixed.carriers if classes and self._mixed else ():
+        stored = {id(value) for value in (self._stored_instances if classes else ()) if type(value) in classes}
+        for shape, value, _ in self._carriers if classes else ():
             if self._carried(shape, value) is None:
                 stored.discard(id(value))
-        return (each for each in self._instances(roots, shapes) if id(each[1]) not in stored)
+        return ((shape, value) for shape, value in self._instances(roots, shapes) if id(value) not in stored)
 
     def _adapt(self, shape: Shape, names: list[str], parts: list[Any], is_frozen: bool) -> Any:
+        """Build an instance of another version of its class, and note its unknown and filled fields."""
         versioning, stored = self._versioning, dict(zip(names, parts, strict=True))
-        value, unknown, filled = self._codec._rebuild(
+        value, unknown, filled = self._codec.rebuild(
             shape, stored, versioning.defaults, self._decode_default, is_upgrade=versioning.is_upgrade
         )
-        mixed = self._mixed = self._mixed or _Mixed()
+        self._has_adapted = True
         if unknown is not None:
-            mixed.carriers.append((shape, value, unknown))
+            self._carriers.append((shape, value, unknown))
             if not shape.can_carry:
-                self._unknown[id(value)] = _uncarried[id(value)] = unknown
+                self._uncarried[id(value)] = _uncarried_by_id[id(value)] = unknown
         if self._is_argument:
             if MODEL_STATE in shape.stored_names and MODEL_STATE not in names:
                 filled[MODEL_STATE] = self._field(shape, value, MODEL_STATE)
             for name, data in filled.items():
-                mixed.filled[shape, name].add(data)
+                self._filled.setdefault((shape, name), set()).add(data)
         return value
 
     def _decode_default(self, data: bytes) -> Any:
-        return unpack(data, self._registry, self._adapt, False, None if self._is_argument else self._reads)
+        return unpack(data, self._registry, self._adapt, False, None if self._is_argument else self._stored_instances)
 
     def _raise_decode_error(self, error: Exception) -> NoReturn:
         raise _decode_error(error) from error
@@ -540,7 +547,7 @@ def defaults_for(values: list[bytes], defaults: Defaults) -> dict[str, Mapping[s
 
 def unknown_fields(value: object) -> dict[str, Any]:
     """Return the unknown fields that an instance has in its record. If an upgrade has read it, also drop them."""
-    unknown = getattr(value, "__dict__", {}).get(UNKNOWN) or _uncarried.get(id(value))
+    unknown = getattr(value, "__dict__", {}).get(UNKNOWN) or _uncarried_by_id.get(id(value))
     if unknown is None:
         return {}
     unknown.is_dropped = unknown.is_droppable

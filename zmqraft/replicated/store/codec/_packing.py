@@ -7,10 +7,11 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from zmqraft.replicated.store.codec import layout
-from zmqraft.replicated.store.codec.layout import DEPTH_MAX, SIZE_MAX, UNKNOWN, Budget, Cursor, check_integer
+from zmqraft.replicated.store.codec.layout import DEPTH_MAX, SIZE_MAX, UNKNOWN, Cursor, ItemCounter, check_integer
 from zmqraft.replicated.store.codec.registry import Registry, UnknownFields
 from zmqraft.replicated.store.codec.shapes import Shape
 
+#: Builds an instance that was stored with other fields, from its shape, their names, their values, and ``is_frozen``.
 Adapt = Callable[[Shape, list[str], list[Any], bool], Any]
 
 _TAGS: Final[dict[type, int]] = {
@@ -30,10 +31,14 @@ _SHARD_SIZE: Final = 65_536
 def pack(
     value: Any, registry: Registry, seen: dict[int, Any] | None, unknown: dict[int, UnknownFields] | None
 ) -> bytes:
-    """Encode a value. Mutable values are added to ``seen``. ``unknown`` has what instances cannot carry, by id."""
-    writer = _Writer(registry, seen, unknown)
-    writer.write(value, DEPTH_MAX)
-    return bytes(writer.output)
+    """Encode a value.
+
+    Mutable values are added to ``seen``, and refused if they are already there. ``unknown`` has the `UnknownFields` of
+    the instances that cannot carry them, by id.
+    """
+    encoder = _Encoder(registry, seen, unknown)
+    encoder.write(value, DEPTH_MAX)
+    return bytes(encoder.output)
 
 
 def unpack(data: bytes, registry: Registry, adapt: Adapt, is_frozen: bool, instances: list[Any] | None) -> Any:
@@ -41,9 +46,9 @@ def unpack(data: bytes, registry: Registry, adapt: Adapt, is_frozen: bool, insta
 
     ``adapt`` builds those that were stored with other fields than their class has.
     """
-    reader = _Reader(data, registry, adapt, is_frozen, instances)
-    value = reader.read(DEPTH_MAX)
-    reader.finish()
+    decoder = _Decoder(data, registry, adapt, is_frozen, instances)
+    value = decoder.read(DEPTH_MAX)
+    decoder.finish()
     return value
 
 
@@ -61,26 +66,30 @@ class ScopeBase:
 
     def __init__(self, codec: Any, versioning: Any) -> None:
         self._codec = codec
-        self._registry: Registry = codec._registry
+        self._registry: Registry = codec.registry
         self._versioning = versioning
         #: The records that were overwritten or deleted without being decoded, if they may contain instances.
         self.unread: list[bytes] = []
         #: The mutable values that were encoded; see `_add_new`.
         self._seen: dict[int, Any] = {}
         #: The unknown fields of the instances that cannot carry them, by id.
-        self._unknown: dict[int, UnknownFields] = {}
+        self._uncarried: dict[int, UnknownFields] = {}
         #: The instances that were decoded from records.
-        self._reads: list[Any] = []
+        self._stored_instances: list[Any] = []
         #: The encoded values that differ from their old records.
         self._changed: list[Any] = []
-        #: What the subclass knows about the instances of other versions, or None if there were none.
-        self._mixed: Any = None
+        #: Whether an instance was decoded that has other fields than its class. Until then, the next two are empty.
+        self._has_adapted = False
+        #: The decoded instances that have unknown fields, each as (shape, instance, its unknown fields).
+        self._carriers: list[tuple[Shape, Any, UnknownFields]] = []
+        #: By class and field: the encoded defaults that were filled into arguments, because the caller lacks the field.
+        self._filled: dict[tuple[Shape, str], set[bytes]] = {}
         self._is_argument = False
 
     def decode(self, data: bytes) -> Any:
         """Decode a record. Raises `DecodeError`."""
         try:
-            return unpack(data, self._registry, self._adapt, False, self._reads)
+            return unpack(data, self._registry, self._adapt, False, self._stored_instances)
         except Exception as error:
             self._raise_decode_error(error)
 
@@ -104,10 +113,10 @@ class ScopeBase:
             ValueError: Likewise, or a mutable value was already encoded in this scope.
         """
         try:
-            new = pack(value, self._registry, self._seen, self._unknown)
+            new = pack(value, self._registry, self._seen, self._uncarried)
         except Exception as error:
             self._raise_encode_error(error, value)
-        if old is not None and (new == old or (self._mixed is not None and self._is_equivalent(old, new))):
+        if old is not None and (new == old or (self._has_adapted and self._is_equivalent(old, new))):
             return old
         self._changed.append(value)
         return new
@@ -115,15 +124,15 @@ class ScopeBase:
     def encode_result(self, result: object) -> tuple[bytes, Any]:
         """Encode a result. If it may lack fields that the caller has, also return their defaults."""
         try:
-            data = pack(result, self._registry, None, self._unknown)
+            data = pack(result, self._registry, None, self._uncarried)
         except Exception as error:
             self._raise_encode_error(error, result)
-        is_mixed = self._mixed is not None or self._versioning.is_mixed
+        is_mixed = self._has_adapted or self._versioning.is_mixed
         return data, self._defaults_of(result, data) if is_mixed else None
 
     def finish(self, result: object = None, transaction: Any = None) -> None:
         """Check that a transaction has lost no field that this code or the caller lacks. Raises `SchemaError`."""
-        if self._mixed is not None or self._versioning.is_mixed or (self.unread and self._changed):
+        if self._has_adapted or self._versioning.is_mixed or (self.unread and self._changed):
             self._check_fields(result, transaction)
 
     def claim(self, container: object) -> bool:
@@ -140,15 +149,17 @@ def _add_new(seen: dict[int, Any], value: object) -> bool:
     return is_new
 
 
-class _Writer:
+class _Encoder:
+    """Writes one value. In its methods, ``depth`` is the number of levels of containers that may still follow."""
+
     def __init__(
         self, registry: Registry, seen: dict[int, Any] | None, unknown: dict[int, UnknownFields] | None
     ) -> None:
         self.output = bytearray()
         self._registry = registry
         self._seen = seen
-        self._unknown = unknown
-        self._budget = Budget()
+        self._uncarried = unknown
+        self._counter = ItemCounter()
 
     def write(self, value: Any, depth: int) -> None:
         cls, output = type(value), self.output
@@ -188,7 +199,7 @@ class _Writer:
 
     def _head(self, tag: int, number: int) -> None:
         if tag >= layout.LIST:
-            self._budget.charge(tag, number)
+            self._counter.charge(tag, number)
         self.output.append(tag)
         while number >= 0x80:
             self.output.append(number & 0x7F | 0x80)
@@ -200,6 +211,7 @@ class _Writer:
         self.output += data
 
     def _claim(self, value: Any) -> None:
+        """Refuse a mutable value that is stored in two places, because it would come back as two values."""
         if self._seen is not None and not _add_new(self._seen, value):
             raise self._registry.aliased(value)
 
@@ -227,7 +239,7 @@ class _Writer:
         kind = self._registry.by_class[type(value)]
         if kind.is_mutable:
             self._claim(value)
-        unknown = vars(value).get(UNKNOWN) if kind.can_carry else (self._unknown or {}).get(id(value))
+        unknown = vars(value).get(UNKNOWN) if kind.can_carry else (self._uncarried or {}).get(id(value))
         encoded: Sequence[bytes]
         if unknown is None:
             header, parts, encoded = kind.header, kind.split(value), ()
@@ -237,11 +249,13 @@ class _Writer:
         for part in (header, *parts):
             self.write(part, depth)
         for data in encoded:
-            Cursor(data, self._budget).parse(depth)
+            Cursor(data, self._counter).parse(depth)
             self.output += data
 
 
-class _Reader(Cursor):
+class _Decoder(Cursor):
+    """Builds one value from untrusted bytes. `unpack` describes its inputs, and `_Encoder` its ``depth``."""
+
     def __init__(
         self, data: bytes, registry: Registry, adapt: Adapt, is_frozen: bool, instances: list[Any] | None
     ) -> None:

@@ -101,6 +101,8 @@ def _evaluate(text: str, namespace: dict[str, Any]) -> Iterator[Any]:
 
 
 class _Search:
+    """Collects the storable classes that type annotations lead to, including those in the fields of such classes."""
+
     def __init__(self) -> None:
         self.found: list[type] = []
         #: Holds on to what was visited, so that no id is reused.
@@ -119,6 +121,7 @@ class _Search:
                     self._visit_all(_annotations(function), own)
 
     def visit(self, hint: Any, namespace: dict[str, Any]) -> None:
+        """Follow an annotation. ``namespace`` resolves the names in it, if it is a string."""
         key = id(hint) if isinstance(hint, type) else (hint if type(hint) is str else id(hint), id(namespace))
         if key in self._visited:
             return

@@ -21,7 +21,7 @@ _KNOWN_COUNT_MAX: Final = 200
 
 
 def parse(data: bytes) -> Any:
-    """Return a scalar or a `layout.Node`. Raises DecodeError if the data is malformed."""
+    """Return a scalar or a `layout.Parsed`. Raises DecodeError if the data is malformed."""
     try:
         cursor = layout.Cursor(data)
         node = cursor.parse()
@@ -35,21 +35,21 @@ def render(node: Any) -> Any:
     """Convert a result of `parse` to JSON-compatible data."""
     if type(node) is bytes or (type(node) is float and not math.isfinite(node)):
         return repr(node)
-    if type(node) is not layout.Node:
+    if type(node) is not layout.Parsed:
         return node
     if node.tag == layout.OBJECT:
-        return _render_object(node.children[0], node.children[1:])
-    items = [render(child) for child in node.children]
+        return _render_object(node)
     if node.tag != layout.DICT:
-        return items
-    pairs = [list(pair) for pair in zip(items[::2], items[1::2], strict=True)]
+        return [render(child) for child in node.children]
+    pairs = [[render(key), render(value)] for key, value in node.pairs()]
     if any(isinstance(key, list | dict) for key, _ in pairs):
         return pairs
     mapping = {key if type(key) is str else json.dumps(key): value for key, value in pairs}
     return mapping if len(mapping) == len(pairs) else pairs
 
 
-def _render_object(header: str, parts: list[Any]) -> Any:
+def _render_object(node: layout.Parsed) -> Any:
+    header, *parts = node.children
     if header in _SCALAR_KINDS:
         with suppress(Exception):  # for example, a time zone that this machine lacks
             return str(_SCALAR_KINDS[header].join(parts))
@@ -72,8 +72,8 @@ def _render_object(header: str, parts: list[Any]) -> Any:
 
 
 def canonical(node: Any, defaults: Mapping[str, Mapping[str, bytes]], *, is_ordered: bool = False) -> bytes:
-    """Encode a result of `parse` regardless of the order of keys and fields, and omit the fields with ``defaults``."""
-    if type(node) is not layout.Node:
+    """Return bytes by which parsed values compare, ignoring the order of keys, and fields that have their defaults."""
+    if type(node) is not layout.Parsed:
         return (hex(node) if type(node) is int else ascii(node)).encode()
     header = node.children[0] if node.tag == layout.OBJECT else ""
     name, *names = header.split(layout.SEPARATOR)
@@ -83,7 +83,8 @@ def canonical(node: Any, defaults: Mapping[str, Mapping[str, bytes]], *, is_orde
     elif header and not header.startswith((layout.STANDARD_PREFIX, layout.ENUM_PREFIX)):
         fields = dict(zip(names, parts[1:], strict=True))
         if fields.pop(layout.MODEL_STATE, b"None") != b"None":
-            extra = node.children[1 + names.index(layout.MODEL_STATE)].children[1]
+            # Of the state of a pydantic model, only the extras count.
+            _, extra, *_ = node.children[1 + names.index(layout.MODEL_STATE)].children
             fields |= {layout.MODEL_STATE: canonical(extra, defaults)} if extra and extra.children else {}
         for key, data in defaults.get(name, {}).items():
             if fields.get(key) == canonical(parse(data), defaults):
@@ -95,17 +96,20 @@ def canonical(node: Any, defaults: Mapping[str, Mapping[str, bytes]], *, is_orde
 
 
 def field_values(node: Any, wanted: Container[tuple[str, str]], place: bytes = b"") -> Iterator[tuple[Any, ...]]:
-    """Yield the class, name, `field_value` and place of some fields. A place ignores positions within sequences."""
-    if type(node) is not layout.Node:
+    """Yield (class, field, `field_value`, place) for each occurrence of a ``wanted`` (class, field).
+
+    The *place* is the path of dict keys and field names to it. It omits positions, since sorting a list loses nothing.
+    """
+    if type(node) is not layout.Parsed:
         return
     if node.tag == layout.DICT:
-        for key, child in zip(node.children[::2], node.children[1::2], strict=True):
+        for key, child in node.pairs():
             yield from field_values(key, wanted, place)
-            if type(child) is layout.Node:
+            if type(child) is layout.Parsed:
                 yield from field_values(child, wanted, place + canonical(key, {}))
-    elif node.tag == layout.OBJECT and layout.SEPARATOR in node.children[0]:
-        cls, *names = node.children[0].split(layout.SEPARATOR)
-        for name, child in zip(names, node.children[1:], strict=False):
+    elif _has_fields(node):
+        cls, names, parts = node.split()
+        for name, child in zip(names, parts, strict=False):
             if (cls, name) in wanted:
                 yield cls, name, field_value(name, child), place
             yield from field_values(child, wanted, place + b"." + name.encode())
@@ -114,29 +118,30 @@ def field_values(node: Any, wanted: Container[tuple[str, str]], place: bytes = b
             yield from field_values(child, wanted, place)
 
 
+def _has_fields(node: layout.Parsed) -> bool:
+    return node.tag == layout.OBJECT and layout.SEPARATOR in node.children[0]
+
+
 def field_value(name: str, node: Any) -> bytes:
     """Return a form in which the values of a field can be compared. It is empty for a model without extra state."""
     if name != layout.MODEL_STATE:
         return canonical(node, {})
     parts = [] if node is None else node.children[1:]
-    return canonical(layout.Node(layout.TUPLE, parts), {}) if any(part and part.children for part in parts) else b""
+    return canonical(layout.Parsed(layout.TUPLE, parts), {}) if any(part and part.children for part in parts) else b""
 
 
 def without_fields(node: Any, values: Container[tuple[str, str, bytes]], encode: Callable[[Any], bytes]) -> bytes:
     """Encode a result of `parse` again, without some fields. ``values`` has their classes, names and `field_value`."""
-    if type(node) is not layout.Node:
+    if type(node) is not layout.Parsed:
         return encode(node)
     children = node.children
-    if node.tag == layout.OBJECT and layout.SEPARATOR in children[0]:
-        cls, *names = children[0].split(layout.SEPARATOR)
-        fields = zip(names, children[1:], strict=True)
+    if _has_fields(node):
+        cls, names, parts = node.split()
+        fields = zip(names, parts, strict=True)
         kept = {name: child for name, child in fields if (cls, name, field_value(name, child)) not in values}
         children = [layout.SEPARATOR.join((cls, *kept)), *kept.values()]
-    return (
-        bytes([node.tag])
-        + _number(len(children))
-        + b"".join([without_fields(each, values, encode) for each in children])
-    )
+    content = b"".join([without_fields(each, values, encode) for each in children])
+    return bytes([node.tag]) + _number(len(children)) + content
 
 
 def unexpected_layouts(names: Iterable[str], headers: Iterable[str], members: Iterable[list[Any]] = ()) -> Any:
@@ -151,6 +156,7 @@ def unexpected_layouts(names: Iterable[str], headers: Iterable[str], members: It
             known.append(_number(len(parts)) + b"".join(map(_string, parts)))
     skipped, wanted = (b"|".join(map(re.escape, each)) or b"(?!)" for each in (known, [*map(str.encode, names)]))
     number = rb"[\x80-\xff]{0,3}[\x00-\x7f]"
+    # The tag OBJECT, unless a known layout follows; its count; the head of a string; and the name of a class.
     return re.compile(rb"\xac(?!%b)%b(?:[\x80-\x9f]|\xa5%b)(?:%b)" % (skipped, number, number, wanted))
 
 
@@ -164,7 +170,7 @@ def _string(text: str) -> bytes:
 
 
 class Census:
-    """Collects the fields with which the instances of some classes are stored, and the stored members of enums.
+    """Finds out which fields and enum members occur in stored values, to decide whether some code can read them all.
 
     Args:
         names: The classes to search for.
@@ -202,22 +208,24 @@ class Census:
         count, is_new = len(self._headers) + len(self._members), False
         pending, expanded = [parse(data)], set()
         while pending:
-            if type(node := pending.pop()) is not layout.Node:
+            if type(node := pending.pop()) is not layout.Parsed:
                 continue
             if node.tag != layout.OBJECT:
                 pending += node.children
                 continue
-            name, *names = node.children[0].split(layout.SEPARATOR)
+            name, names, parts = node.split()
             if not name.startswith(layout.ENUM_PREFIX):
                 self._headers.add(header := node.children[0])
-                parts = zip(names, node.children[1:], strict=False) if name in self._fields else None
-                pending += node.children if parts is None else [part for key, part in parts if self._reads(name, key)]
+                if name in self._fields:
+                    parts = [part for key, part in zip(names, parts, strict=False) if self._is_decoded(name, key)]
+                pending += parts
                 if header not in expanded:
                     expanded.add(header)
                     defaults = self._defaults.get(name, {})
-                    pending += [parse(defaults[key]) for key in defaults if key not in names and self._reads(name, key)]
+                    missing = [key for key in defaults if key not in names]
+                    pending += [parse(defaults[key]) for key in missing if self._is_decoded(name, key)]
             else:
-                names = [part for part in node.children[1:] if type(part) is str]
+                names = [part for part in parts if type(part) is str]
                 if node.children not in self._members and len(self._members) < _KNOWN_COUNT_MAX:
                     self._members.append(node.children)
             layouts, fields = self.found.setdefault(name, set()), frozenset(names) - {layout.MODEL_STATE}
@@ -227,5 +235,5 @@ class Census:
             self.pattern = unexpected_layouts(self.names, self._headers, self._members)
         return is_new
 
-    def _reads(self, name: str, field: str) -> bool:
+    def _is_decoded(self, name: str, field: str) -> bool:
         return name not in self._fields or field in self._fields[name]

@@ -44,39 +44,38 @@ def exception_classes(found: dict[str, list[type]]) -> _Classes:
     }
 
 
-class _Budget:
-    """Encodes values until their total size reaches the limit."""
+def _limited(encode: Callable[[Any], bytes]) -> Callable[[Any], bytes | None]:
+    """Wrap ``encode`` so that it returns None if a value is unsupported, or takes the total size over the limit."""
+    remaining = _VALUES_SIZE_MAX
 
-    def __init__(self, encode: Callable[[Any], bytes]) -> None:
-        self._encode = encode
-        self._remaining = _VALUES_SIZE_MAX
-
-    def encode(self, value: object) -> bytes | None:
-        """Return None if the value is unsupported or too large."""
+    def try_encode(value: object) -> bytes | None:
+        nonlocal remaining
         with suppress(Exception):
-            if len(data := self._encode(value)) <= self._remaining:
-                self._remaining -= len(data)
+            if len(data := encode(value)) <= remaining:
+                remaining -= len(data)
                 return data
         return None
+
+    return try_encode
 
 
 def split_error(error: BaseException, classes: _Classes, encode: Callable[[Any], bytes]) -> tuple[Any, ...]:
     """Return an exception as plain values of bounded size."""
     message, args, attributes, notes, details = "", [], {}, [], []
-    budget, cls = _Budget(encode), type(error)
+    try_encode, cls = _limited(encode), type(error)
     # Any of this may run the user's code.
     with suppress(BaseException):
         message = str(error)[:_TEXT_LENGTH_MAX]
     with suppress(BaseException):
         # The file names of an OSError are not in its `args`.
         for arg in (OSError.__reduce__(error)[1] if isinstance(error, OSError) else error.args)[:_COUNT_MAX]:
-            args.append(budget.encode(arg) or encode(arg[:_TEXT_LENGTH_MAX] if type(arg) is str else shown(arg)))
+            args.append(try_encode(arg) or encode(arg[:_TEXT_LENGTH_MAX] if type(arg) is str else shown(arg)))
     with suppress(BaseException):
         notes = [note[:_TEXT_LENGTH_MAX] for note in getattr(error, "__notes__", ())[:_COUNT_MAX] if type(note) is str]
     with suppress(BaseException):
         slots = {name: getattr(error, name) for _, name in slots_of(cls) if hasattr(error, name)}
         for name, value in list((vars(error) | slots).items())[:_COUNT_MAX]:
-            if _is_attribute(name) and (data := budget.encode(value)):
+            if _is_attribute(name) and (data := try_encode(value)):
                 attributes[name] = data
     with suppress(BaseException):
         if isinstance(error, sys.modules["pydantic_core"].ValidationError):
@@ -97,6 +96,7 @@ def join_error(parts: Any, classes: _Classes, decode: Callable[[bytes], Any]) ->
     label = name.removeprefix("builtins.").removeprefix("zmqraft.")
 
     def rebuild() -> Exception:
+        """Prefer the original class, then the nearest base class that works here, and then `CommandError`."""
         with suppress(Exception):
             if details:
                 return _join_validation_error(details, message, classes, decode)
@@ -141,14 +141,14 @@ def _build(cls: type[Any], args: list[Any], attributes: dict[Any, Any], decode: 
 
 def _split_validation_error(error: Any, classes: _Classes, encode: Callable[[Any], bytes]) -> list[Any]:
     """Return the title of a pydantic ValidationError, and then its ``errors()``."""
-    budget, lines = _Budget(encode), error.errors()[:_LINES_MAX]
+    try_encode, lines = _limited(encode), error.errors()[:_LINES_MAX]
 
     def split(value: object) -> tuple[bool, bytes | None, str]:
         is_error = isinstance(value, Exception)
         parts = split_error(value, classes, encode) if isinstance(value, Exception) else value
-        return is_error, budget.encode(parts), shown(value)
+        return is_error, try_encode(parts), shown(value)
 
-    # The inputs come last, because they are the largest and may use up the budget.
+    # The inputs come last, because they are the largest and may use up the size limit.
     contexts = [{key: split(value) for key, value in [*line.get("ctx", {}).items()][:_COUNT_MAX]} for line in lines]
     details = [error.title[:_TEXT_LENGTH_MAX]]
     for line, context in zip(lines, contexts, strict=True):

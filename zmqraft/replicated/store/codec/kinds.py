@@ -53,7 +53,7 @@ class RefusedError(Exception):
 
 
 class Kind:
-    """A type that is stored as a header and a sequence of parts.
+    """How to store a class that has no tag in the format: as a header that names it, and simpler values, its *parts*.
 
     Attributes:
         plain_names: If not None, the parts are just these attributes, and the compiled loops access them directly.
@@ -87,7 +87,9 @@ def _header(cls: type) -> str:
     return (PYDANTIC_PREFIX if cls.__module__.startswith("pydantic") else STANDARD_PREFIX) + cls.__name__
 
 
-class _Standard(Kind):
+class _LibraryKind(Kind):
+    """A class of the standard library or of pydantic, given by two functions and the ``types`` of its parts."""
+
     def __init__(
         self, cls: type, types: tuple[Any, ...], split: Callable[[Any], Sequence[Any]], join: Callable[..., Any]
     ) -> None:
@@ -227,7 +229,9 @@ def _join_zone(offset: int | None, name: str | None) -> Any:
     return None if name is None else zoneinfo.ZoneInfo(name)
 
 
-def _clock(cls: Any) -> Kind:
+def _time_kind(cls: Any) -> Kind:
+    """Return the kind for `datetime` or `time`."""
+
     # Keep in sync with _speedups/packing.pyx, which handles naive and UTC datetimes itself.
     def split(value: Any) -> Sequence[Any]:
         zone = _split_zone(value)
@@ -236,7 +240,7 @@ def _clock(cls: Any) -> Kind:
     def join(text: str, fold: int, offset: int | None, name: str | None) -> Any:
         return cls.fromisoformat(text).replace(fold=fold, tzinfo=_join_zone(offset, name))
 
-    return _Standard(cls, (str, int, int | None, str | None), split, join)
+    return _LibraryKind(cls, (str, int, int | None, str | None), split, join)
 
 
 def _split_decimal(value: Decimal) -> Sequence[Any]:
@@ -268,22 +272,22 @@ def _split_defaultdict(value: defaultdict[Any, Any]) -> Sequence[Any]:
 
 
 STANDARD_KINDS: Final = (
-    _Standard(bytearray, (bytes,), lambda value: (bytes(value),), bytearray),
-    _Standard(deque, (list, int | None), lambda value: (list(value), value.maxlen), deque),
-    _Standard(Counter, (dict,), lambda value: (dict(value),), Counter),
-    _Standard(OrderedDict, (dict,), lambda value: (dict(value.items()),), OrderedDict),
-    _Standard(
+    _LibraryKind(bytearray, (bytes,), lambda value: (bytes(value),), bytearray),
+    _LibraryKind(deque, (list, int | None), lambda value: (list(value), value.maxlen), deque),
+    _LibraryKind(Counter, (dict,), lambda value: (dict(value),), Counter),
+    _LibraryKind(OrderedDict, (dict,), lambda value: (dict(value.items()),), OrderedDict),
+    _LibraryKind(
         defaultdict,
         (str | None, dict),
         _split_defaultdict,
         lambda name, items: defaultdict(None if name is None else FACTORIES[name], items),
     ),
-    _Standard(Decimal, (str,), _split_decimal, _join_decimal),
-    _Standard(UUID, (bytes,), lambda value: (value.bytes,), lambda data: UUID(bytes=data)),
-    _Standard(date, (str,), lambda value: (value.isoformat(),), date.fromisoformat),
-    _Standard(timedelta, (int, int, int), lambda value: (value.days, value.seconds, value.microseconds), timedelta),
-    _clock(datetime),
-    _clock(time),
+    _LibraryKind(Decimal, (str,), _split_decimal, _join_decimal),
+    _LibraryKind(UUID, (bytes,), lambda value: (value.bytes,), lambda data: UUID(bytes=data)),
+    _LibraryKind(date, (str,), lambda value: (value.isoformat(),), date.fromisoformat),
+    _LibraryKind(timedelta, (int, int, int), lambda value: (value.days, value.seconds, value.microseconds), timedelta),
+    _time_kind(datetime),
+    _time_kind(time),
     *(TextKind(cls, _ADDRESS_LENGTH_MAX) for cls in (IPv4Address, IPv4Interface, IPv4Network)),
     *(TextKind(cls, _ADDRESS_LENGTH_MAX) for cls in (IPv6Address, IPv6Interface, IPv6Network)),
     *(TextKind(cls, _PATH_LENGTH_MAX) for cls in (PosixPath, PurePosixPath, PureWindowsPath)),
@@ -315,9 +319,9 @@ def pydantic_kinds(pydantic: Any) -> tuple[Kind, ...]:
     parsers = {cls: partial(_parse_url, cls, core.MultiHostUrl if hasattr(cls, "hosts") else core.Url) for cls in urls}
     return (
         *(TextKind(cls, _URL_LENGTH_MAX, parse) for cls, parse in parsers.items()),
-        _Standard(pydantic.SecretStr, (str,), partial(_split_secret, str), pydantic.SecretStr),
-        _Standard(pydantic.SecretBytes, (bytes,), partial(_split_secret, bytes), pydantic.SecretBytes),
-        _Standard(pydantic.ByteSize, (int,), lambda value: (int(value),), pydantic.ByteSize),
+        _LibraryKind(pydantic.SecretStr, (str,), partial(_split_secret, str), pydantic.SecretStr),
+        _LibraryKind(pydantic.SecretBytes, (bytes,), partial(_split_secret, bytes), pydantic.SecretBytes),
+        _LibraryKind(pydantic.ByteSize, (int,), lambda value: (int(value),), pydantic.ByteSize),
     )
 
 

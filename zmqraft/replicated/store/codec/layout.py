@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import codecs
 import struct
+from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
 # Keep in sync with _speedups/packing.pyx.
@@ -58,15 +59,26 @@ _SURROGATES: Final = "zmqraft.surrogatepass"
 codecs.register_error(_SURROGATES, lambda error: codecs.lookup_error("surrogatepass")(error))
 
 
-class Node(NamedTuple):
-    """A container that was parsed without building it."""
+class Parsed(NamedTuple):
+    """A container or an instance in encoded data, parsed without any class."""
 
     tag: int
+    #: Scalars and other `Parsed` containers. Those of an OBJECT are its header, and then its parts.
     children: list[Any]
 
+    def pairs(self) -> Iterator[tuple[Any, Any]]:
+        """Return the keys and values of a DICT."""
+        return zip(self.children[::2], self.children[1::2], strict=True)
 
-class Budget:
-    """Counts the content of one value. Encoding and decoding count alike, so whatever was written can be read."""
+    def split(self) -> tuple[str, list[str], list[Any]]:
+        """Return the name, the field names if it has any, and the parts of an OBJECT."""
+        header, *parts = self.children
+        name, *names = header.split(SEPARATOR)
+        return name, names, parts
+
+
+class ItemCounter:
+    """Enforces the limits of one value. Encoding and decoding count alike, so whatever was written can be read."""
 
     def __init__(self) -> None:
         self._items = self._containers = 0
@@ -96,12 +108,12 @@ def check_integer(size: int) -> None:
 class Cursor:
     """Reads the format without any class. All methods raise ValueError for malformed data."""
 
-    def __init__(self, data: bytes, budget: Budget | None = None) -> None:
+    def __init__(self, data: bytes, counter: ItemCounter | None = None) -> None:
         self.data = data if type(data) is bytes else bytes(memoryview(data))
         if len(data) > SIZE_MAX:
             raise ValueError(f"the value is larger than {SIZE_MAX} bytes")
         self.position = 0
-        self._budget = budget or Budget()
+        self._counter = counter or ItemCounter()
 
     def take(self, size: int) -> bytes:
         start = self.position
@@ -140,7 +152,7 @@ class Cursor:
         return self.take(size) if tag == BYTES else _CONSTANTS[tag]
 
     def parse(self, depth: int = DEPTH_MAX) -> Any:
-        """Read a scalar or a `Node`."""
+        """Read a scalar or a `Parsed`."""
         tag, count = self.head()
         if tag < LIST:
             return self.scalar(tag, count)
@@ -149,7 +161,7 @@ class Cursor:
         if tag == OBJECT and type(children[0]) is not str:
             raise ValueError("an object has no header")
         children += [self.parse(depth - 1) for _ in range(count - 1)]
-        return Node(tag, children)
+        return Parsed(tag, children)
 
     def finish(self) -> None:
         if self.position != len(self.data):
@@ -163,4 +175,4 @@ class Cursor:
             raise ValueError("a key has no value")
         if tag == OBJECT and not count:
             raise ValueError("an object has no header")
-        self._budget.charge(tag, count)
+        self._counter.charge(tag, count)

@@ -53,7 +53,7 @@ class UnknownFields:
         return UnknownFields, (self.fields, self.given)
 
     def split(self, shape: Any, value: Any) -> tuple[str, Sequence[Any], Sequence[bytes]]:
-        """Return the header, the known parts and the encoded parts."""
+        """Like `Kind.split`, for an instance that carries these: return its header, its parts, and these, encoded."""
         parts = list(shape.split(value))
         if self.is_dropped:
             return shape.header, parts, []
@@ -78,8 +78,8 @@ class Registry:
         self._classes = classes
         self.shapes: dict[str, Shape] = {}
         self.enums: dict[str, EnumKind] = {}
-        for name, (cls, *tied) in classes.items():
-            if tied:
+        for name, (cls, *namesakes) in classes.items():
+            if namesakes:  # None of them can be stored; see `find_classes`.
                 continue
             if issubclass(cls, Enum):
                 self.enums[name] = EnumKind(cls, name)

@@ -19,15 +19,8 @@ from zmqraft.replicated.store.codec.layout import MODEL_STATE, SEPARATOR, UNKNOW
 
 _ATTRS_HASH: Final = "_attrs_cached_hash"
 _NOT_FIELDS: Final = ("__orig_class__", _ATTRS_HASH, UNKNOWN)
-
-
-class _Unset:
-    def __repr__(self) -> str:
-        return "<unset>"
-
-
 #: Stands for a required field that an upgrade has yet to set.
-UNSET: Final = _Unset()
+UNSET: Final = object()
 
 
 class Default(NamedTuple):
@@ -64,7 +57,7 @@ def slots_of(cls: type) -> Iterator[tuple[type, str]]:
 
 
 class Shape(Kind):
-    """A class with named fields.
+    """The `Kind` of a class with named fields, which may differ between versions of the application.
 
     Attributes:
         defaults: The default of each field, or None if it is required.
@@ -155,6 +148,8 @@ class Shape(Kind):
 
 
 class _TupleShape(Shape):
+    """A NamedTuple."""
+
     def __init__(self, cls: Any, name: str) -> None:
         defaults = dict.fromkeys(cls._fields) | {key: _constant(each) for key, each in cls._field_defaults.items()}
         super().__init__(cls, name, defaults, is_mutable=False)
@@ -165,7 +160,7 @@ class _TupleShape(Shape):
 
 
 class ModelShape(Shape):
-    """A pydantic model. Its last part is (fields that were set, extras, private attributes), or None if trivial."""
+    """A pydantic model. After its fields comes its `state`, or None if all fields were set and it has nothing else."""
 
     def __init__(self, cls: Any, name: str) -> None:
         defaults = {key: _field_default(field, cls.model_config) for key, field in cls.model_fields.items()}
@@ -181,7 +176,7 @@ class ModelShape(Shape):
         return {name: each is not None and _is_constant(each.factory) for name, each in defaults.items()}
 
     def state(self, value: Any) -> tuple[Any, ...]:
-        """Return the last part in its explicit form."""
+        """Return the names of the fields that were set explicitly, the extras, and the private attributes."""
         return tuple(sorted(value.__pydantic_fields_set__)), value.__pydantic_extra__, value.__pydantic_private__
 
     def split(self, value: Any) -> Sequence[Any]:
@@ -204,7 +199,8 @@ class ModelShape(Shape):
 
     def _build(self, cls: Any, parts: list[Any]) -> Any:
         self._check_count(parts)
-        given, extra, private = (self.names, None, None) if parts[-1] is None else parts[-1]
+        state = parts[-1]
+        given, extra, private = (self.names, None, None) if state is None else state
         for names in (given, extra or (), private or ()):
             if not isinstance(names, tuple | dict) or not all(type(name) is str for name in names):
                 raise ValueError(f"malformed {self.name}")
