@@ -15,12 +15,13 @@ from libc.stdint cimport int64_t, uint32_t, uint64_t
 from libc.stdlib cimport free, malloc, realloc
 from libc.string cimport memcmp, memcpy
 
+from zmqraft._speedups.frames cimport REQUEST_ID_SIZE, is_frame
+
 from zmqraft import constants as _constants
 from zmqraft._speedups.frames import check_entries, check_entry, encode_entry
 from zmqraft.errors import LocalProtocolError, RemoteProtocolError, shown
 
 cdef enum:
-    _REQUEST_ID_SIZE = 12
     # The initial capacity of a builder. It is small, because an idle peer adds at most one entry per iteration.
     _BUILDER_DATA_SIZE = 4096
     _BUILDER_OFFSETS = 32
@@ -32,18 +33,18 @@ cdef int64_t OFFSET_MAX = 0xFFFFFFFF
 cdef int64_t FAR = 1 << 62
 cdef object _far = 1 << 62
 cdef uint64_t _zero_offset = 0
-cdef object _log_entry = None
+cdef object _decode_entry = None
 
 
 cdef object entry_from(bytes frame, index):
     """Return a LogEntry. That class exists only in Python, and its module is imported after this one."""
-    global _log_entry
-    if _log_entry is None:
-        from zmqraft.protocol.log_entry import LogEntry
+    global _decode_entry
+    if _decode_entry is None:
+        from zmqraft.protocol.log_entry import decode_checked_entry
 
         # Threads may race here, which is harmless because they all store the same object.
-        _log_entry = LogEntry
-    return _log_entry._from_checked(frame, index)
+        _decode_entry = decode_checked_entry
+    return _decode_entry(frame, index)
 
 
 cdef long long to_entry_index(index) except -1:
@@ -69,15 +70,9 @@ cdef EntryFault entry_fault(const unsigned char *entry, Py_ssize_t size) noexcep
     return ENTRY_GOOD
 
 
-cdef bint is_frame(value):
-    if isinstance(value, (bytes, bytearray)):
-        return True
-    if not isinstance(value, memoryview):
-        return False
-    try:
-        return value.format == "B" and value.ndim == 1 and value.contiguous
-    except ValueError:  # The memoryview was released.
-        return False
+cdef frozen(data):
+    """Return a copy of a mutable frame, and anything else as it is."""
+    return bytes(data) if type(data) is not bytes and is_frame(data) and not memoryview(data).readonly else data
 
 
 # --- memory ---------------------------------------------------------------------------------------------------------
@@ -94,11 +89,6 @@ cdef class _Memory:
     cdef uint64_t *offsets
     cdef Py_buffer source
     cdef bint has_source
-
-    def __cinit__(self):
-        self.data = NULL
-        self.offsets = NULL
-        self.has_source = False
 
     def __dealloc__(self):
         free(self.data)
@@ -120,14 +110,7 @@ cdef class _Memory:
         return 0
 
     cdef int hold(self, data) except -1:
-        """Reference an object's buffer, or copy it if it is mutable."""
-        if type(data) is not bytes:
-            try:
-                view = memoryview(data)
-                if not (view.readonly and view.format == "B" and view.ndim == 1 and view.contiguous):
-                    data = bytes(data)
-            except (TypeError, ValueError):
-                raise LocalProtocolError(f"the data of a batch must be bytes, not {type(data).__name__}") from None
+        """Reference the buffer of a read-only frame."""
         PyObject_GetBuffer(data, &self.source, PyBUF_SIMPLE)
         self.has_source = True
         return 0
@@ -166,16 +149,13 @@ cdef class EntryBatch:
     Iterating yields `LogEntry` objects. An *index* is a log index. A *position* counts from 0 within the batch, and an
     invalid one raises `IndexError`.
 
-    The constructor checks only entry sizes. For external input, use `from_frames`, `from_buffer` or `from_table`, which
-    also validate the headers.
-
     Args:
         first_index: The log index of the first entry.
         data: The concatenated entries, as in an index file. A mutable buffer is copied.
         ends: The end offset of each entry in ``data``.
 
     Raises:
-        LocalProtocolError: An entry has no payload, or ``ends`` does not match ``data``.
+        RemoteProtocolError: An entry is malformed, or ``ends`` does not match ``data``.
     """
 
     def __cinit__(self):
@@ -184,26 +164,15 @@ cdef class EntryBatch:
 
     def __init__(self, first_index, data, ends):
         cdef _Memory memory = _Memory.__new__(_Memory)
-        cdef int64_t start = 0
-        cdef Py_ssize_t position
-        cdef list numbers
-        cdef object end
         if self.owner is not None:
             raise TypeError("an EntryBatch is immutable")
         self.first_index = to_entry_index(first_index)
+        data, numbers = frozen(data), [*ends]
+        check_entries(data, numbers)
         memory.hold(data)
-        numbers = [*ends]
         memory.allocate_offsets(len(numbers))
         for position, end in enumerate(numbers):
-            if not isinstance(end, int) or not start + ENTRY_HEADER_SIZE < end <= memory.source.len:
-                raise LocalProtocolError(
-                    f"the entry at position {position} ends at {shown(end)}, "
-                    f"not {start + ENTRY_HEADER_SIZE + 1} to {memory.source.len}"
-                )
-            start = end
-            memory.offsets[position + 1] = start
-        if start != memory.source.len:
-            raise LocalProtocolError(f"{memory.source.len - start} bytes after the last entry")
+            memory.offsets[position + 1] = end
         self.start = <const unsigned char *> memory.source.buf
         self.offsets = memory.offsets
         self.count = len(numbers)
@@ -228,25 +197,6 @@ cdef class EntryBatch:
             ):
                 check_entry(frame)
         return joined_frames(first, parts)
-
-    @classmethod
-    def from_checked_frames(cls, first_index, frames):
-        """Create a batch from entry frames that a `FramesProtocol` has already validated."""
-        cdef long long first = to_entry_index(first_index)
-        cdef list parts = list(frames)
-        for position, frame in enumerate(parts):
-            if not is_frame(frame):
-                raise LocalProtocolError(f"a frame must be bytes, not {type(frame).__name__}")
-            if len(frame) <= ENTRY_HEADER_SIZE:
-                raise LocalProtocolError(f"the entry at position {position} has only {len(frame)} bytes")
-        return joined_frames(first, parts)
-
-    @classmethod
-    def from_buffer(cls, first_index, data, ends):
-        """Create a batch like the constructor, but raise `RemoteProtocolError` if an entry is malformed."""
-        to_entry_index(first_index)
-        check_entries(data, ends)
-        return cls(first_index, data, ends)
 
     @classmethod
     def from_table(cls, first_index, data, table, low, high):
@@ -274,12 +224,12 @@ cdef class EntryBatch:
         if not 0 <= low <= high <= len(table):
             raise LocalProtocolError(f"positions {low} to {high} are not in a table of {len(table)} entries")
         if is_frame(data):
-            batch = batch_by_table(first, data, table, low, high)
+            batch = batch_by_table(first, frozen(data), table, low, high)
             if batch is not None:
                 return batch
         # Invalid input. The slow path raises the precise exception.
         base = table[low - 1] if low else 0
-        return cls.from_buffer(first_index, data, [end - base for end in table[low:high]])
+        return cls(first_index, data, [end - base for end in table[low:high]])
 
     @classmethod
     def from_entries(cls, entries):
@@ -333,7 +283,7 @@ cdef class EntryBatch:
 
     @property
     def ends(self):
-        """The end offset of each entry in `data`. This builds a tuple, so use `end` for single offsets."""
+        """The end offset of each entry in `data`."""
         cdef Py_ssize_t position
         return tuple([self.offsets[position] - self.offsets[0] for position in range(1, self.count + 1)])
 
@@ -349,14 +299,6 @@ cdef class EntryBatch:
     def size(self):
         """The total size of all entries in bytes."""
         return batch_size(self)
-
-    def end(self, position):
-        """Return the end offset in `data` of the entry at a position."""
-        return self.offsets[position_in(self, position) + 1] - self.offsets[0]
-
-    def frame(self, position):
-        """Return the encoded entry at a position."""
-        return frame_at(self, position_in(self, position))
 
     def frames(self):
         """Return one frame per entry, as in an AppendEntries request or a RequestEntries response."""
@@ -383,7 +325,7 @@ cdef class EntryBatch:
 
     def request_id(self, position):
         """Return the request id of the entry at a position."""
-        return PyBytes_FromStringAndSize(<char *> bytes_at(self, position_in(self, position)), _REQUEST_ID_SIZE)
+        return PyBytes_FromStringAndSize(<char *> bytes_at(self, position_in(self, position)), REQUEST_ID_SIZE)
 
     def payload(self, position):
         """Return the data of the entry at a position, without its header."""
@@ -454,26 +396,21 @@ cdef class EntryBatch:
             return self
         return self.part(low, high - low)
 
-    cdef Py_ssize_t count_that_fit(self, Py_ssize_t first, long long size_max) noexcept:
-        cdef Py_ssize_t low = first, high = self.count, middle
+    def count_within(self, size_max):
+        """Return how many of the first entries fit in ``size_max`` bytes, possibly 0."""
+        cdef int64_t limit = clipped(PyNumber_Index(size_max))
+        cdef Py_ssize_t low = 0, high = self.count, middle
         while low < high:
             middle = low + (high - low + 1) // 2
-            if <int64_t> (self.offsets[middle] - self.offsets[first]) <= size_max:
+            if <int64_t> (self.offsets[middle] - self.offsets[0]) <= limit:
                 low = middle
             else:
                 high = middle - 1
-        return low - first
-
-    def count_within(self, size_max, first=0):
-        """Return how many entries from position ``first`` on fit in ``size_max`` bytes, possibly 0."""
-        size_max, first = PyNumber_Index(size_max), PyNumber_Index(first)
-        if not 0 <= first <= self.count:
-            raise IndexError(f"position {shown(first)} is not in a batch of {self.count} entries")
-        return self.count_that_fit(first, clipped(size_max))
+        return low
 
     def prefix_of_size(self, size_max):
         """Return the longest prefix that fits in ``size_max`` bytes, but at least one entry if there is any."""
-        cdef Py_ssize_t count = max(self.count_that_fit(0, clipped(PyNumber_Index(size_max))), 1)
+        cdef Py_ssize_t count = max(self.count_within(size_max), 1)
         return self if count >= self.count else self.part(0, count)
 
     def __eq__(self, other):
@@ -523,14 +460,10 @@ cdef EntryBatch joined_frames(long long first_index, list frames):
     memory.allocate_offsets(len(frames))
     size = 0
     for frame in frames:
-        if type(frame) is bytes:
-            memcpy(memory.data + size, PyBytes_AS_STRING(<bytes> frame), PyBytes_GET_SIZE(<bytes> frame))
-            size += PyBytes_GET_SIZE(<bytes> frame)
-        else:
-            PyObject_GetBuffer(frame, &view, PyBUF_SIMPLE)
-            memcpy(memory.data + size, view.buf, view.len)
-            size += view.len
-            PyBuffer_Release(&view)
+        PyObject_GetBuffer(frame, &view, PyBUF_SIMPLE)
+        memcpy(memory.data + size, view.buf, view.len)
+        size += view.len
+        PyBuffer_Release(&view)
         position += 1
         memory.offsets[position] = size
     return new_batch(first_index, memory.data, memory.offsets, position, memory)
@@ -627,7 +560,7 @@ cdef class BatchBuilder:
             with gil:
                 raise LocalProtocolError(self.term_goes_back(term))
         entry = self.reserve(ENTRY_HEADER_SIZE + size)
-        memcpy(entry, request_id, _REQUEST_ID_SIZE)
+        memcpy(entry, request_id, REQUEST_ID_SIZE)
         entry[ENTRY_TYPE_OFFSET] = type
         for position in range(ENTRY_HEADER_SIZE - ENTRY_TERM_OFFSET):
             entry[ENTRY_TERM_OFFSET + position] = (term >> (8 * position)) & 0xFF

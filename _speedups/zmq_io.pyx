@@ -18,7 +18,7 @@ from libc.errno cimport EAGAIN, EINTR
 from libc.stdint cimport int64_t, uint64_t, uintptr_t
 from libc.string cimport memcpy
 
-from zmqraft._speedups.log_index cimport BatchBuilder, EntryBatch
+from zmqraft._speedups.log_index cimport EntryBatch
 
 cdef int (*c_errno)() noexcept nogil
 cdef int (*c_getsockopt)(void *, int, void *, size_t *) noexcept nogil
@@ -163,43 +163,6 @@ def receive_messages(socket, count_max):
             receive_next(handle, &message)
         messages.append(frames)
     return messages
-
-
-def receive_with_entries(socket, head_count, count_max):
-    """Like `receive_messages`, but collect the frames after the first ``head_count`` in a batch with first index 0.
-
-    Returns:
-        A ``(frames, batch)`` pair per message. If there are no further frames, one is not a log entry, or their terms
-        decrease, the batch is None and ``frames`` is the whole message.
-    """
-    cdef void *handle = handle_of(socket)
-    cdef zmqraft_msg_t message
-    cdef list messages = []
-    cdef Py_ssize_t head = clipped_count(head_count), count = clipped_count(count_max)
-    while len(messages) < count and receive_first(handle, &message):
-        messages.append(_with_entries(handle, &message, head))
-    return messages
-
-
-cdef tuple _with_entries(void *handle, zmqraft_msg_t *message, Py_ssize_t head):
-    """Read the rest of a message whose first frame has been received."""
-    cdef list frames = []
-    cdef BatchBuilder builder = BatchBuilder()
-    cdef bint more
-    while True:
-        try:
-            more = msg_more(message)
-            if builder is None or len(frames) < head:
-                frames.append(PyBytes_FromStringAndSize(<char *> msg_data(message), msg_size(message)))
-            elif builder.add_frame(<const unsigned char *> msg_data(message), msg_size(message)) != 0:
-                frames += builder.take(0).frames()
-                frames.append(PyBytes_FromStringAndSize(<char *> msg_data(message), msg_size(message)))
-                builder = None
-        finally:
-            msg_close(message)
-        if not more:
-            return frames, builder.take(0) if builder is not None and builder.count > 0 else None
-        receive_next(handle, message)
 
 
 def send_message(socket, frames, EntryBatch entries=None, *, bint more=False):

@@ -173,8 +173,6 @@ INDEX_FILE_DATA_SIZE_MAX: Final = 2**30 - 1
 ROTATED_FILES_MAX: Final = 2
 
 BROADCAST_HEARTBEAT_INTERVAL: Final = 0.5
-#: The frames of a broadcast before its entries: secret, term, last applied index.
-BROADCAST_HEAD_FRAMES: Final = 3
 
 #: The error of a timer that waits because it would make the state grow.
 NO_SPACE: Final = "the disk or the quota is full"

@@ -17,7 +17,7 @@ from typing import Final, final
 from zmqraft.constants import ENTRY_HEADER_SIZE, INTEGER_MAX, REQUEST_ID_SIZE
 from zmqraft.errors import LocalProtocolError, RemoteProtocolError, shown
 from zmqraft.protocol._frames import Frame, check_entries, check_entry, encode_entry, is_frame
-from zmqraft.protocol.log_entry import EntryType, LogEntry
+from zmqraft.protocol.log_entry import EntryType, LogEntry, decode_checked_entry
 
 _TYPE_OFFSET: Final = REQUEST_ID_SIZE
 _TERM_OFFSET: Final = REQUEST_ID_SIZE + 1
@@ -33,35 +33,9 @@ def _checked_index(index: object) -> int:
     return index
 
 
-def _checked_table(table: object) -> array[int]:
-    if not isinstance(table, array) or table.typecode != "I":
-        raise LocalProtocolError(f"the table of offsets must be an array of type I, not {shown(table)}")
-    return table
-
-
-def _frozen(data: Frame) -> bytes | memoryview:
-    """Return the data itself if it is read-only, otherwise a copy."""
-    if type(data) is bytes:
-        return data
-    try:
-        view = memoryview(data)
-        if view.readonly and view.format == "B" and view.ndim == 1 and view.contiguous:
-            return view
-        return bytes(data)
-    except (TypeError, ValueError):
-        raise LocalProtocolError(f"the data of a batch must be bytes, not {type(data).__name__}") from None
-
-
-def _check_sizes(offsets: Sequence[object], size: int) -> None:
-    start = 0
-    for position, end in enumerate(offsets[1:]):
-        if not isinstance(end, int) or not start + ENTRY_HEADER_SIZE < end <= size:
-            raise LocalProtocolError(
-                f"the entry at position {position} ends at {shown(end)}, not {start + ENTRY_HEADER_SIZE + 1} to {size}"
-            )
-        start = end
-    if start != size:
-        raise LocalProtocolError(f"{size - start} bytes after the last entry")
+def _frozen(data: Frame) -> Frame:
+    """Return a copy of a mutable frame, and anything else as it is."""
+    return bytes(data) if is_frame(data) and not memoryview(data).readonly else data
 
 
 @final
@@ -71,28 +45,27 @@ class EntryBatch:
     Iterating yields `LogEntry` objects. An *index* is a log index. A *position* counts from 0 within the batch, and an
     invalid one raises `IndexError`.
 
-    The constructor checks only entry sizes. For external input, use `from_frames`, `from_buffer` or `from_table`, which
-    also validate the headers.
-
     Args:
         first_index: The log index of the first entry.
         data: The concatenated entries, as in an index file. A mutable buffer is copied.
         ends: The end offset of each entry in ``data``.
 
     Raises:
-        LocalProtocolError: An entry has no payload, or ``ends`` does not match ``data``.
+        RemoteProtocolError: An entry is malformed, or ``ends`` does not match ``data``.
     """
 
     __slots__ = ("_buffer", "_count", "_first_index", "_low", "_offsets")
 
     def __init__(self, first_index: int, data: Frame, ends: Sequence[int]) -> None:
         self._first_index = _checked_index(first_index)
-        self._buffer = _frozen(data)
+        data, ends = _frozen(data), [*ends]
+        check_entries(data, ends)
+        # A view of its own stays valid if the caller releases the original one.
+        self._buffer = data if isinstance(data, bytes) else memoryview(data)
         #: Entry boundaries in the buffer. Slices share them, and this batch starts at position `_low`.
         self._offsets: Sequence[int] = [0, *ends]
         self._low = 0
         self._count = len(self._offsets) - 1
-        _check_sizes(self._offsets, len(self._buffer))
 
     @classmethod
     def _part(
@@ -122,25 +95,6 @@ class EntryBatch:
         return cls._part(first_index, b"".join(parts), [0, *accumulate(map(len, parts))], 0, len(parts))
 
     @classmethod
-    def from_checked_frames(cls, first_index: int, frames: Sequence[Frame]) -> EntryBatch:
-        """Create a batch from entry frames that a `FramesProtocol` has already validated."""
-        _checked_index(first_index)
-        parts = list(frames)
-        for position, frame in enumerate(parts):
-            if type(frame) is not bytes and not is_frame(frame):
-                raise LocalProtocolError(f"a frame must be bytes, not {type(frame).__name__}")
-            if len(frame) <= ENTRY_HEADER_SIZE:
-                raise LocalProtocolError(f"the entry at position {position} has only {len(frame)} bytes")
-        return cls._part(first_index, b"".join(parts), [0, *accumulate(map(len, parts))], 0, len(parts))
-
-    @classmethod
-    def from_buffer(cls, first_index: int, data: Frame, ends: Sequence[int]) -> EntryBatch:
-        """Create a batch like the constructor, but raise `RemoteProtocolError` if an entry is malformed."""
-        _checked_index(first_index)
-        check_entries(data, ends)
-        return cls(first_index, data, ends)
-
-    @classmethod
     def from_table(cls, first_index: int, data: Frame, table: array[int], low: int, high: int) -> EntryBatch:
         """Create a batch from part of an index file.
 
@@ -159,12 +113,13 @@ class EntryBatch:
             LocalProtocolError: The positions are outside the table.
         """
         _checked_index(first_index)
-        _checked_table(table)
+        if not isinstance(table, array) or table.typecode != "I":  # type: ignore[redundant-expr]
+            raise LocalProtocolError(f"the table of offsets must be an array of type I, not {shown(table)}")
         low, high = to_index(low), to_index(high)
         if not 0 <= low <= high <= len(table):
             raise LocalProtocolError(f"positions {low} to {high} are not in a table of {len(table)} entries")
         base = table[low - 1] if low else 0
-        return cls.from_buffer(first_index, data, [end - base for end in table[low:high]])
+        return cls(first_index, data, [end - base for end in table[low:high]])
 
     @classmethod
     def from_entries(cls, entries: Sequence[LogEntry]) -> EntryBatch:
@@ -210,7 +165,7 @@ class EntryBatch:
 
     @property
     def ends(self) -> tuple[int, ...]:
-        """The end offset of each entry in `data`. This builds a tuple, so use `end` for single offsets."""
+        """The end offset of each entry in `data`."""
         low, offsets = self._low, self._offsets
         base = offsets[low]
         return tuple([end - base for end in offsets[low + 1 : low + self._count + 1]])
@@ -234,15 +189,6 @@ class EntryBatch:
             raise IndexError(f"position {shown(position)} is not in a batch of {self._count} entries")
         return self._low + position
 
-    def end(self, position: int) -> int:
-        """Return the end offset in `data` of the entry at a position."""
-        return self._offsets[self._at(position) + 1] - self._offsets[self._low]
-
-    def frame(self, position: int) -> bytes:
-        """Return the encoded entry at a position."""
-        at = self._at(position)
-        return bytes(self._buffer[self._offsets[at] : self._offsets[at + 1]])
-
     def frames(self) -> list[bytes]:
         """Return one frame per entry, as in an AppendEntries request or a RequestEntries response."""
         buffer, offsets, low = self._buffer, self._offsets, self._low
@@ -250,7 +196,9 @@ class EntryBatch:
 
     def entry(self, position: int) -> LogEntry:
         """Return the entry at a position."""
-        return LogEntry._from_checked(self.frame(position), self._first_index + to_index(position))
+        at = self._at(position)
+        frame = bytes(self._buffer[self._offsets[at] : self._offsets[at + 1]])
+        return decode_checked_entry(frame, self._first_index + to_index(position))
 
     def __iter__(self) -> Iterator[LogEntry]:
         for position in range(self._count):
@@ -305,12 +253,9 @@ class EntryBatch:
             return self
         return self._part(self._first_index + low, self._buffer, self._offsets, self._low + low, high - low)
 
-    def count_within(self, size_max: int, first: int = 0) -> int:
-        """Return how many entries from position ``first`` on fit in ``size_max`` bytes, possibly 0."""
-        size_max, first = to_index(size_max), to_index(first)
-        if not 0 <= first <= self._count:
-            raise IndexError(f"position {shown(first)} is not in a batch of {self._count} entries")
-        low = self._low + first
+    def count_within(self, size_max: int) -> int:
+        """Return how many of the first entries fit in ``size_max`` bytes, possibly 0."""
+        size_max, low = to_index(size_max), self._low
         stop = bisect_right(self._offsets, self._offsets[low] + size_max, low, self._low + self._count + 1)
         return max(stop - 1 - low, 0)
 

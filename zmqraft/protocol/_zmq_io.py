@@ -10,8 +10,7 @@ from operator import index as to_index
 
 import zmq
 
-from zmqraft.errors import RemoteProtocolError
-from zmqraft.protocol.log_index import BatchBuilder, EntryBatch
+from zmqraft.protocol.log_index import EntryBatch
 
 
 def receive_messages(socket: zmq.Socket[bytes], count_max: int) -> list[list[bytes]]:
@@ -24,31 +23,6 @@ def receive_messages(socket: zmq.Socket[bytes], count_max: int) -> list[list[byt
     except zmq.Again:
         pass
     return messages
-
-
-def receive_with_entries(
-    socket: zmq.Socket[bytes], head_count: int, count_max: int
-) -> list[tuple[list[bytes], EntryBatch | None]]:
-    """Like `receive_messages`, but collect the frames after the first ``head_count`` in a batch with first index 0.
-
-    Returns:
-        A ``(frames, batch)`` pair per message. If there are no further frames, one is not a log entry, or their terms
-        decrease, the batch is None and ``frames`` is the whole message.
-    """
-    head_count = max(to_index(head_count), 0)
-    return [_with_entries(frames, head_count) for frames in receive_messages(socket, count_max)]
-
-
-def _with_entries(frames: list[bytes], head_count: int) -> tuple[list[bytes], EntryBatch | None]:
-    if len(frames) <= head_count:
-        return frames, None
-    builder = BatchBuilder()
-    try:
-        for frame in frames[head_count:]:
-            builder.append_frame(frame)
-    except RemoteProtocolError:
-        return frames, None
-    return frames[:head_count], builder.finish(0)
 
 
 def send_message(

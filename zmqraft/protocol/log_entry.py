@@ -85,19 +85,7 @@ class LogEntry:
             RemoteProtocolError: The frame is not a valid entry.
         """
         check_entry(frame)
-        return cls._from_checked(bytes(frame), index)
-
-    @classmethod
-    def _from_checked(cls, frame: bytes, index: int) -> LogEntry:
-        """Decode a frame that `EntryBatch` has already validated."""
-        # Bypass `__init__`, which is slow for a frozen dataclass.
-        entry = cls.__new__(cls)
-        _set_index(entry, index)
-        _set_term(entry, int.from_bytes(frame[_TERM_OFFSET:ENTRY_HEADER_SIZE], "little"))
-        _set_type(entry, _TYPES[frame[_TYPE_OFFSET]])
-        _set_request_id(entry, frame[:REQUEST_ID_SIZE])
-        _set_data(entry, frame[ENTRY_HEADER_SIZE:])
-        return entry
+        return decode_checked_entry(bytes(frame), index)
 
     @classmethod
     def checkpoint(cls, index: int, term: int) -> LogEntry:
@@ -109,3 +97,15 @@ _TYPES = tuple(EntryType)
 _set_index, _set_term, _set_type, _set_request_id, _set_data = (
     vars(LogEntry)[field.name].__set__ for field in fields(LogEntry)
 )
+
+
+def decode_checked_entry(frame: bytes, index: int) -> LogEntry:
+    """Decode a frame that `EntryBatch` has already validated."""
+    # Bypass `__init__`, which is slow for a frozen dataclass.
+    entry = object.__new__(LogEntry)
+    _set_index(entry, index)
+    _set_term(entry, int.from_bytes(frame[_TERM_OFFSET:ENTRY_HEADER_SIZE], "little"))
+    _set_type(entry, _TYPES[frame[_TYPE_OFFSET]])
+    _set_request_id(entry, frame[:REQUEST_ID_SIZE])
+    _set_data(entry, frame[ENTRY_HEADER_SIZE:])
+    return entry

@@ -165,7 +165,7 @@ class MemoryLog(IndexedLog):
             if size_max < 0 and frames:
                 break
             frames.append(frame)
-        return EntryBatch.from_checked_frames(first, frames)
+        return EntryBatch.from_frames(first, frames)
 
     def size_between(self, first: int, last: int) -> int:
         return self.read(first, last, sum(map(len, self._frames))).size if first <= last else 0

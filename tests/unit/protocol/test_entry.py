@@ -115,7 +115,7 @@ def test_batch(protocol: ModuleType) -> None:
     assert [e.index for e in batch] == [5, 6, 7, 8, 9]
     assert [e.to_bytes() for e in batch] == FRAMES
     for position, case in enumerate(GOLDEN):
-        assert batch.frame(position) == FRAMES[position]
+        assert batch.entry(position).to_bytes() == FRAMES[position]
         assert batch.term(position) == case["term"]
         assert batch.type(position) == case["type"]
         assert batch.request_id(position).hex() == case["request_id"]
@@ -131,7 +131,7 @@ def test_batch(protocol: ModuleType) -> None:
 @pytest.mark.parametrize("position", [-1, 5, 100])
 def test_position_out_of_range(protocol: ModuleType, position: int) -> None:
     batch = protocol.EntryBatch.from_frames(5, FRAMES)
-    for method in (batch.frame, batch.entry, batch.term, batch.type, batch.request_id, batch.payload):
+    for method in (batch.entry, batch.term, batch.type, batch.request_id, batch.payload):
         with pytest.raises(IndexError):
             method(position)
 
@@ -170,8 +170,8 @@ def test_slices(protocol: ModuleType) -> None:
 @pytest.mark.parametrize("kind", [bytes, bytearray, memoryview])
 def test_batch_from_buffer(protocol: ModuleType, kind: Any) -> None:
     batch = protocol.EntryBatch.from_frames(5, FRAMES)
-    assert protocol.EntryBatch.from_buffer(5, kind(batch.data), batch.ends) == batch
-    assert protocol.EntryBatch.from_buffer(5, kind(b""), []) == protocol.EntryBatch.empty(5)
+    assert protocol.EntryBatch(5, kind(batch.data), batch.ends) == batch
+    assert protocol.EntryBatch(5, kind(b""), []) == protocol.EntryBatch.empty(5)
 
 
 @pytest.mark.parametrize(
@@ -191,11 +191,11 @@ def test_batch_from_buffer(protocol: ModuleType, kind: Any) -> None:
         pytest.param([22, 44], id="the second starts one early"),
     ],
 )
-def test_from_buffer_rejects_invalid_offsets(protocol: ModuleType, ends: Any) -> None:
+def test_batch_rejects_invalid_offsets(protocol: ModuleType, ends: Any) -> None:
     data = FRAMES[0] + ID + b"\x02" + bytes(7) + b"\xc0"
-    assert len(protocol.EntryBatch.from_buffer(1, data, [23, 44])) == 2
+    assert len(protocol.EntryBatch(1, data, [23, 44])) == 2
     with pytest.raises(RemoteProtocolError):
-        protocol.EntryBatch.from_buffer(1, data, ends)
+        protocol.EntryBatch(1, data, ends)
 
 
 @given(st.lists(ENTRIES, min_size=1, max_size=10), st.integers(1, 1000))
@@ -203,7 +203,7 @@ def test_batch_and_entries_round_trip(entries: list[LogEntry], first: int) -> No
     numbered = [LogEntry(first + position, e.term, e.type, e.request_id, e.data) for position, e in enumerate(entries)]
     batch = EntryBatch.from_entries(numbered)
     assert list(batch) == numbered
-    assert EntryBatch.from_buffer(first, batch.data, batch.ends) == batch
+    assert EntryBatch(first, batch.data, batch.ends) == batch
     assert [e for part in (batch.slice(first, i) for i in [first]) for e in part] == numbered[:1]
     assert list(batch.slice(first, first + 2)) + list(batch.slice(first + 3, batch.last_index)) == numbered
     runs = dict(batch.term_runs())

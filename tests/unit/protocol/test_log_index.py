@@ -80,12 +80,11 @@ def test_join(log_index: ModuleType) -> None:
 def test_count_within(log_index: ModuleType) -> None:
     batch = log_index.EntryBatch.from_frames(1, FRAMES)
     sizes = [len(frame) for frame in FRAMES]
-    assert [batch.end(position) for position in range(5)] == list(batch.ends)
     for first in range(6):
         for count in range(6 - first):
             size = sum(sizes[first : first + count])
-            assert batch.count_within(size, first) == count
-            assert batch.count_within(size - 1, first) == max(count - 1, 0)
+            assert batch.slice(first + 1, 5).count_within(size) == count
+            assert batch.slice(first + 1, 5).count_within(size - 1) == max(count - 1, 0)
 
 
 def test_index_file_table(log_index: ModuleType) -> None:
@@ -103,8 +102,8 @@ def test_index_file_table(log_index: ModuleType) -> None:
 def test_batch_is_immutable(log_index: ModuleType) -> None:
     data = bytearray(b"".join(FRAMES))
     ends = list(log_index.EntryBatch.from_frames(1, FRAMES).ends)
-    batch = log_index.EntryBatch.from_buffer(1, data, ends)
-    through_a_view = log_index.EntryBatch.from_buffer(1, memoryview(data), ends)
+    batch = log_index.EntryBatch(1, data, ends)
+    through_a_view = log_index.EntryBatch(1, memoryview(data), ends)
     data[:] = bytes(len(data))
     ends[0] = 3
     assert batch.frames() == through_a_view.frames() == FRAMES

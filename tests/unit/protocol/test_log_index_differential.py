@@ -24,8 +24,8 @@ HOSTILE: list[Any] = [
 ]
 #: Methods of a batch that take positions or indexes, and how many of them.
 METHODS = [
-    *(("frame", 1), ("entry", 1), ("term", 1), ("type", 1), ("request_id", 1), ("payload", 1), ("end", 1)),
-    *(("slice", 2), ("count_within", 2), ("prefix_of_size", 1), ("with_first_index", 1)),
+    *(("entry", 1), ("term", 1), ("type", 1), ("request_id", 1), ("payload", 1)),
+    *(("slice", 2), ("count_within", 1), ("prefix_of_size", 1), ("with_first_index", 1)),
     *(("frames", 0), ("term_runs", 0), ("config_positions", 0), ("__len__", 0), ("__repr__", 0)),
 ]
 ATTRIBUTES = ["data", "ends", "size", "first_index", "last_index"]
@@ -96,8 +96,7 @@ class Operations:
         if self._rng.random() < 0.2:
             parts = [bytearray(part) if type(part) is bytes else part for part in parts]
         first, parts, slot = self._number(), self._or_hostile(parts, 0.02), self._slot()
-        name = self._rng.choice(["from_frames", "from_checked_frames"])
-        return lambda build: build.keep(getattr(build.batch_type, name)(first, parts), slot)
+        return lambda build: build.keep(build.batch_type.from_frames(first, parts), slot)
 
     def _cut(self) -> tuple[Any, list[Any]]:
         """Return a buffer and the ends of the entries in it, with frequent mistakes."""
@@ -112,9 +111,7 @@ class Operations:
     def _buffer(self) -> Operation:
         (data, ends), first, slot = self._cut(), self._number(), self._slot()
         given = self._or_hostile(ends, 0.03)
-        if self._rng.random() < 0.5:
-            return lambda build: build.batch_type(first, data, given)
-        return lambda build: build.keep(build.batch_type.from_buffer(first, data, given), slot)
+        return lambda build: build.keep(build.batch_type(first, data, given), slot)
 
     def _table(self) -> Operation:
         (data, ends), first, slot = self._cut(), self._number(), self._slot()

@@ -174,7 +174,7 @@ def test_rejects_single_invalid_entry(schema: ModuleType) -> None:
 def test_decoded_entries_form_batch(schema: ModuleType) -> None:
     protocol = schema.Protocols.APPEND_ENTRIES
     *_, frames = protocol.decode_request(protocol.encode_request(*REQUESTS["APPEND_ENTRIES"]))
-    batch = EntryBatch.from_checked_frames(1235, frames)
+    batch = EntryBatch.from_frames(1235, frames)
     assert batch == EntryBatch.from_frames(1235, [ENTRY, ENTRY])
     assert protocol.encode_request(*REQUESTS["APPEND_ENTRIES"][:-1], batch.frames())[-2:] == [ENTRY, ENTRY]
 

@@ -72,7 +72,7 @@ def test_checksum_is_bound_to_position(checksums: ModuleType, build: str) -> Non
         moved[position + 2] ^= 1
         assert matching(ends=moved) == position
         flipped = bytearray(data)
-        flipped[batch.end(position) - 1] ^= 0x40
+        flipped[batch.ends[position] - 1] ^= 0x40
         assert matching(data=flipped) == position
     assert [slot & 3 for slot in slots] == [2] + [0] * 19
     assert array("I", checksums.checksum_bytes(batch, 100, 0))[1:] == slots[1:]
@@ -83,13 +83,13 @@ def test_find_end_by_checksum(checksums: ModuleType, build: str) -> None:
         [make_entry(7, 1, b"d" * 700), make_entry(8, 1, b"more")]
     )
     slot = array("I", checksums.checksum_bytes(batch, 5000, 1))[0]
-    end = 5000 + batch.end(0)
+    end = 5000 + batch.ends[0]
     data = bytes(batch.data)
     assert checksums.find_end(7, data, 5000, 5001, 6000, 1, slot) == end
     assert checksums.find_end(7, data, 5000, 5000 + (end - 5000) % 256, 6000, 256, slot) == end
     assert checksums.find_end(7, data, 5000, 5001, end, 1, slot) is None
     assert checksums.find_end(7, data, 5000, end + 1, 6000, 1, slot) is None
-    assert checksums.find_end(7, data[: batch.end(0) - 1], 5000, 5001, 6000, 1, slot) is None
+    assert checksums.find_end(7, data[: batch.ends[0] - 1], 5000, 5001, 6000, 1, slot) is None
     assert checksums.find_end(8, data, 5000, 5001, 6000, 1, slot) is None
     assert checksums.find_end(7, data, 5000, 5001, 6000, 1, 0) is None
 

@@ -22,7 +22,6 @@ from zmqraft.client.arguments import ClientOptions
 from zmqraft.client.io.sockets import ZmqSocketBase
 from zmqraft.client.session.session import ClientSession
 from zmqraft.client.session.subscription import Feed
-from zmqraft.constants import BROADCAST_HEAD_FRAMES
 from zmqraft.errors import ClosedError, ConfigurationError
 from zmqraft.protocol.keys import Keys
 from zmqraft.protocol.outgoing import Failure, SocketPoller, set_options
@@ -254,10 +253,9 @@ class Driver(ABC):
         if feed is None or self.subscriber is None:
             return 0
         while count < _ITERATION_MESSAGES_MAX and not feed.paused:
-            if (message := self.subscriber.receive_with_entries(BROADCAST_HEAD_FRAMES)) is None:
+            if (frames := self.subscriber.receive()) is None:
                 break
-            frames, entries = message
-            feed.receive(frames, now, entries)
+            feed.receive(frames, now)
             self._published_at = now
             count += 1
         return count

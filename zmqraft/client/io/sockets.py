@@ -7,9 +7,8 @@ from collections.abc import Sequence
 import zmq
 
 from zmqraft.errors import ClosedError
-from zmqraft.protocol import EntryBatch
 from zmqraft.protocol.outgoing import ConnectionState, OutgoingConnection
-from zmqraft.protocol.zmq_io import receive_messages, receive_with_entries, send_message
+from zmqraft.protocol.zmq_io import receive_messages, send_message
 
 
 class ZmqSocketBase(OutgoingConnection):
@@ -58,12 +57,6 @@ class ZmqSocketBase(OutgoingConnection):
     def receive(self) -> list[bytes] | None:
         """Return the frames of the next message, or None if none is available."""
         messages = self.receive_many(1)
-        return messages[0] if messages else None
-
-    def receive_with_entries(self, header_frames: int) -> tuple[list[bytes], EntryBatch | None] | None:
-        """Return the next message as its first ``header_frames`` frames and a batch of entries, or None."""
-        self._check_open()
-        messages = [] if self.socket is None else receive_with_entries(self.socket, header_frames, 1)
         return messages[0] if messages else None
 
     def receive_many(self, count_max: int) -> list[list[bytes]]:

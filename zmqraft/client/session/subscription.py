@@ -62,10 +62,10 @@ class Feed(Emitter, ABC):
         self._received_at: float | None = None
         self._url_query: _StoringSink | None = None
 
-    def receive(self, frames: list[bytes], now: float, entries: EntryBatch | None = None) -> None:
-        """Handle a message from the SUB socket. If ``entries`` is given, ``frames`` holds only the header frames."""
+    def receive(self, frames: list[bytes], now: float) -> None:
+        """Handle a message from the SUB socket."""
         try:
-            message = _decode_broadcast(frames, self.topic, entries)
+            message = _decode_broadcast(frames, self.topic)
         except RemoteProtocolError:
             self.malformed_messages += 1
             return
@@ -371,16 +371,15 @@ def broadcast_size(message: Broadcast) -> int:
     return ITEM_OVERHEAD + message[2].size
 
 
-def _decode_broadcast(frames: list[bytes], secret: bytes, entries: EntryBatch | None) -> Broadcast:
-    """Decode a broadcast. ``entries`` is given if the entry frames have already been split off.
+def _decode_broadcast(frames: list[bytes], secret: bytes) -> Broadcast:
+    """Decode a broadcast.
 
     Raises:
         RemoteProtocolError: The message is malformed or has a different secret. SUB sockets match by prefix, so they
             also receive messages from a cluster with a longer secret.
     """
     topic, term, last_applied, entry_frames = Protocols.STATE_BROADCAST.decode_request(frames)
-    if entries is None:
-        entries = EntryBatch.from_checked_frames(0, entry_frames)
+    entries = EntryBatch.from_frames(0, entry_frames)
     if topic != secret:
         raise RemoteProtocolError("the broadcast belongs to another cluster")
     if last_applied < len(entries):

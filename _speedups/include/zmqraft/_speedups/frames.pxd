@@ -13,7 +13,7 @@ cdef enum:
     ENTRY_TYPE_MAX = 2
     UINT_SIZE_MAX = 8
 
-cdef enum Kind:
+cdef enum FrameKind:
     KIND_BYTES = 98  # b
     KIND_ENTRY = 101  # e
     KIND_JSON = 106  # j
@@ -22,6 +22,8 @@ cdef enum Kind:
     KIND_STRING = 115  # s
     KIND_BOOL = 116  # t
     KIND_UINT = 117  # u
+
+cdef bint is_frame(object value)
 
 # Integers of at most 8 bytes, least significant byte first.
 cdef uint64_t load_uint(const uint8_t *source, Py_ssize_t size) noexcept nogil

@@ -33,8 +33,6 @@ cdef class EntryBatch:
     cdef tuple scanned  # None until `scan`
 
     cdef tuple scan(self)
-    # How many entries from position `first` on (0 to count) fit into size_max bytes together.
-    cdef Py_ssize_t count_that_fit(self, Py_ssize_t first, long long size_max) noexcept
     # Returns `count` entries from a position on. They must exist.
     cdef EntryBatch part(self, Py_ssize_t position, Py_ssize_t count)
 

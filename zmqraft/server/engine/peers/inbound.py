@@ -220,7 +220,7 @@ class InboundRpcs:
                 f"entries after {prev_index} would exceed the largest index, {constants.INTEGER_MAX}"
             )
         if entries is None:
-            entries = EntryBatch.from_checked_frames(prev_index + 1, entry_frames)
+            entries = EntryBatch.from_frames(prev_index + 1, entry_frames)
         else:
             entries = entries.with_first_index(prev_index + 1)
         self._check_terms(entries, term, prev_index, prev_term)
