@@ -1,12 +1,15 @@
 # cython: language_level=3, cdivision=True
-"""The append and commit loop: the iterations of a leader or a follower in a steady cluster, without the GIL.
+"""Replicates and commits entries without the GIL, so that a busy application does not delay writes.
 
-The Python engine is the specification, and the fallback. This loop does exactly what `Host.begin` and `Host.finish`
-would do, for the few things that happen in a steady cluster. The simulator checks that the traces are equal.
+The loop stands in for the Python engine while the cluster is *steady*: the leader is known, and only updates, calls,
+reads, entries and acknowledgments arrive. For anything else, it *leaves*, and the engine continues.
+
+The engine is the specification, so read `Host.begin` and `Host.finish` first. Where a docstring here says "like", the
+two must behave the same. The simulator checks that the traces with and without the loop are equal.
 
 The rules:
 
-1. `load` copies the engine's state. From then until `leave`, the loop owns that state and the end of the log. One
+1. `_load` copies the engine's state. From then until `leave`, the loop owns that state and the end of the log. One
    thread runs both, so there are no locks, except inside the queues to other threads.
 2. Each step first decides whether it can do all of its work. If not, it returns False *before any effect*, and the
    engine runs the rest of the iteration. So the loop never rejects, drops or retries anything.
@@ -16,7 +19,7 @@ The rules:
 5. The loop leaves at every deadline of the engine, at least twice per second. So a leader whose Python threads are
    stuck cannot keep its leadership with heartbeats from here.
 
-An iteration has these steps:
+An iteration has these steps. `_begin` runs the first two, and `_finish` the others.
 
     step       follower                             leader
     receive    check appends and commit notices     count acknowledgments; take updates, calls and reads
@@ -53,9 +56,9 @@ from zmqraft._speedups.queues cimport (
     CALL_IDENTITY,
     CALL_MESSAGE_ID,
     ApplyQueue,
-    Call,
     CommandQueue,
-    Proposal,
+    QueuedCall,
+    QueuedProposal,
     Read,
     ReadQueue,
     free_call,
@@ -79,10 +82,12 @@ cdef enum:
     UPDATES_PER_ITERATION = 4096
     # The pending reads of one key from which its further ones go to the engine, which enforces the key's budget.
     KEY_READS_MAX = 64
-    # The number of requests in flight to a follower; see remote_peer.py.
-    WINDOW = 2
     MESSAGE_ID_SIZE_MAX = 3
-    # `EntryType.STATE`, `KeyRole`, and the marks in checksum_segment.py.
+
+# Copies of the window in remote_peer.py, `EntryType.STATE`, `KeyRole`, and the marks in checksum_segment.py. A compiled
+# module cannot import those layers, so tests/unit/test_fallbacks.py compares the values.
+cdef enum:
+    WINDOW = 2
     STATE = 0
     ROLE_READER = 1
     ROLE_WRITER = 2
@@ -90,9 +95,6 @@ cdef enum:
     MARK_NONE = 0
     MARK_DURABLE = 1
     MARK_SYNCING = 2
-
-# See read_budget.py.
-cdef double WRITE_WINDOW = 0.1
 
 # The frames of a request on the ROUTER. From LEADER_ID on, they are those of an append.
 cdef enum:
@@ -112,6 +114,13 @@ cdef enum:
     # The first frame after the secret in a client's request.
     PAYLOAD = 4
 
+# The frames of a follower's reply to an append, and their number.
+cdef enum:
+    REPLY_MESSAGE_ID
+    REPLY_TERM
+    REPLY_SUCCESS
+    REPLY_FRAMES
+
 cdef int64_t INTEGER_MAX = constants.INTEGER_MAX
 cdef int64_t MESSAGE_ID_COUNT = constants.PEER_MESSAGE_ID_MAX + 1
 cdef Py_ssize_t APPEND_SIZE_MAX = constants.PACKED_APPEND_SIZE_MAX
@@ -119,32 +128,22 @@ cdef Py_ssize_t ECHOED_ID_SIZE_MAX = constants.ECHOED_ID_SIZE_MAX
 # A step of the wall clock above this many seconds is left to `WallClock`.
 cdef double CLOCK_STEP_MAX = 1.0
 
-# These objects keep the spans alive.
-cdef tuple FRAMES = (
-    constants.APPEND_ENTRIES,
-    constants.PACKED_APPEND,
-    constants.COMMIT_NOTICE,
-    constants.REQUEST_UPDATE,
-    constants.UPDATES,
-    constants.OBJECT_CALL,
-    b"\x01",
-    b"\0",
-    constants.OBJECT_QUERY,
-    constants.READ_INDEX,
-)
-cdef Span APPEND = span_of(FRAMES[0]), PACKED_APPEND = span_of(FRAMES[1]), NOTICE = span_of(FRAMES[2])
-cdef Span UPDATE = span_of(FRAMES[3]), UPDATES = span_of(FRAMES[4]), CALL = span_of(FRAMES[5])
-cdef Span SUCCESS = span_of(FRAMES[6]), NOTICE_ID = span_of(FRAMES[7])
-cdef Span QUERY = span_of(FRAMES[8]), READ_INDEX = span_of(FRAMES[9])
+# A span does not own its bytes. This keeps them alive, even while the interpreter shuts down.
+cdef list CONSTANTS = [*vars(constants).values()]
+cdef Span APPEND = span_of(constants.APPEND_ENTRIES), PACKED_APPEND = span_of(constants.PACKED_APPEND)
+cdef Span NOTICE = span_of(constants.COMMIT_NOTICE), NOTICE_ID = span_of(b"\0"), SUCCESS = span_of(b"\x01")
+cdef Span UPDATE = span_of(constants.REQUEST_UPDATE), UPDATES = span_of(constants.UPDATES)
+cdef Span CALL = span_of(constants.OBJECT_CALL), QUERY = span_of(constants.OBJECT_QUERY)
+cdef Span READ_INDEX = span_of(constants.READ_INDEX)
 
 
 # --- state ------------------------------------------------------------------------------------------------------------
 
 
-# The settings, and the constants of the engine's modules. Times are in seconds, and sizes in bytes.
-cdef struct Config:
+# The engine's settings and constants, from `Host.use_commit_loop`. Times are in seconds, and sizes in bytes.
+cdef struct LoopConfig:
     double election_min, election_max, heartbeat, heartbeat_slot, commit_notice, heartbeat_timeout
-    double stall, accept_after, transfer_time, bandwidth_ttl, measure_interval
+    double stall, accept_after, write_window, transfer_time, bandwidth_ttl, measure_interval
     # The range of valid request ids around the wall clock, or infinity.
     double id_age_max, id_lead_max
     double background_size_min
@@ -153,19 +152,19 @@ cdef struct Config:
     Py_ssize_t apply_size_max, apply_queue_size_max, reply_size_max
 
 # The newest file of the log; see `LogTail`.
-cdef struct File:
+cdef struct TailFile:
     int64_t data_offset, checksums_offset, table_offset
     int64_t entry_count, capacity, data_size, data_size_max
     int64_t allocated, allocation_size, spare_count
     bint is_dirty, is_syncing
 
-# An append in flight: an item of both `RemotePeer.outstanding` and `Progress.pending`.
-cdef struct Request:
+# An append in flight: the fields of a `SentRequest` and of its `PendingAppend`.
+cdef struct Append:
     int64_t message_id, prev_index, last_index, commit_index, read
     Py_ssize_t size
     double timeout, sent_at
 
-# A `Progress` and its `RemotePeer`.
+# The leader's view of one follower: the fields of its `Progress` and its `RemotePeer`, which describe them.
 cdef struct Follower:
     Span id
     # If False, the engine is waiting for this follower, and the loop only counts it in quorums.
@@ -173,7 +172,7 @@ cdef struct Follower:
     bint has_capacity
     int64_t match, next, commit_sent, awaited_index, read_sent, read_acknowledged
     double heartbeat_at, notice_at, last_contact
-    Request requests[WINDOW]
+    Append requests[WINDOW]
     int request_count
     int64_t message_count, send_seq
     Py_ssize_t append_size, append_size_max
@@ -194,36 +193,37 @@ cdef struct Event:
     int64_t first_index, last_index
 
 # A proposed batch whose clients get an "accepted" reply unless it is applied by the deadline.
-cdef struct Batch:
+cdef struct UnappliedBatch:
     double deadline
     int64_t last_index
 
-# An integer as a frame, or another frame of up to 8 bytes.
-cdef struct Number:
+# Room for a frame of up to 8 bytes, such as an integer or a message id.
+cdef struct ShortFrame:
     uint8_t data[8]
     Py_ssize_t size
 
 # A ReadIndex request that waits for a quorum: an item of `ClientRequests._reads`.
 cdef struct IndexRead:
-    Number identity, message_id
+    ShortFrame identity, message_id
     int64_t number, index
 
 
-cdef inline void store(Number *number, Span frame) noexcept nogil:
-    memcpy(number.data, frame.start, frame.size)
-    number.size = frame.size
+cdef inline void copy_into(ShortFrame *target, Span frame) noexcept nogil:
+    memcpy(target.data, frame.start, frame.size)
+    target.size = frame.size
 
 
-cdef inline Span stored(Number *number) noexcept nogil:
-    return Span(&number.data[0], number.size)
+cdef inline Span span_in(ShortFrame *frame) noexcept nogil:
+    return Span(&frame.data[0], frame.size)
 
 
-cdef inline Span encode(Number *number, uint64_t value) noexcept nogil:
-    number.size = 1
-    while number.size < 8 and value >> (8 * number.size):
-        number.size += 1
-    store_uint(number.data, value, number.size)
-    return Span(&number.data[0], number.size)
+cdef inline Span encode(ShortFrame *target, uint64_t value) noexcept nogil:
+    """Return the frame for an integer. It is valid for as long as ``target`` is."""
+    target.size = 1
+    while target.size < 8 and value >> (8 * target.size):
+        target.size += 1
+    store_uint(target.data, value, target.size)
+    return span_in(target)
 
 
 cdef inline int64_t decode(Span frame) noexcept nogil:
@@ -235,7 +235,7 @@ cdef inline int64_t decode(Span frame) noexcept nogil:
 
 
 cdef bytes frame_of(uint64_t value):
-    cdef Number number
+    cdef ShortFrame number
     return bytes_of(encode(&number, value))
 
 
@@ -256,7 +256,7 @@ cdef class CommitLoop:
 
     Args:
         host: The `Host`.
-        config: The fields of `Config`.
+        config: The fields of `LoopConfig`.
         io: The `LoopIo`.
         is_stepped: Whether `begin` returns after the first half of each iteration, as the simulator needs it.
     """
@@ -264,7 +264,7 @@ cdef class CommitLoop:
     cdef object _host, _engine, _raft, _apply_inline
     cdef LoopIo _io
     cdef ApplyQueue _applier
-    cdef Config _config
+    cdef LoopConfig _config
     cdef bint _is_stepped, _is_inline, _is_exclusive
     #: Whether the loop owns the state.
     cdef readonly bint is_active
@@ -274,26 +274,33 @@ cdef class CommitLoop:
     # Raft. Other threads may read the commit index.
     cdef readonly int64_t commit_index
     cdef bint _is_leader
+    # An entry is appended to the tail, written, synced, submitted to the state machine once committed, and applied.
     cdef int64_t _term, _last_index, _written_index, _synced_index, _submitted_index, _applied_index
-    # The objects behind the spans.
-    cdef list _owners
+    # Keeps alive the bytes objects that the spans point into.
+    cdef list _span_owners
     cdef Span _secret, _leader_id, _term_frame
 
     # The entries from _tail_index on, which are all that the loop may have to send or to submit.
     cdef BatchBuilder _tail
     cdef int64_t _tail_index
-    cdef File _file
+    cdef TailFile _file
     # The last index that the engine's log knows, and the number of writes after it.
     cdef int64_t _published_index, _write_count
+    # Holds one table of offsets or checksums at a time.
     cdef uint8_t *_scratch
     cdef Py_ssize_t _scratch_size
     # What the log was doing, if an exception comes from there.
     cdef bint _is_writing, _is_syncing
 
-    # Time. The loop wakes up at _deadline. The engine's timers are due at _engine_deadline. From _expires_at on, any
-    # iteration belongs to the engine, and from _busy_at on, any that follows a change of _progress().
-    cdef double _deadline, _engine_deadline, _expires_at, _busy_at, _started_at, _clock_offset, _now, _wall_seconds
+    # When the loop must wake up, and when the engine's next timer is due.
+    cdef double _deadline, _engine_deadline
+    # From this time on, every iteration belongs to the engine.
+    cdef double _expires_at
+    # From this time on, the host runs its maintenance if `_progress` has changed since the last one.
+    cdef double _maintenance_at
     cdef int64_t _maintained_progress
+    # The clocks when this iteration woke up, their expected difference, and when it had received its messages.
+    cdef double _now, _wall_seconds, _clock_offset, _started_at
     cdef Event _events[EVENTS_MAX]
     cdef int _event_count
 
@@ -301,8 +308,9 @@ cdef class CommitLoop:
     cdef Span _leader_identity
     cdef int64_t _verified_index
     cdef double _election_at, _election_timeout, _timeout_extension, _leader_contact_at
-    cdef Number _last_message_id
-    cdef Number _acknowledgments[ACKNOWLEDGMENTS_MAX]
+    cdef ShortFrame _last_message_id
+    # The message ids of the appends to acknowledge after the sync.
+    cdef ShortFrame _acknowledgments[ACKNOWLEDGMENTS_MAX]
     cdef int _acknowledgment_count
 
     # The leader.
@@ -315,14 +323,19 @@ cdef class CommitLoop:
     cdef ReadQueue _reads
     cdef IndexRead _index_reads[INDEX_READS_MAX]
     cdef int _index_read_count
-    cdef bint _may_reply, _has_sent_append
-    cdef int64_t _newest_read, _oldest_read, _read_count, _recorded_index
+    # Whether clients have so few unread replies that the loop may send more without backpressure.
+    cdef bint _is_unread_low
+    # The state of `Raft.begin_read`, and the number of the oldest read that waits in the engine, or 0.
+    cdef bint _has_sent_append
+    cdef int64_t _newest_read, _oldest_read
+    # For the metrics: the reads served since `publish`, and the index of the last COMMITTED event.
+    cdef int64_t _read_count, _recorded_index
     cdef double _quorum_until, _stalled_at
     # The last index that a reader's request has seen, and until when the write of that entry makes read budgets apply.
     cdef int64_t _budgeted_index
     cdef double _budgeted_until
-    cdef Batch _batches[2 * EVENTS_MAX]
-    cdef int _batch_start, _batch_end
+    cdef UnappliedBatch _unapplied[2 * EVENTS_MAX]
+    cdef int _unapplied_start, _unapplied_end
     # The background sync: its last index, or 0, and its deadline. Also the bytes that no sync covers yet.
     cdef int64_t _sync_index, _unsynced_size
     cdef double _sync_deadline
@@ -386,6 +399,7 @@ cdef class CommitLoop:
         return 0
 
     cdef bint _begin(self) except -1 nogil:
+        """Wait for work, and run the steps "receive" and "begin", like `Host.begin`."""
         cdef int position
         if not self._io.wait(self._deadline):
             return False
@@ -395,7 +409,7 @@ cdef class CommitLoop:
             or now > self._deadline + self._config.stall
             or fabs(wall_seconds - now - self._clock_offset) > CLOCK_STEP_MAX
             or self._event_count + EVENTS_PER_ITERATION > EVENTS_MAX
-            or self._batch_end == 2 * EVENTS_MAX
+            or self._unapplied_end == 2 * EVENTS_MAX
             or self._tail.used() > TAIL_SIZE_MAX
         ):
             return False
@@ -415,6 +429,7 @@ cdef class CommitLoop:
         return self._release_replies() and self._accept_proposals() and self._check_quorum(now) and self._propose(now)
 
     cdef bint _finish(self) except -1 nogil:
+        """Run the steps "persist" and "conclude", like `Host.finish`."""
         cdef double now = self._io.now()
         cdef bint is_slow = now - self._started_at > min(self._config.stall, self._config.election_min / 2)
         if is_slow or self._is_engine_due(now) or not self._persist(now):
@@ -434,6 +449,7 @@ cdef class CommitLoop:
         return now >= self._accept_deadline()
 
     cdef bint _conclude(self, double now) except -1 nogil:
+        """Send and submit what the sync has made durable or committed, and set the next deadline."""
         if self._is_leader:
             if self._has_confirmed_read() or not self._can_replicate(now, self._last_index + 1):
                 return False
@@ -444,17 +460,19 @@ cdef class CommitLoop:
         if not self._submit():
             return False
         self._send_acknowledgments()
-        if self._needs_preallocation() or (now >= self._busy_at and self._progress() != self._maintained_progress):
+        cdef bint is_maintenance_due = now >= self._maintenance_at and self._progress() != self._maintained_progress
+        if is_maintenance_due or self._needs_preallocation():
             return False
         if self._is_leader:
             if self.commit_index > self._recorded_index:
-                self._record(Event(COMMITTED, now, 0, 0, self.commit_index))
+                self._record(Event(kind=COMMITTED, now=now, seconds=0, first_index=0, last_index=self.commit_index))
                 self._recorded_index = self.commit_index
             self._send_remaining(now)
         self._deadline = self._next_deadline()
         return True
 
     cdef inline int64_t _progress(self) noexcept nogil:
+        """Return a number that grows whenever an entry is appended or applied."""
         return self._last_index + self._applied_index
 
     cdef inline void _record(self, Event event) noexcept nogil:
@@ -462,7 +480,7 @@ cdef class CommitLoop:
         self._event_count += 1
 
     cdef double _next_deadline(self) noexcept nogil:
-        """`Engine.next_deadline`."""
+        """Return when the next timer is due, like `Engine.next_deadline`."""
         cdef Follower *follower
         cdef int position
         if not self._is_leader:
@@ -546,7 +564,7 @@ cdef class CommitLoop:
         if (
             decode(frames[PREV_INDEX]) != self._last_index
             or not is_equal(frames[PREV_TERM], self._term_frame)
-            or is_equal(message_id, stored(&self._last_message_id))
+            or is_equal(message_id, span_in(&self._last_message_id))
             or self._acknowledgment_count == ACKNOWLEDGMENTS_MAX
         ):
             return False
@@ -559,7 +577,7 @@ cdef class CommitLoop:
             self._tail.count = count
             return False
         self._verified_index = self._last_index = self._tail_index + self._tail.count - 1
-        store(&self._last_message_id, message_id)
+        copy_into(&self._last_message_id, message_id)
         self._acknowledgments[self._acknowledgment_count] = self._last_message_id
         self._acknowledgment_count += 1
         return True
@@ -585,6 +603,7 @@ cdef class CommitLoop:
     # --- the leader: requests -----------------------------------------------------------------------------------------
 
     cdef bint _on_client_request(self, Message *message, double now) except -1 nogil:
+        """Queue a read, a call or an update. Return False if the engine must decide on it."""
         cdef Span *frames = message.frames
         cdef Span call[CALL_FRAMES]
         if not message.is_from_known_client:
@@ -594,7 +613,7 @@ cdef class CommitLoop:
         if message.role < ROLE_WRITER:
             return False
         if self._is_exclusive:
-            if not (is_equal(frames[TYPE], CALL) and message.count == PAYLOAD + 2 and self._may_reply):
+            if not (is_equal(frames[TYPE], CALL) and message.count == PAYLOAD + 2 and self._is_unread_low):
                 return False
             call[:] = [frames[IDENTITY], frames[MESSAGE_ID], message.key, frames[PAYLOAD], frames[PAYLOAD + 1]]
             return self._commands is not None and self._commands.add_call(call, now) == CALL_ADDED
@@ -615,12 +634,12 @@ cdef class CommitLoop:
         cdef Span read[CALL_FRAMES]
         cdef IndexRead *item = &self._index_reads[self._index_read_count]
         cdef Py_ssize_t count_max = KEY_READS_MAX if message.key.size else INTEGER_MAX
-        if message.role < ROLE_READER or self._io.has_waiting_reads or not self._may_reply:
+        if message.role < ROLE_READER or self._io.has_waiting_reads or not self._is_unread_low:
             return False
         # The query worker charges a key for its queries. Only the engine charges a reader for its other reads.
         if message.role == ROLE_READER and not (message.count == PAYLOAD + 2 and frames[PAYLOAD + 1].size):
             if self._last_index != self._budgeted_index:
-                self._budgeted_index, self._budgeted_until = self._last_index, now + WRITE_WINDOW
+                self._budgeted_index, self._budgeted_until = self._last_index, now + self._config.write_window
             if now < self._budgeted_until:
                 return False
         if is_equal(frames[TYPE], QUERY):
@@ -636,14 +655,14 @@ cdef class CommitLoop:
             or max(frames[IDENTITY].size, frames[MESSAGE_ID].size) > <Py_ssize_t> sizeof(item.identity.data)
         ):
             return False
-        store(&item.identity, frames[IDENTITY])
-        store(&item.message_id, frames[MESSAGE_ID])
+        copy_into(&item.identity, frames[IDENTITY])
+        copy_into(&item.message_id, frames[MESSAGE_ID])
         item.number, item.index = self._begin_read(), self.commit_index
         self._index_read_count += 1
         return True
 
     cdef int64_t _begin_read(self) noexcept nogil:
-        """`Raft.begin_read`."""
+        """Return the read number that a quorum must acknowledge to confirm a new read, like `Raft.begin_read`."""
         self._newest_read += self._has_sent_append
         self._has_sent_append = False
         return self._newest_read
@@ -660,7 +679,7 @@ cdef class CommitLoop:
 
     cdef bint _accept_proposals(self) except -1 nogil:
         """Add the executor's entries to the next batch; see `Engine.accept_proposals`."""
-        cdef Proposal *proposal
+        cdef QueuedProposal *proposal
         cdef Py_ssize_t position
         cdef int64_t index = 0
         while self._commands is not None:
@@ -676,7 +695,7 @@ cdef class CommitLoop:
             self._commands.accept_proposal(index)
         return True
 
-    cdef bint _can_accept(self, Proposal *proposal) noexcept nogil:
+    cdef bint _can_accept(self, QueuedProposal *proposal) noexcept nogil:
         cdef Py_ssize_t position
         for position in range(proposal.payloads.count):
             if not 0 < proposal.payloads.spans[position].size <= self._config.entry_size_max:
@@ -688,6 +707,7 @@ cdef class CommitLoop:
         )
 
     cdef void _request_commit_notice(self, Span member_id, int64_t index) noexcept nogil:
+        """Have a follower notified as soon as ``index`` is committed, because its application is waiting."""
         cdef Follower *follower
         cdef int position
         for position in range(self._follower_count):
@@ -700,17 +720,17 @@ cdef class CommitLoop:
 
     cdef bint _release_replies(self) except -1 nogil:
         """Send the replies to the committed calls. Large ones belong to the engine, which tracks their memory."""
-        cdef Call call
-        cdef Span frames[3]
+        cdef QueuedCall call
+        cdef Span identity, message_id
         cdef int result = 1
-        cdef Py_ssize_t size_max = self._config.reply_size_max if self._may_reply else 0
+        cdef Py_ssize_t size_max = self._config.reply_size_max if self._is_unread_low else 0
         while self._commands is not None and result > 0:
             result = self._commands.release_call(self.commit_index, size_max, &call)
             if result > 0:
-                frames[:] = [call.frames.spans[CALL_IDENTITY], call.frames.spans[CALL_MESSAGE_ID], call.reply.spans[0]]
+                identity, message_id = call.frames.spans[CALL_IDENTITY], call.frames.spans[CALL_MESSAGE_ID]
                 try:
-                    if frames[0].size:
-                        self._io.send(ROUTER, frames, 3, True)
+                    if identity.size:
+                        self._reply(identity, message_id, call.reply.spans[0])
                 finally:
                     free_call(&call)
         if result >= 0 and self._reads is not None:
@@ -718,21 +738,21 @@ cdef class CommitLoop:
         return result >= 0
 
     cdef int _release_reads(self) except -1 nogil:
-        """`Engine.take_confirmed_reads`. Only Python code can track a large reply, or deliver a local one."""
-        cdef Span frames[3]
+        """Reply to confirmed reads, like `Engine.take_confirmed_reads`. Large and local replies need the GIL."""
+        cdef Span identity, message_id, reply
         cdef Read *item = self._reads.release_reads(self._confirmed_read())
         try:
             while item is not NULL:
-                frames[0], frames[1] = item.call.frames.spans[CALL_IDENTITY], item.call.frames.spans[CALL_MESSAGE_ID]
-                frames[2] = item.call.reply.spans[0]
+                identity, message_id = item.call.frames.spans[CALL_IDENTITY], item.call.frames.spans[CALL_MESSAGE_ID]
+                reply = item.call.reply.spans[0]
                 self._read_count += 1
-                if frames[0].size and frames[2].size < self._config.reply_size_max and self._may_reply:
-                    self._io.send(ROUTER, frames, 3, True)
+                if identity.size and reply.size < self._config.reply_size_max and self._is_unread_low:
+                    self._reply(identity, message_id, reply)
                 else:
                     self._io.touch_router()
                     with gil:
-                        self._host.reply_to_read([bytes_of(frames[0]), bytes_of(frames[1]), bytes_of(frames[2])])
-                        self._may_reply = self._engine.unread.is_low
+                        self._host.reply_to_read([bytes_of(identity), bytes_of(message_id), bytes_of(reply)])
+                        self._is_unread_low = self._engine.unread.is_low
                 item = free_read(item)
         finally:
             while item is not NULL:
@@ -740,24 +760,28 @@ cdef class CommitLoop:
         return 0
 
     cdef int _serve_index_reads(self) except -1 nogil:
-        """`ClientRequests.serve_reads`."""
+        """Reply to the ReadIndex requests that a quorum has confirmed, like `ClientRequests.serve_reads`."""
         cdef IndexRead *item = &self._index_reads[0]
-        cdef Number index
-        cdef Span frames[3]
+        cdef ShortFrame index
         cdef int64_t confirmed = self._confirmed_read() if self._index_read_count else 0
         while self._index_read_count and item.number <= confirmed:
-            frames[:] = [stored(&item.identity), stored(&item.message_id), encode(&index, item.index)]
-            self._io.send(ROUTER, frames, 3, True)
+            self._reply(span_in(&item.identity), span_in(&item.message_id), encode(&index, item.index))
             self._read_count += 1
             self._index_read_count -= 1
             memmove(item, item + 1, self._index_read_count * sizeof(IndexRead))
         return 0
 
+    cdef int _reply(self, Span identity, Span message_id, Span reply) except -1 nogil:
+        cdef Span frames[3]
+        frames[:] = [identity, message_id, reply]
+        return self._io.send(ROUTER, frames, 3, True)
+
     cdef double _accept_deadline(self) noexcept nogil:
-        while self._batch_start < self._batch_end:
-            if self._batches[self._batch_start].last_index > self._applied_index:
-                return self._batches[self._batch_start].deadline
-            self._batch_start += 1
+        """Return when the oldest unapplied batch needs its "accepted" replies, and forget the applied batches."""
+        while self._unapplied_start < self._unapplied_end:
+            if self._unapplied[self._unapplied_start].last_index > self._applied_index:
+                return self._unapplied[self._unapplied_start].deadline
+            self._unapplied_start += 1
         return INFINITY
 
     # --- the leader: replication --------------------------------------------------------------------------------------
@@ -778,9 +802,9 @@ cdef class CommitLoop:
         if count:
             self._remember_ids(first_new)
             self._reader.begin_batch(self._last_index + 1)
-            self._record(Event(PROPOSED, now, 0, first_new, self._last_index))
-            self._batches[self._batch_end] = Batch(now + self._config.accept_after, self._last_index)
-            self._batch_end += 1
+            self._record(Event(kind=PROPOSED, now=now, seconds=0, first_index=first_new, last_index=self._last_index))
+            self._unapplied[self._unapplied_end] = UnappliedBatch(now + self._config.accept_after, self._last_index)
+            self._unapplied_end += 1
         for position in range(self._follower_count):
             follower = &self._followers[position]
             if follower.is_replicating and follower.has_capacity and follower.next <= self._last_index:
@@ -795,7 +819,7 @@ cdef class CommitLoop:
         return 0
 
     cdef bint _can_send(self) noexcept nogil:
-        """While every link is busy, updates accumulate instead, so that they share one sync."""
+        """Return whether a link has capacity. Until then, updates accumulate, so that they share one sync."""
         cdef int position
         for position in range(self._follower_count):
             if self._followers[position].has_capacity:
@@ -848,6 +872,7 @@ cdef class CommitLoop:
         return 0
 
     cdef int _send_append(self, int position, int64_t last_index, double now) except -1 nogil:
+        """Send a follower its next entries up to ``last_index``, or a heartbeat if there are none."""
         cdef Follower *follower = &self._followers[position]
         cdef Span entries = self._entries(follower.next, last_index)
         cdef Py_ssize_t count = last_index + 1 - follower.next
@@ -857,37 +882,38 @@ cdef class CommitLoop:
         else:
             timeout = max(self._config.heartbeat_timeout, self._heartbeat_deadline(now) - now)
         follower.message_count += 1
-        cdef Request request = Request(
-            follower.message_count % MESSAGE_ID_COUNT,
-            follower.next - 1,
-            last_index,
-            self.commit_index,
-            self._newest_read,
-            entries.size,
-            timeout,
-            now,
+        cdef Append request = Append(
+            message_id=follower.message_count % MESSAGE_ID_COUNT,
+            prev_index=follower.next - 1,
+            last_index=last_index,
+            commit_index=self.commit_index,
+            read=self._newest_read,
+            size=entries.size,
+            timeout=timeout,
+            sent_at=now,
         )
         self._reserve_scratch(4 * count)
         self._on_sent(follower, request)
 
-        cdef Number numbers[3]
+        cdef ShortFrame message_id, prev_index, commit_index
         cdef Span frames[10]
         frames[:] = [
-            encode(&numbers[0], request.message_id),
+            encode(&message_id, request.message_id),
             PACKED_APPEND if count > 1 else APPEND,
             self._secret,
             self._leader_id,
             self._term_frame,
-            encode(&numbers[1], request.prev_index),
+            encode(&prev_index, request.prev_index),
             self._term_frame,
-            encode(&numbers[2], request.commit_index),
-            self._table(request.prev_index + 1, last_index, 0) if count > 1 else entries,
+            encode(&commit_index, request.commit_index),
+            self._offset_table(request.prev_index + 1, last_index, 0) if count > 1 else entries,
             entries,
         ]
+        # After the 8 frames of the header, a single entry takes one frame, and packed entries take two.
         return self._io.send(position, frames, 8 + <int> min(count, 2), True)
 
-    cdef void _on_sent(self, Follower *follower, Request request) noexcept nogil:
-        """`Progress.record_sent` and `RemotePeer.request`."""
+    cdef void _on_sent(self, Follower *follower, Append request) noexcept nogil:
+        """Record an append as in flight, like `Progress.record_sent` and `RemotePeer.request`."""
         if follower.request_count == 0:
             follower.deadline = request.sent_at + request.timeout
         follower.requests[follower.request_count] = request
@@ -909,31 +935,31 @@ cdef class CommitLoop:
         if now < follower.notice_at and follower.awaited_index <= follower.commit_sent:
             return 0
         follower.notice_at, follower.commit_sent, follower.was_sent_to = INFINITY, commit_index, True
-        cdef Number number
+        cdef ShortFrame number
         cdef Span frames[6]
         frames[:] = [NOTICE_ID, NOTICE, self._secret, self._leader_id, self._term_frame, encode(&number, commit_index)]
         return self._io.send(position, frames, 6, False)
 
     cdef bint _on_reply(self, Follower *follower, Message *message, double now) noexcept nogil:
         """Handle the timely success of a request in flight, which also acknowledges the earlier one."""
-        cdef Number number
+        cdef ShortFrame number
         cdef int count
         if not (
-            message.count == 3
-            and is_equal(message.frames[1], self._term_frame)
-            and is_equal(message.frames[2], SUCCESS)
+            message.count == REPLY_FRAMES
+            and is_equal(message.frames[REPLY_TERM], self._term_frame)
+            and is_equal(message.frames[REPLY_SUCCESS], SUCCESS)
             and now - follower.last_contact <= self._config.election_min
         ):
             return False
         for count in range(1, follower.request_count + 1):
-            if is_equal(message.frames[0], encode(&number, follower.requests[count - 1].message_id)):
+            if is_equal(message.frames[REPLY_MESSAGE_ID], encode(&number, follower.requests[count - 1].message_id)):
                 self._on_success(follower, follower.requests[count - 1], now)
                 self._close_requests(follower, count, now)
                 return True
         return False
 
-    cdef void _on_success(self, Follower *follower, Request request, double now) noexcept nogil:
-        """`Raft.step_append_reply`."""
+    cdef void _on_success(self, Follower *follower, Append request, double now) noexcept nogil:
+        """Advance the follower's match index and the commit index, like `Raft.step_append_reply`."""
         follower.last_contact = now
         follower.heartbeat_at = self._next_heartbeat(now)
         follower.read_acknowledged = request.read
@@ -943,8 +969,8 @@ cdef class CommitLoop:
         self._maybe_commit()
 
     cdef void _close_requests(self, Follower *follower, int count, double now) noexcept nogil:
-        """`RemotePeer.close_requests`."""
-        cdef Request oldest = follower.requests[0]
+        """Remove the ``count`` oldest appends as acknowledged, like `RemotePeer.close_requests`."""
+        cdef Append oldest = follower.requests[0]
         if now >= follower.measure_at:
             follower.round_trip, follower.measure_at = now - oldest.sent_at, now + self._config.measure_interval
         if 2 * oldest.size > self._config.fragment_size_min:
@@ -954,7 +980,7 @@ cdef class CommitLoop:
         follower.has_capacity = True
         follower.deadline = now + follower.requests[0].timeout if follower.request_count else INFINITY
 
-    cdef void _adapt(self, Follower *follower, Request request, double now) noexcept nogil:
+    cdef void _adapt(self, Follower *follower, Append request, double now) noexcept nogil:
         """Adapt the message size to the bandwidth; see `RemotePeer._adapt`."""
         cdef double seconds = now - max(request.sent_at + follower.latency, follower.replied_at)
         if 2 * request.size > follower.append_size:
@@ -994,7 +1020,7 @@ cdef class CommitLoop:
         return 0 < self._oldest_read <= self._confirmed_read()
 
     cdef int64_t _confirmed_read(self) noexcept nogil:
-        """`Raft.confirmed_read`."""
+        """Return the highest read number that a quorum has acknowledged, like `Raft.confirmed_read`."""
         cdef double reads[LINKS_MAX + 1]
         cdef int position
         for position in range(self._follower_count):
@@ -1025,7 +1051,7 @@ cdef class CommitLoop:
             return Span(NULL, 0)
         return Span(self._tail.data + self._offsets(first)[0], self._offsets(last)[1] - self._offsets(first)[0])
 
-    cdef EntryBatch _batch(self, int64_t first, int64_t last):
+    cdef EntryBatch _copy_entries(self, int64_t first, int64_t last):
         if first > last:
             return EntryBatch.empty(first)
         return copy_batch(first, self._entries(first, last).start, self._offsets(first), last + 1 - first)
@@ -1040,7 +1066,7 @@ cdef class CommitLoop:
             self._scratch, self._scratch_size = grown, 2 * size
         return 0
 
-    cdef Span _table(self, int64_t first, int64_t last, int64_t base) noexcept nogil:
+    cdef Span _offset_table(self, int64_t first, int64_t last, int64_t base) noexcept nogil:
         """Return the end offsets of entries that begin at ``base``. They are in the scratch, which must be reserved."""
         cdef Py_ssize_t position, count = last + 1 - first
         cdef const uint64_t *offsets = self._offsets(first)
@@ -1050,7 +1076,7 @@ cdef class CommitLoop:
         return Span(table, 4 * count)
 
     cdef Span _checksums(self, int64_t first, int64_t last, int64_t end, uint32_t mark) noexcept nogil:
-        """Like `_table`, for the checksums. Only the first entry has the mark."""
+        """Return the checksums of entries that follow the offset ``end``, in the scratch. The first has the mark."""
         cdef Py_ssize_t position, count = last + 1 - first
         cdef uint8_t *table = self._scratch
         cdef Span entry
@@ -1065,7 +1091,7 @@ cdef class CommitLoop:
         """Write the new entries if they fit into the file: data, checksums, and then offsets; see `IndexFile.write`."""
         cdef int64_t first = self._written_index + 1, last = self._last_index, count = last + 1 - first
         cdef Span data = self._entries(first, last)
-        cdef File *file = &self._file
+        cdef TailFile *file = &self._file
         if count == 0:
             return True
         if file.entry_count + count > file.capacity or file.data_size + data.size > file.data_size_max:
@@ -1075,7 +1101,7 @@ cdef class CommitLoop:
         self._is_writing = file.is_dirty = True
         self._io.write(data, file.data_offset + file.data_size)
         self._io.write(self._checksums(first, last, file.data_size, mark), file.checksums_offset + 4 * file.entry_count)
-        self._io.write(self._table(first, last, file.data_size), file.table_offset + 4 * file.entry_count)
+        self._io.write(self._offset_table(first, last, file.data_size), file.table_offset + 4 * file.entry_count)
         self._is_writing = False
         file.entry_count += count
         file.data_size += data.size
@@ -1107,8 +1133,8 @@ cdef class CommitLoop:
         return True
 
     cdef bint _needs_preallocation(self) noexcept nogil:
-        """`FileLog.needs_preallocation`."""
-        cdef File *file = &self._file
+        """Return whether the log needs more space or its next file, like `FileLog.needs_preallocation`."""
+        cdef TailFile *file = &self._file
         cdef int64_t available = file.allocated - file.data_size
         return file.entry_count >= file.spare_count or (
             available < (file.allocation_size + 3) // 4
@@ -1131,7 +1157,7 @@ cdef class CommitLoop:
             self._applier.put_entries(first, entries.start, self._offsets(first), last + 1 - first)
             return True
         with gil:
-            may_continue = self._apply_inline(self._batch(first, last))
+            may_continue = self._apply_inline(self._copy_entries(first, last))
         self._on_applied(last)
         return may_continue
 
@@ -1144,14 +1170,14 @@ cdef class CommitLoop:
     cdef int _send_acknowledgments(self) except -1 nogil:
         """Reply to the leader's appends, which must be durable by now, and to the updates that are applied."""
         cdef Acknowledgement *update
-        cdef Number *message_id
+        cdef ShortFrame *message_id
         cdef uint8_t index[9]
         cdef Span frames[4]
         cdef Py_ssize_t position, count = self._acknowledgment_count
         self._acknowledgment_count = 0
         for position in range(count):
             message_id = &self._acknowledgments[position]
-            frames[:] = [self._leader_identity, stored(message_id), self._term_frame, SUCCESS]
+            frames[:] = [self._leader_identity, span_in(message_id), self._term_frame, SUCCESS]
             self._io.send(ROUTER, frames, 4, True)
         count, self._replies.count = self._replies.count, 0
         for position in range(count):
@@ -1177,13 +1203,13 @@ cdef class CommitLoop:
         self._synced_index, self._recorded_index = raft.synced_index, raft.commit_index
         self._submitted_index, self._applied_index = engine.submitted_index, engine.last_applied
         self._tail_index = self._submitted_index + 1
-        self._owners = [engine.settings.secret, raft.leader_id.encode(), frame_of(self._term)]
-        self._secret, self._leader_id = span_of(self._owners[0]), span_of(self._owners[1])
-        self._term_frame = span_of(self._owners[2])
+        self._span_owners = []
+        self._secret, self._leader_id = self._hold(engine.settings.secret), self._hold(raft.leader_id.encode())
+        self._term_frame = self._hold(frame_of(self._term))
         self._reader, self._replies = engine.clients.reader, engine.clients.replies
         self._engine_deadline = min(host.timer_deadline, engine.timer_deadline)
         self._follower_count, self._peers, self._commands, self._reads = 0, [], None, None
-        self._sync_index = self._unsynced_size = self._batch_start = self._batch_end = 0
+        self._sync_index = self._unsynced_size = self._unapplied_start = self._unapplied_end = 0
         if self._reader.index is None or self._reader.waiting.other_count:
             return False
         if not (self._load_leader() if self._is_leader else self._load_follower()) or not self._load_log():
@@ -1193,12 +1219,17 @@ cdef class CommitLoop:
             return False
         self._deadline, self._clock_offset = host.deadline, engine.clock.offset
         self._expires_at = min(self._engine_deadline, host.idle_at, engine.expires_at)
-        self._busy_at, self._maintained_progress = host.busy_at, host.maintained_progress
+        self._maintenance_at, self._maintained_progress = host.busy_at, host.maintained_progress
         self._timeout_extension, self._started_at = raft.timeout_extension, host.started_at
         self._now = -INFINITY
         self._reader.unindexed = RequestIndex()
         self.commit_index, self.is_active = raft.commit_index, True
         return True
+
+    cdef Span _hold(self, bytes data) except *:
+        """Return a span that stays valid until the next `_load`."""
+        self._span_owners.append(data)
+        return span_of(data)
 
     cdef bint _load_follower(self) except -1:
         raft = self._raft
@@ -1206,12 +1237,11 @@ cdef class CommitLoop:
         if connection is None:
             return False
         identity, message_id = connection
-        self._owners.append(identity)
-        self._leader_identity = span_of(identity)
+        self._leader_identity = self._hold(identity)
         self._last_message_id.size = min(len(message_id), 8)
         memcpy(self._last_message_id.data, span_of(message_id).start, self._last_message_id.size)
-        self._verified_index, self._leader_contact_at = raft._verified_index, raft.leader_contact_at
-        self._election_at, self._election_timeout = raft._election_at, raft._timeout
+        self._verified_index, self._leader_contact_at = raft.verified_index, raft.leader_contact_at
+        self._election_at, self._election_timeout = raft.election_at, raft.election_timeout
         return True
 
     cdef bint _load_leader(self) except -1:
@@ -1225,26 +1255,26 @@ cdef class CommitLoop:
                 return False
             self._follower_count += 1
         for deadline, _, last_index in clients.unapplied_batches:
-            self._batches[self._batch_end] = Batch(deadline, last_index)
-            self._batch_end += 1
+            self._unapplied[self._unapplied_end] = UnappliedBatch(deadline, last_index)
+            self._unapplied_end += 1
         clients.open_reader()
-        self._commands, self._may_reply = engine.open_commands, engine.unread.is_low
-        self._reads, self._has_sent_append = engine.open_reads, raft._append_sent_since_read
-        self._newest_read, self._oldest_read = raft._newest_read, clients.oldest_read
-        self._quorum_until, self._stalled_at = raft._quorum_until, raft._stalled_at
+        self._commands, self._is_unread_low = engine.open_commands, engine.unread.is_low
+        self._reads, self._has_sent_append = engine.open_reads, raft.append_sent_since_read
+        self._newest_read, self._oldest_read = raft.newest_read, clients.oldest_read
+        self._quorum_until, self._stalled_at = raft.quorum_until, raft.stalled_at
         self._sync_index = 0 if writer.running_sync is None else writer.running_sync.last_index
         self._sync_deadline, self._unsynced_size = writer.sync_deadline, writer.unsynced_size
         return True
 
     cdef bint _load_peer(self, Follower *follower, peer) except -1:
+        cdef Append *request
         progress = peer.progress
         if progress is None or progress.has_lost_data or peer.fragments is not None:
             return False
         follower.is_replicating = peer.is_replicating and self._raft.log.term_at(progress.match) == self._term
         if not (follower.is_replicating or peer.is_blocked):
             return False
-        self._owners.append(peer.id.encode())
-        follower.id, follower.has_capacity = span_of(self._owners[-1]), peer.has_capacity
+        follower.id, follower.has_capacity = self._hold(peer.id.encode()), peer.has_capacity
         follower.match, follower.next, follower.commit_sent = progress.match, progress.next, progress.commit_sent
         follower.read_sent, follower.read_acknowledged = progress.read_sent, progress.read_acknowledged
         follower.heartbeat_at, follower.notice_at = progress.heartbeat_at, progress.notice_at
@@ -1256,11 +1286,13 @@ cdef class CommitLoop:
             return True
         follower.message_count, follower.send_seq = peer.message_counts[peer.id], peer.send_seq
         follower.append_size, follower.append_size_max = peer.append_size, peer.append_size_max
-        follower.measure_at, follower.round_trip, follower.latency = peer.measure_at, -1, peer._latency
-        follower.replied_at, follower.large_reply_at = peer._replied_at, peer._large_reply_at
-        for (message, timeout, size, sent_at), (prev, last, commit, read) in zip(peer.outstanding, progress.pending):
-            request = Request(decode(span_of(message[0][0])), prev, last, commit, read, size, timeout, sent_at)
-            follower.requests[follower.request_count] = request
+        follower.measure_at, follower.round_trip, follower.latency = peer.measure_at, -1, peer.latency
+        follower.replied_at, follower.large_reply_at = peer.replied_at, peer.large_reply_at
+        for sent, pending in zip(peer.outstanding, progress.pending):
+            request = &follower.requests[follower.request_count]
+            request.prev_index, request.last_index, request.commit_index, request.read = pending
+            request.message_id, request.size = decode(span_of(sent.message_id)), sent.size
+            request.timeout, request.sent_at = sent.timeout, sent.sent_at
             follower.request_count += 1
         self._tail_index = min(self._tail_index, follower.next)
         return True
@@ -1273,7 +1305,7 @@ cdef class CommitLoop:
             return False
         self._file = tail._asdict()
         self._io.file, self._io.descriptor = tail.file, tail.descriptor
-        if self._host.is_preallocating:
+        if self._host.is_preallocating:  # Then `_needs_preallocation` must stay false.
             self._file.spare_count, self._file.allocation_size, self._file.allocated = INTEGER_MAX, 0, 1LL << 40
         self._tail, self._write_count = BatchBuilder(), 0
         for entries in tail.batches:
@@ -1284,7 +1316,7 @@ cdef class CommitLoop:
 
     def leave(self):
         """Return the state to the engine, together with the unfinished part of the iteration. Idempotent."""
-        cdef Number *message_id
+        cdef ShortFrame *message_id
         cdef IndexRead *item
         if not self.is_active:
             return
@@ -1292,14 +1324,14 @@ cdef class CommitLoop:
         self.is_active = False
         self._io.close()
         if self._last_index > self._written_index:
-            self._engine.writer.adopt_unwritten(self._batch(self._written_index + 1, self._last_index))
+            self._engine.writer.adopt_unwritten(self._copy_entries(self._written_index + 1, self._last_index))
         for position in range(self._acknowledgment_count):
             message_id = &self._acknowledgments[position]
-            route = [bytes_of(self._leader_identity), bytes_of(stored(message_id))]
+            route = [bytes_of(self._leader_identity), bytes_of(span_in(message_id))]
             self._replies.append([*route, bytes_of(self._term_frame), bytes_of(SUCCESS)])
         for position in range(self._index_read_count):
             item = &self._index_reads[position]
-            route = [bytes_of(stored(&item.identity)), bytes_of(stored(&item.message_id))]
+            route = [bytes_of(span_in(&item.identity)), bytes_of(span_in(&item.message_id))]
             self._engine.clients.adopt_read(*route, item.number, item.index)
         self._acknowledgment_count = self._index_read_count = 0
         self._reader.unindexed = self._tail = self._commands = self._reads = self._io.file = None
@@ -1316,7 +1348,7 @@ cdef class CommitLoop:
         if self._written_index > self._published_index:
             first, self._published_index = self._published_index + 1, self._written_index
             write_count, self._write_count = self._write_count, 0
-            engine.log.adopt(self._batch(first, self._written_index), write_count)
+            engine.log.adopt(self._copy_entries(first, self._written_index), write_count)
         engine.log.adopt_sync(not self._file.is_dirty)
         raft.log.last_index, raft.synced_index = self._last_index, self._synced_index
         raft.commit_index, engine.submitted_index = self.commit_index, self._submitted_index
@@ -1324,9 +1356,9 @@ cdef class CommitLoop:
         if self._is_leader:
             self._publish_leader()
         else:
-            raft._verified_index, raft._election_at = self._verified_index, self._election_at
+            raft.verified_index, raft.election_at = self._verified_index, self._election_at
             raft.leader_contact_at = self._leader_contact_at
-            engine.inbound.adopt(bytes_of(stored(&self._last_message_id)))
+            engine.inbound.adopt(bytes_of(span_in(&self._last_message_id)))
 
     cdef int _publish_events(self) except -1:
         cdef Event event
@@ -1348,8 +1380,8 @@ cdef class CommitLoop:
     cdef int _publish_leader(self) except -1:
         cdef int position
         engine, raft = self._engine, self._raft
-        raft._quorum_until, engine.writer.unsynced_size = self._quorum_until, self._unsynced_size
-        raft._newest_read, raft._append_sent_since_read = self._newest_read, self._has_sent_append
+        raft.quorum_until, engine.writer.unsynced_size = self._quorum_until, self._unsynced_size
+        raft.newest_read, raft.append_sent_since_read = self._newest_read, self._has_sent_append
         engine.clients.read_count += self._read_count
         self._read_count = 0
         engine.outbound.adopt([peer.id for k, peer in enumerate(self._peers) if self._followers[k].was_sent_to])
@@ -1359,9 +1391,10 @@ cdef class CommitLoop:
         return 0
 
     cdef int _publish_peer(self, Follower *follower, peer) except -1:
-        cdef Request *request
-        cdef int position
         progress = peer.progress
+        if follower.is_replicating:
+            # First, because `Progress.record_sent` also sets some of the fields below.
+            self._publish_requests(follower, peer)
         progress.awaited_index, progress.notice_at = follower.awaited_index, follower.notice_at
         follower.has_changed = False
         if not follower.is_replicating:
@@ -1371,25 +1404,30 @@ cdef class CommitLoop:
         progress.heartbeat_at, progress.last_contact = follower.heartbeat_at, follower.last_contact
         peer.message_counts[peer.id], peer.send_seq = follower.message_count, follower.send_seq
         peer.deadline, peer.append_size, peer.measure_at = follower.deadline, follower.append_size, follower.measure_at
-        peer._replied_at, peer._large_reply_at = follower.replied_at, follower.large_reply_at
+        peer.replied_at, peer.large_reply_at = follower.replied_at, follower.large_reply_at
         if follower.round_trip >= 0:
             peer.round_trip = follower.round_trip
         if follower.has_replied:
             peer.overdue_since = INFINITY
-        # The entries of a request from before `load` need not be in the tail.
-        known = {item[0][0][0]: item for item in peer.outstanding}
-        peer.outstanding.clear()
-        progress.pending.clear()
-        for position in range(follower.request_count):
-            request = &follower.requests[position]
-            peer.outstanding.append(known.get(frame_of(request.message_id)) or self._outstanding(request))
-            progress.pending.append((request.prev_index, request.last_index, request.commit_index, request.read))
         return 0
 
-    cdef tuple _outstanding(self, Request *request):
-        """Return a request as `RemotePeer.outstanding` keeps it for a retransmission."""
-        secret, leader_id, term = self._owners[:3]
+    cdef int _publish_requests(self, Follower *follower, peer) except -1:
+        cdef Append *request
+        # The entries of a request from before `_load` need not be in the tail.
+        known = {sent.message_id: sent.message for sent in peer.outstanding}
+        peer.outstanding.clear()
+        peer.progress.pending.clear()
+        for position in range(follower.request_count):
+            request = &follower.requests[position]
+            message_id = frame_of(request.message_id)
+            message = known.get(message_id) or self._message_of(request)
+            peer.adopt_request(message_id, message, request.timeout, request.size, request.sent_at)
+            peer.progress.record_sent(request.prev_index, request.last_index, request.commit_index, request.read)
+        return 0
+
+    cdef tuple _message_of(self, Append *request):
+        """Return the header frames and the entries of an append, so that the engine can retransmit it."""
+        secret, leader_id, term = bytes_of(self._secret), bytes_of(self._leader_id), bytes_of(self._term_frame)
         header = [bytes_of(APPEND), secret, leader_id, term, frame_of(request.prev_index), term]
         frames = [frame_of(request.message_id), *header, frame_of(request.commit_index)]
-        entries = self._batch(request.prev_index + 1, request.last_index)
-        return (frames, entries), request.timeout, request.size, request.sent_at
+        return frames, self._copy_entries(request.prev_index + 1, request.last_index)

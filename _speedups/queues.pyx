@@ -199,7 +199,7 @@ cdef class ApplyQueue:
         self._lock = new_lock()
 
     def __dealloc__(self):
-        cdef Job *job
+        cdef ApplyJob *job
         while self._first is not NULL:
             job, self._first = self._first, self._first.next
             free_job(job)
@@ -232,7 +232,7 @@ cdef class ApplyQueue:
         """Add a job. Entries must follow those that were added before, unless a function comes in between."""
         cdef bint is_batch = isinstance(job, EntryBatch)
         Py_INCREF(job)
-        self._add(Job(NULL, <PyObject *> job, NULL, 0, is_batch, batch_size(job) if is_batch else 0))
+        self._add(ApplyJob(NULL, <PyObject *> job, NULL, 0, is_batch, batch_size(job) if is_batch else 0))
 
     cdef int put_entries(
         self, int64_t first_index, const unsigned char *start, const uint64_t *offsets, Py_ssize_t count
@@ -240,10 +240,10 @@ cdef class ApplyQueue:
         cdef Span spans[2]
         spans[0] = Span(<const uint8_t *> offsets, (count + 1) * sizeof(uint64_t))
         spans[1] = Span(start, offsets[count] - offsets[0])
-        return self._add(Job(NULL, NULL, copy_frames(spans, 2), first_index, True, spans[1].size))
+        return self._add(ApplyJob(NULL, NULL, copy_frames(spans, 2), first_index, True, spans[1].size))
 
-    cdef int _add(self, Job job) except -1 nogil:
-        cdef Job *added = <Job *> malloc(sizeof(Job))
+    cdef int _add(self, ApplyJob job) except -1 nogil:
+        cdef ApplyJob *added = <ApplyJob *> malloc(sizeof(ApplyJob))
         if added is NULL:
             with gil:
                 raise MemoryError()
@@ -274,7 +274,7 @@ cdef class ApplyQueue:
         """Remove the next job. Unless it ``is_first``, it must be a batch of at most ``size_max`` bytes."""
         cdef Span *spans
         lock(self._lock)
-        cdef Job *job = self._first
+        cdef ApplyJob *job = self._first
         if job is not NULL and (is_first or (job.is_batch and job.size <= size_max)):
             self._first = job.next
         else:
@@ -301,18 +301,22 @@ cdef class ApplyQueue:
         self._peer.notify()
 
 
-cdef void free_job(Job *job) noexcept:
+cdef void free_job(ApplyJob *job) noexcept:
     Py_XDECREF(job.item)
     free(job.entries)
     free(job)
 
 
-cdef void free_call(Call *call) noexcept nogil:
+cdef inline QueuedCall new_call(Frames *frames, Py_ssize_t size, double now) noexcept nogil:
+    return QueuedCall(frames, route_hash_of(frames.spans), size, now, NULL, 0, 0)
+
+
+cdef void free_call(QueuedCall *call) noexcept nogil:
     free(call.frames)
     free(call.reply)
 
 
-cdef void free_proposal(Proposal *proposal) noexcept nogil:
+cdef void free_proposal(QueuedProposal *proposal) noexcept nogil:
     free(proposal.payloads)
     free(proposal.member_ids)
     free(proposal)
@@ -328,7 +332,7 @@ cdef uint64_t route_hash_of(const Span *frames) noexcept nogil:
     return value
 
 
-cdef bint has_route(Call *call, const Span *frames, uint64_t route_hash) noexcept nogil:
+cdef bint has_route(QueuedCall *call, const Span *frames, uint64_t route_hash) noexcept nogil:
     return (
         call.route_hash == route_hash
         and call.frames is not NULL
@@ -355,7 +359,7 @@ cdef void store_index(Frames *reply, int64_t index) noexcept nogil:
         end[-1 - position] = <uint8_t> (index >> (8 * position))
 
 
-cdef tuple route_of(Call *call):
+cdef tuple route_of(QueuedCall *call):
     return bytes_of(call.frames.spans[CALL_IDENTITY]), bytes_of(call.frames.spans[CALL_MESSAGE_ID])
 
 
@@ -373,7 +377,7 @@ cdef class CommandQueue:
     def __cinit__(self, int64_t term, Wakeup peer not None, Py_ssize_t count_max, Py_ssize_t size_max):
         self.term, self._peer, self._count_max, self._size_max = term, peer, max(count_max, 1), size_max
         self._lock, self._capacity = new_lock(), self._count_max + LOCAL_COUNT_MAX
-        self._calls = <Call *> calloc(self._capacity, sizeof(Call))
+        self._calls = <QueuedCall *> calloc(self._capacity, sizeof(QueuedCall))
         if self._calls is NULL:
             raise MemoryError()
 
@@ -387,20 +391,20 @@ cdef class CommandQueue:
         if self._lock is not NULL:
             PyThread_free_lock(self._lock)
 
-    cdef Call *_slot(self, uint64_t number) noexcept nogil:
+    cdef QueuedCall *_slot(self, uint64_t number) noexcept nogil:
         return &self._calls[number % self._capacity]
 
-    cdef void _remove(self, Call *slot, Call *call) noexcept nogil:
+    cdef void _remove(self, QueuedCall *slot, QueuedCall *call) noexcept nogil:
         """Move a request out of the ring, and advance the head past the empty slots."""
         call[0] = slot[0]
-        memset(slot, 0, sizeof(Call))
+        memset(slot, 0, sizeof(QueuedCall))
         self._size -= call.size
         while self._head < self._tail and self._slot(self._head).frames is NULL:
             self._head += 1
         self._accepted, self._taken = max(self._accepted, self._head), max(self._taken, self._head)
 
     cdef void _drop_proposals(self) noexcept nogil:
-        cdef Proposal *proposal
+        cdef QueuedProposal *proposal
         while self._first is not NULL:
             proposal, self._first = self._first, self._first.next
             free_proposal(proposal)
@@ -416,7 +420,7 @@ cdef class CommandQueue:
     cdef int add_call(self, const Span *frames, double now) except -1 nogil:
         cdef bint is_local = frames[CALL_IDENTITY].size == 0
         cdef Py_ssize_t size = 0 if is_local else weight_of(frames)
-        cdef Call call = Call(copy_frames(frames, CALL_FRAMES), route_hash_of(frames), size, now, NULL, 0, 0)
+        cdef QueuedCall call = new_call(copy_frames(frames, CALL_FRAMES), size, now)
         cdef int result = CALL_ADDED
         cdef uint64_t number
         lock(self._lock)
@@ -451,12 +455,12 @@ cdef class CommandQueue:
 
     def next_proposal(self):
         """Return the payloads and member ids of the oldest proposal, or None. Then call `accept` or `refuse`."""
-        cdef Proposal *proposal = self.peek_proposal()
+        cdef QueuedProposal *proposal = self.peek_proposal()
         return None if proposal is NULL else (list_of(proposal.payloads), list_of(proposal.member_ids))
 
-    cdef Proposal *peek_proposal(self) noexcept nogil:
+    cdef QueuedProposal *peek_proposal(self) noexcept nogil:
         lock(self._lock)
-        cdef Proposal *proposal = self._first
+        cdef QueuedProposal *proposal = self._first
         unlock(self._lock)
         return proposal
 
@@ -467,7 +471,7 @@ cdef class CommandQueue:
         self.accept_proposal(index)
 
     cdef int accept_proposal(self, int64_t index) except -1 nogil:
-        cdef Call *call
+        cdef QueuedCall *call
         cdef int64_t *grown
         lock(self._lock)
         if self._index_count == self._index_capacity:
@@ -479,7 +483,7 @@ cdef class CommandQueue:
             self._indexes, self._index_capacity = grown, 2 * self._index_capacity + 16
         self._indexes[self._index_count] = index
         self._index_count += 1
-        cdef Proposal *proposal = self._first
+        cdef QueuedProposal *proposal = self._first
         self._first = proposal.next
         while self._accepted < self._taken:
             call = self._slot(self._accepted)
@@ -503,7 +507,7 @@ cdef class CommandQueue:
 
     def release(self, int64_t commit_index):
         """Remove the committed requests, and return their replies. The index is appended as a MessagePack uint64."""
-        cdef Call call
+        cdef QueuedCall call
         cdef list replies = []
         while self.release_call(commit_index, <Py_ssize_t> 1 << 62, &call):
             try:
@@ -513,10 +517,10 @@ cdef class CommandQueue:
                 free_call(&call)
         return replies
 
-    cdef int release_call(self, int64_t commit_index, Py_ssize_t size_max, Call *call) noexcept nogil:
+    cdef int release_call(self, int64_t commit_index, Py_ssize_t size_max, QueuedCall *call) noexcept nogil:
         cdef int result = 0
         lock(self._lock)
-        cdef Call *slot = self._slot(self._head)
+        cdef QueuedCall *slot = self._slot(self._head)
         if self._head < self._accepted and slot.index <= commit_index:
             result = 1 if slot.reply.spans[0].size < size_max or not slot.frames.spans[CALL_IDENTITY].size else -1
         if result == 1:
@@ -530,7 +534,7 @@ cdef class CommandQueue:
         """After `refuse`, remove requests without replying, and return their identities and message ids."""
         cdef list routes = []
         cdef uint64_t number
-        cdef Call call
+        cdef QueuedCall call
         lock(self._lock)
         cdef uint64_t first = self._accepted if keeps_accepted else self._head, end = self._tail
         unlock(self._lock)
@@ -551,7 +555,7 @@ cdef class CommandQueue:
         """Return the waiting requests as (number, key, header, body, time of arrival); none to an old generation."""
         cdef list requests = []
         cdef uint64_t number
-        cdef Call call
+        cdef QueuedCall call
         cdef Frames *copy
         cdef bint is_local
         while True:
@@ -577,8 +581,8 @@ cdef class CommandQueue:
 
     def discard(self, uint64_t number):
         """Remove a taken request that gets no reply."""
-        cdef Call call
-        memset(&call, 0, sizeof(Call))
+        cdef QueuedCall call
+        memset(&call, 0, sizeof(QueuedCall))
         lock(self._lock)
         if self._head <= number < self._tail:
             self._remove(self._slot(number), &call)
@@ -596,8 +600,8 @@ cdef class CommandQueue:
         """
         cdef uint64_t number
         cdef Frames *reply
-        cdef Call *call
-        cdef Proposal *proposal = <Proposal *> calloc(1, sizeof(Proposal))
+        cdef QueuedCall *call
+        cdef QueuedProposal *proposal = <QueuedProposal *> calloc(1, sizeof(QueuedProposal))
         if proposal is NULL:
             raise MemoryError()
         try:
@@ -742,7 +746,7 @@ cdef class ReadQueue:
         self, const Span *frames, int64_t number, int64_t index, double now, Py_ssize_t count_max
     ) except -1 nogil:
         cdef bint is_local = frames[CALL_IDENTITY].size == 0, is_refresh
-        cdef Call call = Call(copy_frames(frames, CALL_FRAMES), route_hash_of(frames), weight_of(frames), now, NULL, 0, 0)
+        cdef QueuedCall call = new_call(copy_frames(frames, CALL_FRAMES), weight_of(frames), now)
         cdef Read *item = <Read *> malloc(sizeof(Read))
         cdef Read *other
         cdef Py_ssize_t count = 0, size = 0, key_count = 0, key_size = 0

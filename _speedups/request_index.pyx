@@ -88,7 +88,7 @@ cdef inline uint32_t tag_of(uint64_t sequence) noexcept nogil:
     return <uint32_t> (sequence % TAG_COUNT) + 1
 
 
-cdef inline int64_t index_of(const Record *record) noexcept nogil:
+cdef inline int64_t index_of(const IdRecord *record) noexcept nogil:
     return <int64_t> (<uint64_t> record.index_high << 32 | record.index_low)
 
 
@@ -158,8 +158,8 @@ cdef class RequestIndex:
         """Memory usage in bytes (an estimate in the pure-Python fallback)."""
         cdef uint64_t blocks = (self.tail + _RECORDS_IN_BLOCK - 1) // _RECORDS_IN_BLOCK - self.head // _RECORDS_IN_BLOCK
         return (
-            blocks * _RECORDS_IN_BLOCK * sizeof(Record)
-            + self.directory_size * sizeof(Record *)
+            blocks * _RECORDS_IN_BLOCK * sizeof(IdRecord)
+            + self.directory_size * sizeof(IdRecord *)
             + self.slot_count * sizeof(uint64_t)
             + (0 if self.ahead is None else self.ahead.memory_size)
         )
@@ -191,7 +191,7 @@ cdef class RequestIndex:
     cdef int forget(self) except -1:
         """Expire old ids."""
         cdef int count
-        cdef Record *oldest
+        cdef IdRecord *oldest
         cdef uint64_t seconds
         cdef Range recent
         cdef double now
@@ -353,7 +353,7 @@ cdef class RequestIndex:
     cdef int insert_c(self, const unsigned char *request_id, long long index) except -1 nogil:
         cdef uint32_t hash
         cdef uint64_t *slot
-        cdef Record *record
+        cdef IdRecord *record
         if memcmp(request_id, _NO_ID, _ID_SIZE) == 0 or (
             self.ahead is not None and self.ahead.find_c(request_id)
         ):
@@ -373,7 +373,7 @@ cdef class RequestIndex:
 
     # --- records ----------------------------------------------------------------------------------------------------
 
-    cdef Record *record(self, uint64_t sequence) noexcept nogil:
+    cdef IdRecord *record(self, uint64_t sequence) noexcept nogil:
         cdef uint64_t number = sequence // _RECORDS_IN_BLOCK
         return &self.blocks[number & (self.directory_size - 1)][sequence % _RECORDS_IN_BLOCK]
 
@@ -399,10 +399,10 @@ cdef class RequestIndex:
         """Add the block that contains `tail`."""
         cdef uint64_t first = self.head // _RECORDS_IN_BLOCK, number = self.tail // _RECORDS_IN_BLOCK
         cdef uint64_t size, old
-        cdef Record **blocks
+        cdef IdRecord **blocks
         if number - first >= self.directory_size:
             size = max(2 * self.directory_size, <uint64_t> _DIRECTORY_MIN)
-            blocks = <Record **> calloc(size, sizeof(Record *))
+            blocks = <IdRecord **> calloc(size, sizeof(IdRecord *))
             if blocks == NULL:
                 with gil:
                     raise MemoryError()
@@ -411,8 +411,8 @@ cdef class RequestIndex:
             free(self.blocks)
             self.blocks = blocks
             self.directory_size = size
-        self.blocks[number & (self.directory_size - 1)] = <Record *> malloc(
-            _RECORDS_IN_BLOCK * sizeof(Record)
+        self.blocks[number & (self.directory_size - 1)] = <IdRecord *> malloc(
+            _RECORDS_IN_BLOCK * sizeof(IdRecord)
         )
         if self.blocks[number & (self.directory_size - 1)] == NULL:
             with gil:

@@ -29,8 +29,8 @@ def _stable_leaders() -> Iterator[None]:
         restart_timer(raft, now + extension(raft))
 
     def update_deadline_later(raft: Raft, now: float) -> float:
-        raft._quorum_until = update_deadline(raft, now) + extension(raft)
-        return raft._quorum_until
+        raft.quorum_until = update_deadline(raft, now) + extension(raft)
+        return raft.quorum_until
 
     with mock.patch.multiple(
         Raft, _restart_election_timer=restart_timer_later, _update_quorum_deadline=update_deadline_later

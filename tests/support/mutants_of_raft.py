@@ -40,7 +40,7 @@ RAFT = (
         "a stale response is matched to a newer request",
         "5, 13, 16",
         both(
-            changed(RemotePeer, "acknowledged_by", "if message[0][0] == message_id:", "if True:"),
+            changed(RemotePeer, "acknowledged_by", "if request.message_id == message_id:", "if True:"),
             changed(Progress, "maybe_decrease", "max(hint, self.match + 1)", "max(hint, 1)"),
         ),
         transcript("13_16_stale_rejections"),
@@ -170,7 +170,7 @@ RAFT = (
     UnsimulatedMutant(
         "a commit notice commits unverified entries",
         "10, W2",
-        changed(Raft, "step_commit_notice", "self._verified_index", "self.log.last_index"),
+        changed(Raft, "step_commit_notice", "self.verified_index", "self.log.last_index"),
         f"{_EXTENSIONS}::TestCommitNotice::test_commits_only_matched_entries",
     ),
     RareMutant(

@@ -208,7 +208,7 @@ SERVER = (
     RareMutant(
         "replies to earlier requests confirm a read",
         "40",
-        changed(Raft, "append_sent", "self._newest_read)", "self._newest_read + 1)"),
+        changed(Raft, "append_sent", "self.newest_read)", "self.newest_read + 1)"),
         transcript("40_read_with_stale_acknowledgment"),
     ),
     # --- snapshots ---

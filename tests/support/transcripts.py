@@ -161,9 +161,9 @@ class Transcript:
 
     def _do_timeout(self, name: str) -> None:
         raft = self._peer(name).running.raft
-        if raft.is_leader or raft._election_at == float("inf"):
+        if raft.is_leader or raft.election_at == float("inf"):
             raise ValueError("it has no election timeout")
-        self._cluster.elapse(self._peer(name), raft._election_at)
+        self._cluster.elapse(self._peer(name), raft.election_at)
 
     def _do_elapse(self, name: str, milliseconds: str) -> None:
         peer = self._peer(name)

@@ -11,10 +11,15 @@ from typing import Any
 import pytest
 
 from support.builds import COMPILED, MODULES, PURE, build_module, public_names
-from zmqraft.replicated.store.codec import Codec
+from zmqraft.protocol import EntryType
+from zmqraft.protocol.keys import KeyRole
+from zmqraft.replicated.store import _kernel
+from zmqraft.replicated.store.codec import Codec, _packing, layout
 from zmqraft.replicated.store.records import EMPTY
 from zmqraft.replicated.store.schema import Definition
 from zmqraft.replicated.store.transaction import Context
+from zmqraft.server.engine.peers import remote_peer
+from zmqraft.storage.log import checksum_segment
 
 SOURCES = Path(__file__).parents[2] / "_speedups"
 #: An instance of each class, because attributes set in a pure-Python __init__ are not visible on the class.
@@ -100,3 +105,21 @@ def test_constructor_signatures_match(build: str, module: str, name: str) -> Non
     made = inspect.signature(getattr(build_module(module, PURE), name)).parameters.values()
     expected = [(part.name, None if part.default is part.empty else repr(part.default)) for part in made]
     assert constructor(module, name) == expected
+
+
+@pytest.mark.parametrize(
+    ("module", "sources", "count"),
+    [
+        ("commit_loop", [remote_peer, checksum_segment, EntryType, KeyRole], 8),
+        ("packing", [layout, _packing], 23),
+        ("kernel", [_kernel], 6),
+    ],
+)
+def test_copied_constants_match(module: str, sources: list[Any], count: int) -> None:
+    """C code needs its own copies. ``count`` keeps a renamed constant from escaping the comparison."""
+    originals = {name.strip("_"): value for source in sources for name, value in inspect.getmembers(source)}
+    text = (SOURCES / f"{module}.pyx").read_text(encoding="utf-8")
+    found = re.findall(r"^    (?:ROLE_)?([A-Z_]+?)(?:_|_BYTES)? = (\d.*)$", text, re.MULTILINE)
+    copies = {name: eval(value) for name, value in found if name in originals}
+    assert copies == {name: originals[name] for name in copies}
+    assert len(copies) == count

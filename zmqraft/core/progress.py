@@ -8,6 +8,7 @@ from __future__ import annotations
 import enum
 import math
 from collections import deque
+from typing import NamedTuple
 
 
 class ProgressState(enum.Enum):
@@ -24,6 +25,16 @@ class ProgressState(enum.Enum):
     SNAPSHOT = "snapshot"
 
 
+class PendingAppend(NamedTuple):
+    """An AppendEntries request in flight, with the entries after ``prev_index`` up to ``last_index``."""
+
+    prev_index: int
+    last_index: int
+    commit_index: int
+    #: The sequence number of the latest read that a reply confirms; see `Raft.begin_read`.
+    read: int
+
+
 class Progress:
     """The leader's view of one follower. Times are in seconds.
 
@@ -35,9 +46,8 @@ class Progress:
         self.match = 0
         self.next = next_index
         self.state = ProgressState.PROBE
-        #: The requests in flight, oldest first: (previous index, last index, commit index, read sequence number).
-        #: `next` is the index after the newest request.
-        self.pending: deque[tuple[int, int, int, int]] = deque()
+        #: The requests in flight, oldest first. `next` is the index after the newest request.
+        self.pending: deque[PendingAppend] = deque()
         #: The highest commit index sent to the follower in an acknowledged request or in a notice.
         self.commit_sent = 0
         self.heartbeat_at = now
@@ -57,12 +67,12 @@ class Progress:
 
     def record_sent(self, prev_index: int, last_index: int, commit_index: int, read: int) -> None:
         """Record a request with the entries up to ``last_index``, sent after read number ``read`` arrived."""
-        self.pending.append((prev_index, last_index, commit_index, read))
+        self.pending.append(PendingAppend(prev_index, last_index, commit_index, read))
         self.next = last_index + 1
         self.notice_at = math.inf
         self.read_sent = read
 
-    def _pop_pending(self, count: int) -> tuple[int, int, int, int]:
+    def _pop_pending(self, count: int) -> PendingAppend:
         for _ in range(count - 1):
             self.pending.popleft()
         return self.pending.popleft()
@@ -105,7 +115,7 @@ class Progress:
 
     def abandon_pending(self) -> None:
         """Abandon the requests in flight, which may or may not have arrived, and probe from the oldest request."""
-        self.next = max(self.match, self.pending[0][0] if self.pending else 0) + 1
+        self.next = max(self.match, self.pending[0].prev_index if self.pending else 0) + 1
         self.pending.clear()
         self.state = ProgressState.PROBE
         self.read_sent = self.read_acknowledged

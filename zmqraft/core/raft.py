@@ -186,30 +186,30 @@ class Raft:
         #: The leader's replication state for each follower, including those in `departing_peers`. It is recreated on
         #: every change of role or term, and when a member is added again, so it is never stale.
         self.progress: dict[str, Progress] = {}
-        # The sequence number of the latest read; see `begin_read`.
-        self._newest_read = 0
-        # Whether an append has been sent since that read arrived.
-        self._append_sent_since_read = True
+        #: The sequence number of the latest read; see `begin_read`.
+        self.newest_read = 0
+        #: Whether an append has been sent since that read arrived.
+        self.append_sent_since_read = True
         self.timing = timing or Timing()
         self._random = random
         self._prevent_spiral_elections = prevent_spiral_elections
         self._effects: list[LogEffect] = []
-        # The highest index at which the log is known to match the current leader's.
-        self._verified_index = 0
+        #: The highest index at which the log is known to match the current leader's.
+        self.verified_index = 0
         #: The time of the last message from a leader.
         self.leader_contact_at = -math.inf
         self._voted_at = -math.inf
         # The election deadline that `on_peer_down` has brought forward.
         self._early_until = -math.inf
-        # The cached CheckQuorum deadline; see `_update_quorum_deadline`.
-        self._quorum_until = now
+        #: The cached CheckQuorum deadline; see `_update_quorum_deadline`.
+        self.quorum_until = now
         #: Seconds added to the election and CheckQuorum timeouts while disks are slow.
         self.timeout_extension = 0.0
         self.extension_expires_at = math.inf
         #: Whether the last write was so slow that another blocking write could trigger an election.
         self.has_slow_disk = False
-        # The time at which `record_stall` last extended the timeouts.
-        self._stalled_at = -math.inf
+        #: The time at which `record_stall` last extended the timeouts.
+        self.stalled_at = -math.inf
         #: Whether this candidate is in the pre-vote phase, and has not incremented its term yet.
         self.in_pre_vote = False
         # The peers that have granted their vote in the current election.
@@ -226,7 +226,7 @@ class Raft:
         self._highest_term = 0
         self._randomize_timeout()
         self._restart_election_timer(now)
-        self._election_at += self.timing.election_start_extra
+        self.election_at += self.timing.election_start_extra
         if set(self.configuration.urls) == {peer_id} and is_admitted and is_configuration_known:
             self.become_candidate(now, f"{peer_id} is the only member")
 
@@ -310,13 +310,13 @@ class Raft:
 
     def _randomize_timeout(self) -> None:
         """Pick a new randomized election timeout. It is kept until it expires or the leader changes."""
-        self._timeout = self._random.uniform(self.timing.election_min, self.timing.election_max)
+        self.election_timeout = self._random.uniform(self.timing.election_min, self.timing.election_max)
         if self.role is Role.CANDIDATE and not self.in_pre_vote and self._vote_latency > self.timing.vote_retry:
             # Split votes recur unless the timeouts differ by more than the round-trip time (thesis §9.2).
-            self._timeout += self._vote_latency * self._random.uniform(1, 4)
+            self.election_timeout += self._vote_latency * self._random.uniform(1, 4)
 
     def _restart_election_timer(self, now: float) -> None:
-        self._election_at = now + self._timeout + self.timeout_extension
+        self.election_at = now + self.election_timeout + self.timeout_extension
 
     def _in_leader_lease(self, now: float) -> bool:
         """Whether a leader has been active within the minimum election timeout (end of §6; thesis §4.2.3).
@@ -353,7 +353,7 @@ class Raft:
         if term > self.current_term:
             self.current_term = term
             self.voted_for = None
-            self._verified_index = 0
+            self.verified_index = 0
         if self.is_leader:
             self._restart_election_timer(now)
         self.role = self._follower_or_learner
@@ -380,7 +380,7 @@ class Raft:
         self.current_term = max(self.current_term, self._highest_term) + 1
         self.voted_for = self.id
         self._voted_at = now
-        self._verified_index = 0
+        self.verified_index = 0
         self._begin_election(now, {}, reason)
 
     def _begin_election(self, now: float, in_flight: dict[str, float], reason: str) -> None:
@@ -426,7 +426,7 @@ class Raft:
         for peer_id, url in self.configuration.urls.items():
             if peer_id != self.id and peer_id not in self.progress:
                 self.progress[peer_id] = Progress(url, self.log.last_index + 1, now)
-        self._quorum_until = max(self._update_quorum_deadline(now), now + self.timing.vote_retry)
+        self.quorum_until = max(self._update_quorum_deadline(now), now + self.timing.vote_retry)
 
     def _update_progress(self, now: float) -> None:
         """Update the leader's `progress` for a new configuration.
@@ -457,7 +457,7 @@ class Raft:
                 self.step_down(now, f"no quorum responded to {self.id} for {silence_ms:.0f} ms")
             for peer_id in [peer_id for peer_id, progress in self.progress.items() if now >= progress.leaves_at]:
                 del self.progress[peer_id]
-        elif self.role is not Role.LEARNER and now >= self._election_at:
+        elif self.role is not Role.LEARNER and now >= self.election_at:
             if self.role is Role.CANDIDATE and not self.in_pre_vote and not self._rejected_by:
                 # The election timed out without a rejection, so the voters may still be persisting their votes.
                 self._extend_timeouts(2 * self.timeout_extension or self.timing.election_max, now)
@@ -477,8 +477,8 @@ class Raft:
         """The deadline for the next `tick`, not counting the expiry of removed peers."""
         if self.is_leader:
             # Check early, together with a heartbeat, to save a wake-up between two heartbeats.
-            return min(self._quorum_until - 2 * self.timing.heartbeat, self.extension_expires_at)
-        return min(math.inf if self.role is Role.LEARNER else self._election_at, self.extension_expires_at)
+            return min(self.quorum_until - 2 * self.timing.heartbeat, self.extension_expires_at)
+        return min(math.inf if self.role is Role.LEARNER else self.election_at, self.extension_expires_at)
 
     def _campaign_reason(self, now: float) -> str:
         if self.role is Role.CANDIDATE:
@@ -496,8 +496,8 @@ class Raft:
         be delayed, and this peer sent no requests during the stall. The timeout is therefore restarted, but at most
         once between two contacts.
         """
-        if self.last_contact(now) > self._stalled_at:
-            self._stalled_at = now
+        if self.last_contact(now) > self.stalled_at:
+            self.stalled_at = now
             if not self.is_leader:
                 self._restart_election_timer(now)
 
@@ -534,14 +534,14 @@ class Raft:
         The deadline is one maximum election timeout after the last contact with a quorum. Responses can only postpone
         it, so it is recomputed lazily.
         """
-        contact_at = max(self._quorum_contact_at(now), self._stalled_at)
-        self._quorum_until = contact_at + self.timing.election_max + self.timeout_extension
-        return self._quorum_until
+        contact_at = max(self._quorum_contact_at(now), self.stalled_at)
+        self.quorum_until = contact_at + self.timing.election_max + self.timeout_extension
+        return self.quorum_until
 
     def next_deadline(self, now: float) -> float:
         """Return when to call `tick` and `message_to` again if no message arrives first."""
         if self.is_leader:
-            deadline = self._quorum_until
+            deadline = self.quorum_until
             for progress in self.progress.values():
                 deadline = min(deadline, progress.leaves_at)
                 # Requests in flight need no timer here, because the host retransmits them.
@@ -551,7 +551,7 @@ class Raft:
         if self.role is Role.LEARNER:
             return math.inf
         retries = list(self._vote_retry_at.values()) if self.role is Role.CANDIDATE else []
-        return min([self._election_at, *retries])
+        return min([self.election_at, *retries])
 
     # --- elections --------------------------------------------------------------------------------------------------
 
@@ -564,10 +564,10 @@ class Raft:
         if self.role is not Role.FOLLOWER or peer_id != self.leader_id or not self._prevent_spiral_elections:
             return
         self.leader_contact_at = self._voted_at = -math.inf
-        self._early_until = max(self._early_until, self._election_at)
+        self._early_until = max(self._early_until, self.election_at)
         # Even the first one waits a little, so that the others have time to notice.
         rank = sum(member < self.id for member in self.configuration.urls if member != peer_id)
-        self._election_at = min(self._election_at, now + (0.5 + 2 * rank) * self._early_step)
+        self.election_at = min(self.election_at, now + (0.5 + 2 * rank) * self._early_step)
 
     def in_early_election(self, now: float) -> bool:
         """Return whether the leader seems to be down, although the election timeout has not expired yet."""
@@ -609,7 +609,7 @@ class Raft:
         if self._in_leader_lease(now) or (has_voted and now - self._voted_at < self.timing.election_min):
             return False
         # A learner first waits for its election timeout. Meanwhile it tries to catch up, in case a leader exists.
-        is_eligible = self.role is Role.FOLLOWER or (self.role is Role.LEARNER and now >= self._election_at)
+        is_eligible = self.role is Role.FOLLOWER or (self.role is Role.LEARNER and now >= self.election_at)
         if is_behind and is_eligible and self._can_campaign:
             self.become_pre_candidate(now, request.reason or self._campaign_reason(now))
         elif not is_behind and self.in_early_election(now):
@@ -617,7 +617,7 @@ class Raft:
             is_level = (request.last_term, request.last_index) == (self.log.last_term, self.log.last_index)
             if self.in_pre_vote and is_level and self.id < request.candidate_id:
                 return False
-            self._election_at = max(self._election_at, self._early_until)
+            self.election_at = max(self.election_at, self._early_until)
         return not is_behind
 
     def _vote_request_to(self, peer_id: str, now: float) -> RequestVote | None:
@@ -681,7 +681,7 @@ class Raft:
             return AppendReply(self.current_term, True)
         self._append_missing(request)
         verified = request.prev_index + len(request.entries)
-        self._verified_index = max(self._verified_index, verified)
+        self.verified_index = max(self.verified_index, verified)
         self._commit_to(min(request.commit_index, verified))
         return AppendReply(self.current_term, True)
 
@@ -750,7 +750,7 @@ class Raft:
             self.synced_index = index
         self.commit_index = index
         self.synced_index = max(self.synced_index, index)
-        self._verified_index = max(self._verified_index, index)
+        self.verified_index = max(self.verified_index, index)
         self._update_follower_or_learner()
 
     def step_committed_entries(
@@ -820,7 +820,7 @@ class Raft:
             InvariantError: The term has two leaders. The host must stop.
         """
         if notice.term == self.current_term and self.step_heartbeat(notice.leader_id, notice.term, now):
-            self._commit_to(min(notice.commit_index, self._verified_index))
+            self._commit_to(min(notice.commit_index, self.verified_index))
 
     def _adopt_term(self, term: int, peer_id: str, now: float) -> None:
         """Become a follower in another peer's term."""
@@ -885,7 +885,7 @@ class Raft:
     def _truncate(self, index: int) -> None:
         self.log.truncate_after(index)
         self.synced_index = min(self.synced_index, index)
-        self._verified_index = min(self._verified_index, index)
+        self.verified_index = min(self.verified_index, index)
         self._effects.append(TruncateLog(index))
         if self.configurations.truncate_after(index):
             self._update_follower_or_learner()
@@ -924,7 +924,7 @@ class Raft:
         progress = self.progress.get(peer_id)
         if progress is None:
             return None
-        has_pending_reads = progress.read_sent < self._newest_read
+        has_pending_reads = progress.read_sent < self.newest_read
         if progress.pending and (
             progress.state is ProgressState.PROBE or (progress.next > self.log.last_index and not has_pending_reads)
         ):
@@ -980,8 +980,8 @@ class Raft:
 
         For a message without entries, ``last_index`` is its ``prev_index``.
         """
-        self.progress[peer_id].record_sent(message.prev_index, last_index, message.commit_index, self._newest_read)
-        self._append_sent_since_read = True
+        self.progress[peer_id].record_sent(message.prev_index, last_index, message.commit_index, self.newest_read)
+        self.append_sent_since_read = True
 
     def appends_lost(self, peer_id: str) -> None:
         """Abandon the requests in flight to a peer, so that their entries are retransmitted."""
@@ -1071,15 +1071,15 @@ class Raft:
         All reads that arrive before the next append share a number. They cost one round trip together, and under load
         they piggyback on replication.
         """
-        if self._append_sent_since_read:
-            self._newest_read += 1
-            self._append_sent_since_read = False
-        return self._newest_read
+        if self.append_sent_since_read:
+            self.newest_read += 1
+            self.append_sent_since_read = False
+        return self.newest_read
 
     def confirmed_read(self) -> int:
         """Return the highest confirmed read sequence number, or 0."""
         acknowledged = {peer_id: progress.read_acknowledged for peer_id, progress in self.progress.items()}
-        return quorum_value(acknowledged | {self.id: self._newest_read}, self.configuration.voters)
+        return quorum_value(acknowledged | {self.id: self.newest_read}, self.configuration.voters)
 
     # --- commitment -------------------------------------------------------------------------------------------------
 

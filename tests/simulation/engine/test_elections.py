@@ -97,7 +97,7 @@ class TestEarlyElection:
         cluster, (leader, follower, other) = settled(zmq_raft=True)
         term = leader.term
         cluster.crash(leader.id)
-        other.running.raft._election_at += 10
+        other.running.raft.election_at += 10
         self.report_down(follower, leader.id)
         cluster.run(0.1)
         assert follower.term == term

@@ -149,14 +149,31 @@ class ApplyQueue:
 
 
 @dataclass(slots=True)
-class _QueuedCommand:
+class _QueuedCall:
+    """A request in a `CommandQueue` or a `ReadQueue`."""
+
+    #: The identity of the connection, and the message id.
     route: tuple[bytes, bytes]
-    #: What `CommandQueue.take` returns.
-    request: tuple[int, bytes | None, bytes, bytes, float]
+    key: bytes
+    header: bytes
+    body: bytes
+    received_at: float
     size: int
-    reply: bytes = b""
-    #: The last index of its proposal, once the log has accepted that.
+    reply: bytes | None = None
+    #: For a command, the last index of its proposal once the log has accepted that. For a read, its read index.
     index: int = 0
+    #: For a read, its read number once it is stamped, and whether its reply ends with room for the index.
+    number: int = 0
+    is_refresh: bool = False
+
+    @property
+    def is_local(self) -> bool:
+        identity, _ = self.route
+        return not identity
+
+    @property
+    def request(self) -> tuple[bytes | None, bytes, bytes, float]:
+        return None if self.is_local else self.key, self.header, self.body, self.received_at
 
 
 def _weight_of(message_id: bytes, header: bytes, body: bytes) -> int:
@@ -186,13 +203,14 @@ class CommandQueue:
         self._count_max, self._size_max = count_max, size_max
         self._lock = threading.Lock()
         # By number, in ascending order. The executor has taken those below `_taken`.
-        self._calls: dict[int, _QueuedCommand] = {}
+        self._calls: dict[int, _QueuedCall] = {}
         self._routes: set[tuple[bytes, bytes]] = set()
         self._size = self._taken = self._next_number = 0
+        # The payloads, the member ids and the request numbers of each proposal.
         self._proposals: deque[tuple[list[bytes], list[bytes], list[int]]] = deque()
         self._indexes: list[int] = []
         # The local requests that have no number yet. Their threads take no lock, because a signal may interrupt them.
-        self._local: deque[tuple[bytes, float]] = deque()
+        self._local: deque[_QueuedCall] = deque()
 
     # --- the peer's thread --------------------------------------------------------------------------------------------
 
@@ -205,7 +223,7 @@ class CommandQueue:
                 return "retransmitted call"
             if self._span >= self._count_max or self._size >= _limit_for(size, self._size_max):
                 return "too many pending calls"
-            self._append(route, (key, header, body, now), size)
+            self._append(_QueuedCall(route, key, header, body, now, size))
         if self.executor is not None:
             self.executor.set()
         return None
@@ -217,7 +235,7 @@ class CommandQueue:
         """
         if len(self._calls) + len(self._local) >= self._count_max + _LOCAL_COUNT_MAX:
             return False
-        self._local.append((message_id, now))
+        self._local.append(_QueuedCall((b"", message_id), b"", b"", message_id, now, 0))
         if (executor := self.executor) is not None:
             executor.set()
         return True
@@ -226,16 +244,15 @@ class CommandQueue:
     def _span(self) -> int:
         return self._next_number - next(iter(self._calls), self._next_number)
 
-    def _append(self, route: tuple[bytes, bytes], request: tuple[bytes | None, bytes, bytes, float], size: int) -> None:
-        self._calls[self._next_number] = _QueuedCommand(route, (self._next_number, *request), size)
-        self._routes.add(route)
-        self._size += size
+    def _append(self, call: _QueuedCall) -> None:
+        self._calls[self._next_number] = call
+        self._routes.add(call.route)
+        self._size += call.size
         self._next_number += 1
 
     def _number_local(self) -> None:
         while self._local:
-            message_id, now = self._local.popleft()
-            self._append((b"", message_id), (None, b"", message_id, now), 0)
+            self._append(self._local.popleft())
 
     def next_proposal(self) -> tuple[list[bytes], list[bytes]] | None:
         """Return the payloads and member ids of the oldest proposal, or None. Then call `accept` or `refuse`."""
@@ -244,7 +261,8 @@ class CommandQueue:
     def accept(self, index: int) -> None:
         """Record that the oldest proposal ends at ``index`` in the log."""
         with self._lock:
-            for number in self._proposals.popleft()[2]:
+            _, _, numbers = self._proposals.popleft()
+            for number in numbers:
                 if (call := self._calls.get(number)) is not None:
                     call.index = index
             self._indexes.append(index)
@@ -261,8 +279,8 @@ class CommandQueue:
         replies = []
         with self._lock:
             while self._calls and 0 < self._calls[number := next(iter(self._calls))].index <= commit_index:
-                if (call := self._remove(number)).route[0]:
-                    replies.append([*call.route, call.reply + b"\xcf" + call.index.to_bytes(8, "big")])
+                if not (call := self._remove(number)).is_local:
+                    replies.append([*call.route, (call.reply or b"") + b"\xcf" + call.index.to_bytes(8, "big")])
         return replies
 
     def withdraw(self, *, keeps_accepted: bool) -> list[tuple[bytes, bytes]]:
@@ -272,7 +290,7 @@ class CommandQueue:
             numbers = [number for number, call in self._calls.items() if not (keeps_accepted and call.index)]
             return [self._remove(number).route for number in numbers]
 
-    def _remove(self, number: int) -> _QueuedCommand:
+    def _remove(self, number: int) -> _QueuedCall:
         call = self._calls.pop(number)
         self._routes.remove(call.route)
         self._size -= call.size
@@ -287,7 +305,7 @@ class CommandQueue:
                 return []
             self._number_local()
             numbers, self._taken = range(self._taken, self._next_number), self._next_number
-            return [self._calls[number].request for number in numbers if number in self._calls]
+            return [(number, *self._calls[number].request) for number in numbers if number in self._calls]
 
     def discard(self, number: int) -> None:
         """Remove a taken request that gets no reply."""
@@ -323,20 +341,6 @@ class CommandQueue:
         return indexes
 
 
-@dataclass(slots=True)
-class _Read:
-    #: The identity, message id, key, header and body.
-    frames: Sequence[bytes]
-    received_at: float
-    size: int
-    #: The read number and the commit index on arrival, or 0 until a local read is stamped.
-    number: int
-    index: int
-    #: For a refresh, this ends with room for the index.
-    reply: bytes | None
-    is_refresh: bool
-
-
 class ReadQueue:
     """The linearizable reads of an exclusive state machine during one term, from their arrival until their replies.
 
@@ -360,11 +364,11 @@ class ReadQueue:
         self._refresh_reply: bytes | None = None
         self._lock = threading.Lock()
         # By serial number, in ascending order. The worker has seen those up to `_taken`.
-        self._reads: dict[int, _Read] = {}
+        self._reads: dict[int, _QueuedCall] = {}
         self._serial = self._taken = self._unsent_size = 0
         self._has_unstamped = False
         # The local reads that are not in `_reads` yet. Their threads take no lock, because a signal may interrupt them.
-        self._local: deque[_Read] = deque()
+        self._local: deque[_QueuedCall] = deque()
 
     # --- the peer's thread --------------------------------------------------------------------------------------------
 
@@ -381,13 +385,12 @@ class ReadQueue:
 
         ``request`` has the identity, message id, key, header and body.
         """
-        identity, message_id, key, _, _ = request
         read = self._new_read(request, number, index, now)
         with self._lock:
             self._number_local()
             others = [*self._reads.values()]
-            own = [each for each in others if each.frames[2] == key]
-            if any(each.frames[0] == identity and each.frames[1] == message_id for each in own):
+            own = [each for each in others if each.key == read.key]
+            if any(each.route == read.route for each in own):
                 return "retransmitted call"
             count = max(len(own), len(others) // 2)
             used = max(sum(each.size for each in own), sum(each.size for each in others) // 2)
@@ -403,12 +406,15 @@ class ReadQueue:
         self._local.append(self._new_read((b"", message_id, b"", header, body), 0, 0, now))
         self._peer.set()
 
-    def _new_read(self, request: Sequence[bytes], number: int, index: int, now: float) -> _Read:
-        _, message_id, _, header, body = request
+    def _new_read(self, request: Sequence[bytes], number: int, index: int, now: float) -> _QueuedCall:
+        identity, message_id, key, header, body = request
+        size = _weight_of(message_id, header, body)
         reply = self._refresh_reply if (header, body) == (self._refresh_header, b"") else None
-        return _Read(request, now, _weight_of(message_id, header, body), number, index, reply, reply is not None)
+        return _QueuedCall(
+            (identity, message_id), key, header, body, now, size, reply, index, number, reply is not None
+        )
 
-    def _append(self, read: _Read) -> None:
+    def _append(self, read: _QueuedCall) -> None:
         self._serial += 1
         self._reads[self._serial] = read
         self._unsent_size += len(read.reply or b"")
@@ -442,7 +448,7 @@ class ReadQueue:
                     del self._reads[serial]
                     self._unsent_size -= len(read.reply)
                     reply = read.reply[:-8] + read.index.to_bytes(8, "big") if read.is_refresh else read.reply
-                    replies.append([*read.frames[:2], reply])
+                    replies.append([*read.route, reply])
         if was_full and replies and self.worker is not None:
             self.worker.set()
         return replies
@@ -452,7 +458,7 @@ class ReadQueue:
         with self._lock:
             self._number_local()
             reads, self._reads, self._unsent_size = self._reads, {}, 0
-        return [(read.frames[0], read.frames[1]) for read in reads.values()]
+        return [read.route for read in reads.values()]
 
     # --- the worker ---------------------------------------------------------------------------------------------------
 
@@ -474,8 +480,7 @@ class ReadQueue:
                 if (read := self._reads.get(serial)) is not None and not read.is_refresh:
                     if not read.number:
                         break
-                    identity, _, key, header, body = read.frames
-                    queries.append((serial, read.index, key if identity else None, header, body, read.received_at))
+                    queries.append((serial, read.index, *read.request))
                 self._taken = serial
         return queries
 

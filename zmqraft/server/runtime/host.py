@@ -23,6 +23,7 @@ from zmqraft.protocol.keys import Caller
 from zmqraft.protocol.request_id import request_id_to_base64
 from zmqraft.server.config.settings import Limits, Settings
 from zmqraft.server.engine.clients.backpressure import COUNTED_SIZE_MIN
+from zmqraft.server.engine.clients.read_budget import WRITE_WINDOW
 from zmqraft.server.engine.clients.requests import ACCEPT_AFTER, UNCOMMITTED_SIZE_MAX
 from zmqraft.server.engine.clients.router import ReplyQueue
 from zmqraft.server.engine.engine import Changes, Engine
@@ -360,6 +361,7 @@ class Host:
             "heartbeat_timeout": settings.append_entries_rpc_timeout_min,
             "stall": _STALL_THRESHOLD,
             "accept_after": ACCEPT_AFTER,
+            "write_window": WRITE_WINDOW,
             "transfer_time": remote_peer.TRANSFER_TIME,
             "bandwidth_ttl": remote_peer.BANDWIDTH_TTL,
             "measure_interval": remote_peer.MEASURE_INTERVAL,

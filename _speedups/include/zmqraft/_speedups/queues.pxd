@@ -29,8 +29,8 @@ cdef class Wakeup:
     cdef void reset(self) noexcept nogil
 
 # Either a Python object, or entries as two frames: the offsets and the data of an EntryBatch.
-cdef struct Job:
-    Job *next
+cdef struct ApplyJob:
+    ApplyJob *next
     PyObject *item
     Frames *entries
     int64_t first_index
@@ -41,8 +41,8 @@ cdef struct Job:
 cdef class ApplyQueue:
     cdef PyThread_type_lock _lock
     cdef Wakeup _applier, _peer
-    cdef Job *_first
-    cdef Job *_last
+    cdef ApplyJob *_first
+    cdef ApplyJob *_last
     cdef int64_t _applied_index
     cdef Py_ssize_t _size, _taken_size
 
@@ -53,7 +53,7 @@ cdef class ApplyQueue:
     cdef int64_t get_applied_index(self) noexcept nogil
     cdef Py_ssize_t get_size(self) noexcept nogil
 
-    cdef int _add(self, Job job) except -1 nogil
+    cdef int _add(self, ApplyJob job) except -1 nogil
     cdef object _pop(self, bint is_first, Py_ssize_t size_max)
 
 # The frames of a request in a CommandQueue or ReadQueue. The identity is empty for one from the leader's own process.
@@ -71,7 +71,7 @@ cdef enum:
     CALL_RETRANSMITTED
     CALL_OVER_LIMIT
 
-cdef struct Call:
+cdef struct QueuedCall:
     Frames *frames  # NULL if the request was removed
     uint64_t route_hash
     Py_ssize_t size
@@ -81,8 +81,8 @@ cdef struct Call:
     uint64_t proposal
     int64_t index
 
-cdef struct Proposal:
-    Proposal *next
+cdef struct QueuedProposal:
+    QueuedProposal *next
     uint64_t number
     Frames *payloads
     Frames *member_ids
@@ -95,33 +95,33 @@ cdef class CommandQueue:
     # No Python code runs while the lock is held, so the peer's thread never waits for the GIL through it.
     cdef PyThread_type_lock _lock
     # A ring. The requests from _head are accepted up to _accepted, taken up to _taken, and waiting up to _tail.
-    cdef Call *_calls
+    cdef QueuedCall *_calls
     cdef uint64_t _head, _accepted, _taken, _tail, _count_max, _capacity
     cdef Py_ssize_t _size, _size_max
-    cdef Proposal *_first
-    cdef Proposal *_last
+    cdef QueuedProposal *_first
+    cdef QueuedProposal *_last
     cdef uint64_t _proposal_count
     cdef int64_t *_indexes
     cdef Py_ssize_t _index_count, _index_capacity
 
     # These are `add`, `next_proposal` and `accept`.
     cdef int add_call(self, const Span *frames, double now) except -1 nogil
-    cdef Proposal *peek_proposal(self) noexcept nogil
+    cdef QueuedProposal *peek_proposal(self) noexcept nogil
     cdef int accept_proposal(self, int64_t index) except -1 nogil
     # Moves the oldest request to `call` if it is committed and its reply is smaller than `size_max`. Returns 1 if so, 0
     # if it is not committed, and -1 if the reply is too large. Pass the call to `free_call` afterwards.
-    cdef int release_call(self, int64_t commit_index, Py_ssize_t size_max, Call *call) noexcept nogil
+    cdef int release_call(self, int64_t commit_index, Py_ssize_t size_max, QueuedCall *call) noexcept nogil
 
-    cdef Call *_slot(self, uint64_t number) noexcept nogil
-    cdef void _remove(self, Call *slot, Call *call) noexcept nogil
+    cdef QueuedCall *_slot(self, uint64_t number) noexcept nogil
+    cdef void _remove(self, QueuedCall *slot, QueuedCall *call) noexcept nogil
     cdef void _drop_proposals(self) noexcept nogil
 
-cdef void free_call(Call *call) noexcept nogil
+cdef void free_call(QueuedCall *call) noexcept nogil
 
 cdef struct Read:
     Read *next
     # The frames of the request, and its reply once there is one.
-    Call call
+    QueuedCall call
     # Increases with each read.
     uint64_t serial
     # The read number of `Raft.begin_read` and the commit index on arrival, or 0 until a local read is stamped.

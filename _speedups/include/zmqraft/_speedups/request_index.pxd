@@ -5,7 +5,7 @@ from libc.stdint cimport int64_t, uint32_t, uint64_t
 from zmqraft._speedups.log_index cimport EntryBatch
 
 # 20 bytes. The index is stored in two halves, so that no memory is lost to alignment.
-cdef struct Record:
+cdef struct IdRecord:
     unsigned char request_id[12]
     uint32_t index_low
     uint32_t index_high
@@ -22,7 +22,7 @@ cdef class RequestIndex:
     # Records have sequence numbers from head up to, but not including, tail. They are stored in blocks of
     # _RECORDS_IN_BLOCK. Block number b is blocks[b & (directory_size - 1)], for each b from the block of head to the
     # block of tail.
-    cdef Record **blocks
+    cdef IdRecord **blocks
     cdef uint64_t directory_size, head, tail
     # Open addressing with linear probing. A slot is 0, or the hash of an id (high half) and the tag of its record (low
     # half).
@@ -48,7 +48,7 @@ cdef class RequestIndex:
     cdef int forget(self) except -1
     cdef uint64_t last_index(self) noexcept
     cdef uint64_t first_above(self, int64_t index) noexcept
-    cdef Record *record(self, uint64_t sequence) noexcept nogil
+    cdef IdRecord *record(self, uint64_t sequence) noexcept nogil
     cdef uint64_t sequence_of(self, uint32_t tag) noexcept nogil
     cdef uint64_t *slot_of(self, const unsigned char *request_id, uint32_t hash) noexcept nogil
     cdef int reserve(self) except -1 nogil

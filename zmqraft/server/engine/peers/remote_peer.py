@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections import Counter, deque
 from collections.abc import Sequence
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from zmqraft.constants import PACKED_APPEND_SIZE_MAX, PEER_MESSAGE_ID_MAX
 from zmqraft.core.progress import Progress, ProgressState
@@ -36,6 +36,16 @@ MEASURE_INTERVAL = 1.0
 #: Initial and maximum delay between Capabilities requests, in seconds. The delay doubles each time.
 _CAPABILITIES_DELAY = 0.2
 _CAPABILITIES_DELAY_MAX = 60.0
+
+
+class SentRequest(NamedTuple):
+    """A request that awaits its reply, kept for retransmission. ``size`` is that of its payload, in bytes."""
+
+    message_id: bytes
+    message: Message
+    timeout: float
+    size: int
+    sent_at: float
 
 
 class RemotePeer:
@@ -65,8 +75,8 @@ class RemotePeer:
         self.message_counts = message_counts
         #: The time at which responses became overdue; infinity if any message has arrived since.
         self.overdue_since: float = math.inf if previous is None else previous.overdue_since
-        #: Unacknowledged requests, oldest first: (message, timeout, payload bytes, send time).
-        self.outstanding: deque[tuple[Message, float, int, float]] = deque()
+        #: Unacknowledged requests, oldest first.
+        self.outstanding: deque[SentRequest] = deque()
         #: The newest request, if it is fragmented.
         self.fragments: OutgoingFragments | None = None
         #: Incremented for each request or fragment sent. Pings echo it; see `receive_ping_reply`.
@@ -75,10 +85,10 @@ class RemotePeer:
         #: `is_unadmitted`: the peer rejected the outstanding requests, because it is not admitted.
         self.requests_lost = self.is_unadmitted = False
         self._size_min = size_min
-        # The round-trip time of an empty message.
-        self._latency = 0.0
-        # The times of the last reply to any message and to a large message.
-        self._replied_at = self._large_reply_at = -math.inf
+        #: The round-trip time of an empty message.
+        self.latency = 0.0
+        #: The times of the last reply to any message and to a large message.
+        self.replied_at = self.large_reply_at = -math.inf
         #: The deadline for the oldest outstanding request, or infinity.
         self.deadline = math.inf
         #: The snapshot that is being sent. All outstanding requests are chunks of it.
@@ -149,7 +159,7 @@ class RemotePeer:
 
     def can_send_unfragmented(self, size: int, now: float) -> bool:
         """Return whether the link is estimated to carry ``size`` bytes within `TRANSFER_TIME`."""
-        if now > self._large_reply_at + BANDWIDTH_TTL:
+        if now > self.large_reply_at + BANDWIDTH_TTL:
             self.append_size = self._size_min
         return size <= self.append_size
 
@@ -158,21 +168,26 @@ class RemotePeer:
     ) -> Message:
         """Register a request with ``size`` bytes of payload, and return its message with the id prepended."""
         self.message_counts[self.id] += 1
-        message = ([encode_uint(self.message_counts[self.id] % (PEER_MESSAGE_ID_MAX + 1)), *frames], entries)
+        message_id = encode_uint(self.message_counts[self.id] % (PEER_MESSAGE_ID_MAX + 1))
+        message = ([message_id, *frames], entries)
         self.send_seq += 1
-        self.outstanding.append((message, timeout, size, now))
+        self.outstanding.append(SentRequest(message_id, message, timeout, size, now))
         if len(self.outstanding) == 1:
             self.deadline = now + timeout
         return message
 
+    def adopt_request(self, message_id: bytes, message: Message, timeout: float, size: int, sent_at: float) -> None:
+        """Register a request that the commit loop has sent."""
+        self.outstanding.append(SentRequest(message_id, message, timeout, size, sent_at))
+
     @property
     def can_resend(self) -> bool:
         """Whether a retry can retransmit the same message. A large request that was lost restarts with a probe."""
-        return len(self.outstanding) == 1 and not (self.requests_lost and self.outstanding[0][2] > self._size_min)
+        return len(self.outstanding) == 1 and not (self.requests_lost and self.outstanding[0].size > self._size_min)
 
     def resend(self, now: float) -> Message:
         """Restart the timeout of the oldest outstanding request, and return it for retransmission."""
-        message, timeout, size, sent_at = self.outstanding[0]
+        _, message, timeout, size, sent_at = self.outstanding[0]
         if size > self._size_min:
             timeout = max(timeout, min(now - sent_at, _BACKOFF_MAX))
         self.send_seq += 1
@@ -195,7 +210,7 @@ class RemotePeer:
         if fragments is None or (fragment := fragments.next_fragment(self.append_size, now)) is None:
             return None
         self.send_seq += 1
-        self.deadline = now + self.outstanding[0][1]
+        self.deadline = now + self.outstanding[0].timeout
         return fragments.message_id, fragment[0], fragments.size, fragment[1]
 
     def receive_fragment_reply(self, message_id: bytes, offset: int, now: float) -> None:
@@ -205,32 +220,32 @@ class RemotePeer:
             return
         size, sent_at = last
         self.send_seq += 1
-        self._latency = min(self._latency if size else math.inf, now - sent_at)
+        self.latency = min(self.latency if size else math.inf, now - sent_at)
         self._adapt(size, sent_at, now, self._size_min)
 
     def _adapt(self, size: int, sent_at: float, now: float, size_min: int) -> None:
         """Adapt `append_size` to the bandwidth, after a reply to a message of ``size`` bytes."""
         if 2 * size > self.append_size:
-            seconds = now - max(sent_at + self._latency, self._replied_at)
+            seconds = now - max(sent_at + self.latency, self.replied_at)
             if seconds < TRANSFER_TIME / 2:
                 self.append_size = min(2 * self.append_size, PACKED_APPEND_SIZE_MAX)
             elif seconds > TRANSFER_TIME and self.append_size > size_min:
                 self.append_size //= 2
         if size >= self._size_min or 2 * size > self.append_size:
-            self._large_reply_at = now
-        self._replied_at = now
+            self.large_reply_at = now
+        self.replied_at = now
 
     def acknowledged_by(self, message_id: bytes) -> int:
         """Return how many of the oldest outstanding requests a reply with this id acknowledges; 0 if none."""
-        for number, (message, *_) in enumerate(self.outstanding, 1):
-            if message[0][0] == message_id:
+        for number, request in enumerate(self.outstanding, 1):
+            if request.message_id == message_id:
                 return number
         return 0
 
     def close_requests(self, count: int, now: float) -> None:
         """Remove the ``count`` oldest requests as acknowledged, and start the next request's timeout."""
         outstanding = self.outstanding
-        _, _, size, sent_at = outstanding[0]
+        size, sent_at = outstanding[0].size, outstanding[0].sent_at
         if now >= self.measure_at:
             self.round_trip, self.measure_at = now - sent_at, now + MEASURE_INTERVAL
         if 2 * size > self._size_min and self.fragments is None:
@@ -239,7 +254,7 @@ class RemotePeer:
             outstanding.popleft()
         self.overdue_since = math.inf
         if outstanding:
-            self.deadline = now + outstanding[0][1]
+            self.deadline = now + outstanding[0].timeout
         else:
             self.abandon_requests()
 
