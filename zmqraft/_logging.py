@@ -84,7 +84,8 @@ class LogQueue:
         self._submit(partial(contextvars.copy_context().run, target.handle, record))
         if self.is_synchronous:
             self.flush(EXIT_WAIT)
-        elif threading.current_thread() is threading.main_thread() and not _runs_event_loop():
+        elif threading.current_thread() is threading.main_thread() and running_loop() is None:
+            # An event loop must not wait, because it may have leases to renew.
             self.flush(_MAIN_THREAD_WAIT)
         return False
 
@@ -127,7 +128,10 @@ class LogQueue:
     def _start_writer(self) -> None:
         if not self._writer_lock.locked():
             try:
-                threading.Thread(target=self._write, name="zmqraft logging", daemon=True).start()
+                (writer := threading.Thread(target=self._write, name="zmqraft logging", daemon=True)).start()
+                if getattr(sys.modules.get("multiprocessing"), "parent_process", lambda: None)() is not None:
+                    # Such a child runs no atexit hooks, but it waits for threads that are not daemons.
+                    threading.Thread(target=writer.join, args=[EXIT_WAIT], name="zmqraft flush", daemon=False).start()
             except RuntimeError:
                 self._write()  # The interpreter is exiting, or the process is out of threads.
 
@@ -151,17 +155,16 @@ class LogQueue:
             logging.getLogger("zmqraft").warning("dropped %d log records: a log handler was blocked or slow", count)
 
 
-def _runs_event_loop() -> bool:
-    """Return whether this thread runs an event loop, which may have leases to renew."""
-    asyncio = sys.modules.get("asyncio.events")
-    return getattr(asyncio, "_get_running_loop", lambda: None)() is not None
+def running_loop() -> object:
+    """Return the event loop that runs in this thread, or None. This avoids the slow import of asyncio."""
+    try:
+        return sys.modules["asyncio"].get_running_loop()
+    except (KeyError, AttributeError, RuntimeError):
+        return None
 
 
 LOG_QUEUE: Final = LogQueue()
 atexit.register(LOG_QUEUE.flush, EXIT_WAIT)
-# A `multiprocessing` child runs only these hooks. Registering fails if the interpreter is already exiting.
-with contextlib.suppress(AttributeError, RuntimeError):
-    threading._register_atexit(LOG_QUEUE.flush, EXIT_WAIT)  # type: ignore[attr-defined]
 if hasattr(os, "register_at_fork"):  # Windows cannot fork.
     os.register_at_fork(before=LOG_QUEUE.pause, after_in_parent=LOG_QUEUE.resume, after_in_child=LOG_QUEUE.reset)
 

@@ -228,7 +228,10 @@ def test_holder_keeps_its_lock_if_the_replica_stalls_after_the_handoff() -> None
     scenario = Scenario("observer")
     cluster, lag = scenario.cluster, ReplicaLag(scenario.app)
     other = scenario.applications.start_remote("client", scenario.leader)
-    first, second = (LockBase(app.caller._lock("job", 2.0, None, "label")) for app in (other, scenario.app))
+    first, second = (
+        LockBase(app.caller._channel, app.caller._lock_terms("job", 2.0, None, "label"))
+        for app in (other, scenario.app)
+    )
     with contextlib.closing(scenario.applications):
         other.spawn(lambda _: first._enter())
         cluster.run(0.2)

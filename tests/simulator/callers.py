@@ -21,6 +21,7 @@ from zmqraft.errors import (
     ReplicaFailedError,
     RequestTimeoutError,
 )
+from zmqraft.replicated.calls import Channel
 from zmqraft.replicated.client import ClientBase
 from zmqraft.replicated.hosting import catalog_of
 from zmqraft.replicated.locks import LockingBase
@@ -53,30 +54,44 @@ def new_catalog(code: int) -> Catalog:
     return catalog
 
 
-class _Caller(LockingBase):
-    process: Process
-    direct_path: SimulatedBlockingPath | SimulatedLoopPath
+class _ChannelDriver:
+    """Makes a `ChannelDriver` of a simulated driver."""
 
-    def _add_direct_path(self, is_blocking: bool) -> None:
-        path_type = SimulatedBlockingPath if is_blocking else SimulatedLoopPath
-        self.direct_path = path_type(self.process, self._channel.driver, self._channel.session)
+    #: The simulator suspends even the callers that would block.
+    is_blocking = False
 
-    async def _send(self, call: Call) -> Any:
-        """See `BlockingCaller._send` and `_AsyncCaller._send`."""
+    def __init__(self, process: Process, channel: Channel, *, has_blocking_path: bool) -> None:
+        self._process, self._driver, self._session = process, channel.driver, channel.session
+        path_type = SimulatedBlockingPath if has_blocking_path else SimulatedLoopPath
+        self.direct_path = path_type(process, channel.driver, channel.session)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._driver, name)
+
+    async def send(self, call: Call) -> Any:
+        """See `CallThread.send` and `CallDriver.send`."""
         future: Future[Any] = Future()
-        call.sink, signal, path = future, self._new_signal(), self.direct_path
+        call.sink, signal, path = future, self.new_signal(), self.direct_path
         future.add_done_callback(lambda _: signal.set())
         if isinstance(path, SimulatedBlockingPath):
             if isinstance(outcome := await path.run(call), bytes):
                 return outcome
-            self._channel.driver.call(outcome)
+            self._driver.call(outcome)
         elif not path.start(call):
-            self._channel.driver.call(partial(self._channel.session.submit, call))
+            self._driver.call(partial(self._session.submit, call))
         await signal.wait()
         return future.result()
 
-    def _new_signal(self) -> SimulatedSignal:
-        return SimulatedSignal(self.process)
+    def new_signal(self) -> SimulatedSignal:
+        return SimulatedSignal(self._process)
+
+
+class _Caller(LockingBase):
+    process: Process
+
+    def _add_direct_path(self, is_blocking: bool) -> None:
+        self._channel.driver = driver = _ChannelDriver(self.process, self._channel, has_blocking_path=is_blocking)
+        self.direct_path = driver.direct_path
 
 
 class SimulatedObjectPeer(PeerBase, _Caller):
@@ -86,7 +101,7 @@ class SimulatedObjectPeer(PeerBase, _Caller):
         self.process = process
         self._attach(node, False, None)
         node.claim_start()
-        self._channel.open(process.start_driver(self._channel.session))
+        self._channel.open(cast(Any, process.start_driver(self._channel.session)))
         self._add_direct_path(is_blocking=not self._is_stepwise)
 
 

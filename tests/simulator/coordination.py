@@ -50,7 +50,9 @@ class Coordination:
         ttl, timeout = random.choice((0.3, 0.8)), random.choice((0, 0.3, None, None))
         is_lock = random.random() < 0.8
         lease = (
-            LockBase(caller._lock(_LOCK, ttl, timeout, app.process.name)) if is_lock else LeaseBase(caller._lease(ttl))
+            LockBase(caller._channel, caller._lock_terms(_LOCK, ttl, timeout, app.process.name))
+            if is_lock
+            else LeaseBase(caller._channel, caller._lease_terms(ttl))
         )
         self._users.append(app)
         with contextlib.suppress(*REFUSALS, LeaseLostError, LockTimeoutError):

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Awaitable
 from functools import partial
+from typing import Any
 
 import zmq
 
-from zmqraft.asyncio.loop_driver import LoopDriver
+from zmqraft._logging import running_loop
+from zmqraft.asyncio.loop_driver import LoopDriver, LoopSignal
 from zmqraft.client.arguments import ClientOptions
+from zmqraft.client.io.driver import Command
 from zmqraft.errors import ClosedError
 from zmqraft.replicated.direct import DIRECT_TIMEOUT, NOT_RUN, DirectPath, result_of
 from zmqraft.replicated.node.call_queue import Call
@@ -91,15 +95,48 @@ class LoopPath(DirectPath):
 
 
 class CallDriver(LoopDriver):
-    """The driver of an asyncio `Peer`, `Observer` or `Client`."""
+    """The driver of an asyncio `Peer`, `Observer` or `Client`. See `ChannelDriver`.
+
+    Other event loops may use it, as long as its own loop runs.
+    """
+
+    is_blocking = False
+    _session: CallSession
 
     def __init__(self, session: CallSession, options: ClientOptions) -> None:
         super().__init__(session, options)
         self.direct_path = LoopPath(self, session)
 
     def check(self) -> None:
-        # Other event loops may call, as long as this one runs.
-        if asyncio._get_running_loop() is not self.loop:
+        if running_loop() is not self.loop:
             if self._closed:
                 raise ClosedError("the client is closed")
             self._check_running()
+
+    def call(self, command: Command) -> None:
+        if running_loop() is self.loop:
+            super().call(command)
+        else:
+            self.check()
+            self.loop.call_soon_threadsafe(self._run_forwarded, command)
+
+    def _run_forwarded(self, command: Command) -> None:
+        # Even if the driver has closed meanwhile, because the caller waits for the session to fail its call.
+        command(self.now())
+        self.wake()
+
+    def send(self, call: Call) -> Awaitable[Any]:
+        # Not a coroutine function, to avoid the cost of another coroutine per call.
+        if asyncio.get_running_loop() is not self.loop:
+            return self.run_in_loop(partial(self.send, call))
+        if self._session.closed:
+            raise ClosedError("the client is closed")
+        future: asyncio.Future[Any] = asyncio.Future(loop=self.loop)
+        call.sink = future
+        if self.is_scheduled or not self.direct_path.start(call):
+            self._session.submit(call)
+            self.wake()
+        return future
+
+    def new_signal(self) -> LoopSignal:
+        return LoopSignal(asyncio.get_running_loop())

@@ -100,7 +100,7 @@ class Locking(LockingBase):
 
         The argument and errors are those of `zmqraft.Peer.lease`.
         """
-        return Lease(self._lease(ttl))
+        return Lease(self._channel, self._lease_terms(ttl))
 
     async def grant_lease(self, *, ttl: float = TTL) -> int:
         """Return the id of a new lease that is not renewed.
@@ -119,7 +119,7 @@ class Locking(LockingBase):
 
         The arguments and errors are those of `zmqraft.Peer.lock`. A cancelled attempt leaves the queue.
         """
-        return Lock(self._lock(name, ttl, timeout, label))
+        return Lock(self._channel, self._lock_terms(name, ttl, timeout, label))
 
     async def run_on_one(
         self, name: str, function: Callable[[], Awaitable[_T]], *, ttl: float = TTL, label: str | None = None
@@ -144,13 +144,16 @@ class Locking(LockingBase):
             LeaseLostError: The function has raised this about another lease.
         """
         while True:
-            lock = self.lock(name, ttl=ttl, label=label)
+            is_about_other_lease = False
             try:
-                async with lock:
-                    return await function()
+                async with self.lock(name, ttl=ttl, label=label) as lock:
+                    try:
+                        return await function()
+                    except LeaseLostError:
+                        is_about_other_lease = lock.is_held
+                        raise
             except LeaseLostError as error:
-                # The error may be about another lease that the function uses.
-                if not lock._was_lost:
+                if is_about_other_lease:
                     raise
                 logger.warning("%s; waiting to reacquire it", error)
 

@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 
 import zmq
 
+from zmqraft._logging import running_loop
 from zmqraft.client.arguments import ClientOptions
 from zmqraft.client.io.base import PendingRequest
 from zmqraft.client.io.driver import Command, Driver
@@ -32,7 +33,7 @@ _T = TypeVar("_T")
 
 
 def _check_loop(loop: asyncio.AbstractEventLoop) -> None:
-    if asyncio._get_running_loop() not in (loop, None):
+    if running_loop() not in (loop, None):
         raise RuntimeError("this client belongs to another event loop; create one in each loop, or a blocking client")
 
 
@@ -77,7 +78,7 @@ class LoopSignal:
     def set(self) -> None:
         """Wake the waiter. Thread-safe."""
         self._is_set = True
-        if asyncio._get_running_loop() is self._loop:
+        if running_loop() is self._loop:
             self._wake()
         else:
             with contextlib.suppress(RuntimeError):  # a closed loop has no waiters

@@ -7,21 +7,18 @@ import contextlib
 import math
 import os
 import signal
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
-from functools import partial
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from threading import current_thread, main_thread
 from types import FrameType
-from typing import Any, Final, ParamSpec, Self, TypeVar, cast
+from typing import Any, Final, ParamSpec, Self, TypeVar
 
 from zmqraft._logging import get_logger
 from zmqraft.asyncio.direct import CallDriver
 from zmqraft.asyncio.locks import Locking
-from zmqraft.asyncio.loop_driver import LoopDriver, LoopSignal
 from zmqraft.asyncio.peer import uninterrupted
 from zmqraft.client.arguments import deadline_after
-from zmqraft.errors import ClosedError
+from zmqraft.replicated.calls import Channel
 from zmqraft.replicated.client import ClientBase
-from zmqraft.replicated.node.call_queue import Call
 from zmqraft.replicated.peer import ObserverBase, PeerBase, RevisionIterator
 from zmqraft.replicated.store.objects import BoundCommand, ClassCommand, ClassQuery, Replicated
 
@@ -31,40 +28,13 @@ _P = ParamSpec("_P")
 _R = TypeVar("_R")
 
 
-class _AsyncCaller(Locking):
-    """Waits for calls with futures. The session runs in a `CallDriver`."""
-
-    def _send(self, call: Call) -> Awaitable[Any]:
-        # Not a coroutine function, to avoid the cost of another coroutine per call.
-        driver: CallDriver = self._channel.driver  # type: ignore[assignment]
-        if asyncio._get_running_loop() is not driver.loop:
-            return driver.run_in_loop(partial(self._send, call))
-        if (session := self._channel.session).closed:
-            raise ClosedError("the client is closed")
-        future: asyncio.Future[Any] = asyncio.Future(loop=driver.loop)
-        call.sink = future
-        if driver.is_scheduled or not driver.direct_path.start(call):
-            session.submit(call)
-            driver.wake()
-        return future
-
-    def _submit(self, call: Call) -> None:
-        if asyncio._get_running_loop() is (loop := cast(LoopDriver, self._channel.driver).loop):
-            super()._submit(call)
-        else:
-            self._channel.driver.check()
-            loop.call_soon_threadsafe(super()._submit, call)
-
-    def _new_signal(self) -> LoopSignal:
-        return LoopSignal(asyncio.get_running_loop())
-
-    async def _close_channel(self) -> None:
-        """Close the channel in its own event loop, because the driver is not thread-safe."""
-        driver = getattr(self._channel, "driver", None)
-        if isinstance(driver, LoopDriver) and self._channel.process_id == os.getpid():
-            await driver.close_with(self._channel.close)
-        else:
-            self._channel.close()
+async def _close_channel(channel: Channel) -> None:
+    """Close a channel in its own event loop, because the driver is not thread-safe."""
+    driver = getattr(channel, "driver", None)
+    if isinstance(driver, CallDriver) and channel.process_id == os.getpid():
+        await driver.close_with(channel.close)
+    else:
+        channel.close()
 
 
 #: The futures of peers starting in the main thread.
@@ -102,7 +72,7 @@ def _cancel_on_signal(future: asyncio.Future[None]) -> Iterator[None]:
             _handlers.clear()
 
 
-class Peer(PeerBase, _AsyncCaller):
+class Peer(PeerBase, Locking):
     """A cluster member that replicates Python objects, for asyncio applications.
 
     The objects only change between two awaits, so coroutines can read them without locks. Use it with
@@ -218,7 +188,7 @@ class Peer(PeerBase, _AsyncCaller):
             try:
                 await uninterrupted(self._node.close)
             finally:
-                await self._close_channel()
+                await _close_channel(self._channel)
 
     def apply(self, command: BoundCommand[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> Coroutine[Any, Any, _R]:
         """Run a command on the leader, as a transaction: ``await peer.apply(counter.add, 5)``.
@@ -284,7 +254,7 @@ class Observer(ObserverBase, Peer):
     """
 
 
-class Client(ClientBase, _AsyncCaller):
+class Client(ClientBase, Locking):
     """A client that calls the commands and queries of replicated objects without holding a replica.
 
     Create it in a running event loop. Use it with ``async with``, or await `close`::
@@ -330,7 +300,7 @@ class Client(ClientBase, _AsyncCaller):
 
     async def close(self) -> None:
         """Close the connections. Pending calls fail with `~zmqraft.errors.ClosedError`. Idempotent."""
-        await self._close_channel()
+        await _close_channel(self._channel)
 
     async def __aenter__(self) -> Self:
         return self

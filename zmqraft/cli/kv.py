@@ -194,9 +194,7 @@ class CliClient(Client):
 
     def at(self, path: str) -> CliClient:
         """Return a handle that calls the object with a path."""
-        other = self.options()
-        other._object = path
-        return other
+        return self._with_object(path)
 
     def _locate(self, owner: type[Any]) -> tuple[str, Codec, bytes]:
         path, codec, _ = super()._locate(owner)

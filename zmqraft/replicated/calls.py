@@ -1,4 +1,7 @@
-"""What `Peer`, `Observer` and `Client` share: call options, and the way into a `CallSession`.
+"""How `Peer`, `Observer` and `Client` make calls.
+
+Each of them is a `CallerBase`: the application's handle, which only adds call options to a `Channel`. Locks, watches
+and job workers use the channel directly, so a handle has no public methods but those for applications.
 
 Code that waits is written once, as coroutines. Those of the blocking classes never suspend; see
 `zmqraft.client.io.waiting`.
@@ -10,28 +13,27 @@ import contextlib
 import copy
 import hashlib
 import os
-import threading
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from concurrent.futures import Future
 from functools import partial
 from pathlib import Path
 from random import Random, SystemRandom
-from typing import Any, Final, NamedTuple, Self
+from typing import Any, Final, NamedTuple, Protocol, Self
 
 from zmqraft.client.arguments import ClientOptions, deadline_after
 from zmqraft.client.io.driver import Signal
-from zmqraft.client.io.io_thread import IoThread, ThreadSignal
-from zmqraft.errors import ClosedError, ConfigurationError, RequestTimeoutError, shown
-from zmqraft.replicated.direct import CallThread
-from zmqraft.replicated.node.call_queue import COMMAND, Call, CallKind
+from zmqraft.errors import ConfigurationError, RequestTimeoutError, shown
+from zmqraft.replicated.node.call_queue import COMMAND, QUERY, Call, CallKind
 from zmqraft.replicated.node.messages import (
     CALLS_MAX,
     KEY_SIZE,
     QUERY_SIZE_MAX,
+    RETURNED,
     WATCH_WAIT,
     Invocation,
     Wait,
+    decode_refusal,
     decode_result,
 )
 from zmqraft.replicated.node.node import SessionDriver
@@ -114,11 +116,24 @@ def check_not_in_command() -> None:
         raise RuntimeError("a command cannot use a peer or client; call another command like an ordinary method")
 
 
+class ChannelDriver(SessionDriver, Protocol):
+    """A driver for which the application can wait: a `CallThread`, or for asyncio, a `CallDriver`."""
+
+    #: Whether waiting blocks the thread, instead of suspending a coroutine.
+    is_blocking: bool
+
+    def send(self, call: Call) -> Awaitable[Any]:
+        """Submit a call to the session, and return its result."""
+
+    def new_signal(self) -> Signal:
+        """Return a signal that the caller can wait for, and any thread can set."""
+
+
 class Channel:
-    """A session and its driver, which all results of `CallerBase.options` share."""
+    """The way to the cluster, which all results of `CallerBase.options` share. Times are in seconds."""
 
     #: Set when the client is created, or the peer is started.
-    driver: SessionDriver
+    driver: ChannelDriver
     #: The source of the ids of leases and waiters.
     random: Random = SystemRandom()
 
@@ -138,6 +153,82 @@ class Channel:
         check_not_in_command()
         self.driver.check()
 
+    def check_statement(self, keyword: str, *, is_blocking: bool) -> None:
+        """Raise TypeError if a ``for`` or ``with`` statement lacks a needed ``async``, or has a wrong one."""
+        if is_blocking != self.driver.is_blocking:
+            kind, statement = ("an asyncio", f"async {keyword}") if is_blocking else ("a blocking", keyword)
+            raise TypeError(f"this belongs to {kind} peer or client; use `{statement}`")
+
+    def request(self, kind: CallKind, invocation: Invocation, timeout: float) -> Awaitable[Any]:
+        """Make an encoded call, and return its encoded result."""
+        self.check()
+        name, key, arguments, code = invocation
+        return self.driver.send(Call(kind, name, arguments, key, self.driver.now() + timeout, code))
+
+    async def run_builtin(self, name: str, argument: bytes, timeout: float) -> None:
+        """Run a command of the executor itself, such as `DROP`."""
+        result = await self.request(COMMAND, (name, None, argument, b""), timeout)
+        if not result.startswith(RETURNED):
+            raise decode_refusal(result)
+
+    async def query(self, callee: Callee, args: tuple[Any, ...], kwargs: dict[str, Any], timeout: float) -> Any:
+        """Run a query, and return its result."""
+        invocation = callee.invocation(args, kwargs, None, QUERY_SIZE_MAX)
+        return decode_result(callee.codec, await self.request(QUERY, invocation, timeout))
+
+    async def apply(
+        self,
+        callee: Callee,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        timeout: float,
+        *,
+        key: bytes | None = None,
+        wait: float = 0.0,
+        is_stopped: Callable[[], bool] = bool,
+    ) -> Any:
+        """Run a command with the options of `CallerBase.options`. ``is_stopped`` ends the wait between two polls."""
+        invocation = callee.invocation(args, kwargs, key, SIZE_MAX)
+        if wait:
+            return await self._apply_waiting(callee.codec, invocation, timeout, wait, is_stopped)
+        return decode_result(callee.codec, await self.request(COMMAND, invocation, timeout))
+
+    async def _apply_waiting(
+        self, codec: Codec, invocation: Invocation, timeout: float, wait: float, is_stopped: Callable[[], bool]
+    ) -> Any:
+        """Run a command, and again whenever the leader has an item for it. See `zmqraft.replicated.node.waiters`."""
+        self.check()
+        driver, waiter_id = self.driver, self.random.getrandbits(63)
+        deadline, ticket, has_polled = driver.now() + wait, b"", False
+
+        def poll(queues: tuple[str, ...], until: float) -> Call:
+            return Call.of(partial(Wait, queues, waiter_id, ticket), until)
+
+        try:
+            while True:
+                try:
+                    # With the full timeout, so that the end of the wait never causes an unknown outcome.
+                    return decode_result(codec, await self.request(COMMAND, invocation, timeout))
+                except IndexError as error:
+                    empty, queues, is_woken = error, awaited_queues(error), False
+                if len(queues) > CALLS_MAX:
+                    raise ValueError(f"a call can wait for {CALLS_MAX} queues, not {len(queues)}") from empty
+                while not is_woken:
+                    if not queues or driver.now() >= deadline:
+                        raise empty
+                    # This also waits until the local replica shows the item, so a stalled caller leaves it to others.
+                    call, has_polled = poll(queues, min(deadline, driver.now() + 2 * WATCH_WAIT)), True
+                    with contextlib.suppress(RequestTimeoutError):
+                        is_woken, ticket = (await driver.send(call)).value
+                    if is_stopped():
+                        raise empty
+        finally:
+            if has_polled:
+                # Otherwise, the next caller would only be woken after a timeout.
+                leave = poll((), driver.now() + WATCH_WAIT)
+                leave.sink = Future()
+                driver.post(partial(self.session.submit, leave))
+
 
 class CallerBase(ABC):
     """Base class of everything that calls replicated objects."""
@@ -148,10 +239,6 @@ class CallerBase(ABC):
         self._timeout = deadline_after(timeout, 0.0)
         self._key: bytes | None = None
         self._wait_seconds = 0.0
-        # Ends a wait between two polls.
-        self._stops_waiting: Callable[[], bool] = bool
-        # Whether a wakeup only counts once the local replica shows the item. Otherwise, it passes to the next caller.
-        self._wakeup_awaits_replica = False
 
     def options(
         self, *, timeout: float | None = None, idempotency_key: str | None = None, wait: float | None = None
@@ -182,118 +269,19 @@ class CallerBase(ABC):
         return other
 
     @abstractmethod
-    def _send(self, call: Call) -> Awaitable[Any]:
-        """Submit a call to the session, and return its result."""
+    def _callee(self, command: object) -> Callee:
+        """Look up the first argument of ``apply``. Raises TypeError."""
 
-    @abstractmethod
-    def _new_signal(self) -> Signal:
-        """Return a signal that the caller can wait for, and any thread can set."""
-
-    def _submit(self, call: Call) -> None:
-        """Submit a call that has a sink, without waiting for it."""
-        try:
-            self._channel.driver.call(partial(self._channel.session.submit, call))
-        except ClosedError as error:
-            call.sink.set_exception(error)
-
-    def _request(
-        self, kind: CallKind, name: str, key: bytes | None, arguments: bytes, code: bytes = b""
-    ) -> Awaitable[Any]:
-        channel = self._channel
-        channel.check()
-        return self._send(Call(kind, name, arguments, key, channel.driver.now() + self._timeout, code))
-
-    async def _call(self, kind: CallKind, callee: Callee, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """Run a command or query."""
-        key, size_max = (self._key, SIZE_MAX) if kind is COMMAND else (None, QUERY_SIZE_MAX)
-        invocation = callee.invocation(args, kwargs, key, size_max)
-        if self._wait_seconds and kind is COMMAND:
-            return await self._call_waiting(callee.codec, invocation)
-        return decode_result(callee.codec, await self._request(kind, *invocation))
-
-    async def _call_waiting(self, codec: Codec, invocation: Invocation) -> Any:
-        """Run a command, and again whenever the leader has an item for it. See `zmqraft.replicated.node.waiters`."""
-        self._channel.check()
-        driver, waiter_id = self._channel.driver, self._channel.random.getrandbits(63)
-        deadline, ticket, has_polled = driver.now() + self._wait_seconds, b"", False
-
-        def poll(queues: tuple[str, ...], until: float) -> Call:
-            call = Call.of(partial(Wait, queues, waiter_id, ticket), until)
-            call.awaits_replica = self._wakeup_awaits_replica and bool(queues)
-            return call
-
-        try:
-            while True:
-                try:
-                    # With the full timeout, so that the end of the wait never causes an unknown outcome.
-                    return decode_result(codec, await self._request(COMMAND, *invocation))
-                except IndexError as error:
-                    empty, queues, is_woken = error, awaited_queues(error), False
-                if len(queues) > CALLS_MAX:
-                    raise ValueError(f"a call can wait for {CALLS_MAX} queues, not {len(queues)}") from empty
-                while not is_woken:
-                    if not queues or driver.now() >= deadline:
-                        raise empty
-                    call, has_polled = poll(queues, min(deadline, driver.now() + 2 * WATCH_WAIT)), True
-                    with contextlib.suppress(RequestTimeoutError):
-                        is_woken, ticket = (await self._send(call)).value
-                    if self._stops_waiting():
-                        raise empty
-        finally:
-            if has_polled:
-                # Otherwise, the next caller would only be woken after a timeout.
-                leave = poll((), driver.now() + WATCH_WAIT)
-                leave.sink = Future()
-                driver.post(partial(self._channel.session.submit, leave))
+    def _apply(self, command: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, Any]:
+        callee = self._callee(command)
+        return self._channel.apply(callee, args, kwargs, self._timeout, key=self._key, wait=self._wait_seconds)
 
 
-class _BlockingSink:
-    """The `Sink` of a blocking call."""
-
-    __slots__ = ("driver", "error", "is_done", "lock", "result")
-
-    def __init__(self, driver: IoThread) -> None:
-        self.driver = driver
-        self.is_done = False
-        self.error: BaseException | None = None
-        self.lock = threading.Lock()
-        self.lock.acquire()
-
-    def done(self) -> bool:
-        return self.is_done
-
-    def set_result(self, result: Any, /) -> None:
-        self.result, self.is_done = result, True
-        self.driver.on_release(self)
-        self.lock.release()
-
-    def set_exception(self, exception: BaseException, /) -> None:
-        self.error = exception
-        self.set_result(None)
+def channel_of(caller: CallerBase) -> tuple[Channel, float]:
+    """Return the channel of a peer or client, and its timeout in seconds."""
+    return caller._channel, caller._timeout
 
 
-class BlockingCaller(CallerBase):
-    """Waits for calls by blocking the thread. The session runs in a `CallThread`."""
-
-    async def _send(self, call: Call) -> Any:
-        self._check_can_wait()
-        driver: CallThread = self._channel.driver  # type: ignore[assignment]
-        if isinstance(outcome := await driver.direct_path.run(call), bytes):
-            return outcome
-        call.sink = waiter = _BlockingSink(driver)
-        driver.call(outcome)
-        try:
-            waiter.lock.acquire()
-        finally:
-            waiter.is_done = True
-            driver.on_resume(waiter)
-        if waiter.error is not None:
-            raise waiter.error
-        return waiter.result
-
-    def _new_signal(self) -> Signal:
-        return ThreadSignal(self._check_can_wait)
-
-    def _check_can_wait(self) -> None:
-        if isinstance(driver := self._channel.driver, CallThread) and not driver.can_wait():
-            raise RuntimeError("a callback must not wait for the cluster; hand the work to another thread")
+def callee_of(caller: CallerBase, command: object) -> Callee:
+    """Return what ``caller.apply(command)`` would call. Raises TypeError."""
+    return caller._callee(command)

@@ -21,6 +21,8 @@ from zmqraft.replicated.calls import (
     Callee,
     CallerBase,
     Channel,
+    ChannelDriver,
+    channel_of,
     check_not_in_command,
     client_arguments,
     client_options,
@@ -29,8 +31,7 @@ from zmqraft.replicated.calls import (
 from zmqraft.replicated.direct import CallThread
 from zmqraft.replicated.local import local_config
 from zmqraft.replicated.locks import Locking
-from zmqraft.replicated.node.call_queue import COMMAND, QUERY, CallKind
-from zmqraft.replicated.node.messages import RESET_TIME, RETURNED, decode_refusal
+from zmqraft.replicated.node.messages import RESET_TIME
 from zmqraft.replicated.node.requests import CallSession
 from zmqraft.replicated.store.catalog import codec_for
 from zmqraft.replicated.store.codec import Codec
@@ -50,10 +51,9 @@ class _ClientChannel(Channel):
     All handles, watches and locks of a client refer to it, so it closes when the last of them is garbage-collected.
     """
 
-    driver: Driver
     _is_closed = True
 
-    def __init__(self, connect: Callable[[], tuple[CallSession, Driver]]) -> None:
+    def __init__(self, connect: Callable[[], tuple[CallSession, ChannelDriver]]) -> None:
         session, self.driver = connect()
         super().__init__(session)
         self._connect = connect
@@ -62,7 +62,7 @@ class _ClientChannel(Channel):
         # Reentrant, because a signal handler may close the client.
         self._locks: dict[int, threading.RLock] = {}
         # Never collected, because finalizers would act on the parent's sockets and requests.
-        self._inherited: list[Driver] = []
+        self._inherited: list[ChannelDriver] = []
 
     def check(self) -> None:
         check_not_in_command()
@@ -84,13 +84,13 @@ class _ClientChannel(Channel):
 
     def __del__(self) -> None:
         if not self._is_closed and self.process_id == os.getpid():
-            self.driver.close_dropped(f"<Client url={self.session.url!r}>")
+            cast(Driver, self.driver).close_dropped(f"<Client url={self.session.url!r}>")
 
 
 class ClientBase(CallerBase):
     """Base class of the blocking and asyncio `Client`."""
 
-    _driver_type: Callable[..., Driver]
+    _driver_type: Callable[..., ChannelDriver]
 
     def __init__(
         self,
@@ -113,7 +113,7 @@ class ClientBase(CallerBase):
         # The channel must not refer to the client, or only the cyclic garbage collector could free them.
         urls, driver_type = parse_urls(peers, options), self._driver_type
 
-        def connect() -> tuple[CallSession, Driver]:
+        def connect() -> tuple[CallSession, ChannelDriver]:
             session = CallSession(urls, options.secret_bytes)
             # Each process needs its own ZeroMQ context.
             return session, driver_type(session, replace(options, context=PrivateContext.instance()))
@@ -207,7 +207,11 @@ class ClientBase(CallerBase):
             outer, _, path = object.partition(".")
             raise ValueError(f"the path {object!r} has no version; use client.nested({outer}, {path!r})")
         other = super().options(timeout=timeout, idempotency_key=idempotency_key, wait=wait)
-        other._object = object or self._object
+        return other._with_object(object) if object else other
+
+    def _with_object(self, path: str) -> Self:
+        other = copy.copy(self)
+        other._object = path
         return other
 
     def nested(self, outer: type[Replicated], path: str) -> Self:
@@ -256,12 +260,8 @@ class ClientBase(CallerBase):
         if not inspect.isclass(cast(object, target)):
             raise TypeError(f"a client watches a class, such as KeyValue, not an instance of {type(target).__name__}")
         path, codec, code = self._locate(target)
-        return open_watch(
-            self,
-            Selection(f"{path}.{attribute}", codec, key_bounds(prefix, start, stop), False, code),
-            revision,
-            timeout,
-        )
+        selection = Selection(f"{path}.{attribute}", codec, key_bounds(prefix, start, stop), False, code)
+        return open_watch(self._channel, selection, revision, timeout)
 
     def _locate(self, owner: type[Any]) -> tuple[str, Codec, bytes]:
         """Return the path of the object that a class stands for, its codec, and the encoded `Code` of this caller."""
@@ -270,23 +270,21 @@ class ClientBase(CallerBase):
             codec = self._codecs[root, owner] = codec_for([root, owner], self._types)
         return f"{self._object or root.__name__}{path and '.'}{path}", codec, encode_code(root.version, codec)
 
-    def _invoke(
-        self, kind: CallKind, owner: type[Any], method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> Coroutine[Any, Any, Any]:
+    def _look_up(self, owner: type[Any], method: Method) -> Callee:
         if (callee := self._methods.get(key := (self._object, self._nesting, owner, method))) is None:
             path, codec, code = self._locate(owner)
             callee = self._methods[key] = Callee(f"{path}.{method.name_in(owner)}", method, codec, code)
-        return self._call(kind, callee, args, kwargs)
+        return callee
 
-    def _apply(self, command: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, Any]:
+    def _callee(self, command: object) -> Callee:
         if not isinstance(command, ClassCommand):
             raise TypeError(f"apply() needs a @command of a class, such as Counter.add, not {command!r}")
-        return self._invoke(COMMAND, command.owner, command.method, args, kwargs)
+        return self._look_up(command.owner, command.method)
 
     def _query(self, query: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, Any]:
         if not isinstance(query, ClassQuery):
             raise TypeError(f"query() needs a @query of a class, such as Counter.top, not {query!r}")
-        return self._invoke(QUERY, query.owner, query.method, args, kwargs)
+        return self._channel.query(self._look_up(query.owner, query.method), args, kwargs, self._timeout)
 
 
 class Client(ClientBase, Locking):
@@ -364,10 +362,5 @@ class Client(ClientBase, Locking):
 
 def reset_time(client: Client) -> None:
     """Implement ``zmqraft timers reset-time``. Raises the same errors as `Client.apply`."""
-
-    async def request() -> None:
-        result = await client._request(COMMAND, RESET_TIME, None, int(time.time()).to_bytes(8))
-        if not result.startswith(RETURNED):
-            raise decode_refusal(result)
-
-    run(request())
+    channel, timeout = channel_of(client)
+    run(channel.run_builtin(RESET_TIME, int(time.time()).to_bytes(8), timeout))

@@ -15,12 +15,13 @@ from __future__ import annotations
 
 import math
 import sys
+import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Final
+from typing import Any, Final
 
 import zmq
 
@@ -287,9 +288,55 @@ class BlockingPath(DirectPath):
         return True
 
 
+class _BlockingSink:
+    """The `Sink` of a blocking call."""
+
+    __slots__ = ("driver", "error", "is_done", "lock", "result")
+
+    def __init__(self, driver: IoThread) -> None:
+        self.driver = driver
+        self.is_done = False
+        self.error: BaseException | None = None
+        self.lock = threading.Lock()
+        self.lock.acquire()
+
+    def done(self) -> bool:
+        return self.is_done
+
+    def set_result(self, result: Any, /) -> None:
+        self.result, self.is_done = result, True
+        self.driver.on_release(self)
+        self.lock.release()
+
+    def set_exception(self, exception: BaseException, /) -> None:
+        self.error = exception
+        self.set_result(None)
+
+
 class CallThread(IoThread):
-    """The I/O thread of a blocking `Peer`, `Observer` or `Client`."""
+    """The I/O thread of a blocking `Peer`, `Observer` or `Client`. See `ChannelDriver`."""
+
+    is_blocking = True
 
     def __init__(self, session: CallSession, options: ClientOptions) -> None:
         super().__init__(session, options)
         self.direct_path = BlockingPath(self, session)
+
+    def check_can_wait(self) -> None:
+        if threading.current_thread() is self._thread:
+            raise RuntimeError("a callback must not wait for the cluster; hand the work to another thread")
+
+    async def send(self, call: Call) -> Any:
+        self.check_can_wait()
+        if isinstance(outcome := await self.direct_path.run(call), bytes):
+            return outcome
+        call.sink = waiter = _BlockingSink(self)
+        self.call(outcome)
+        try:
+            waiter.lock.acquire()
+        finally:
+            waiter.is_done = True
+            self.on_resume(waiter)
+        if waiter.error is not None:
+            raise waiter.error
+        return waiter.result

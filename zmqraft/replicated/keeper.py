@@ -73,9 +73,7 @@ class Terms(NamedTuple):
     timeout: float = 0.0
 
 
-async def acquire(
-    channel: Channel, new_signal: Callable[[], Signal], terms: Terms, holder: Callable[[], object]
-) -> LeaseKeeper:
+async def acquire(channel: Channel, terms: Terms, holder: Callable[[], object]) -> LeaseKeeper:
     """Return the keeper of a lease that is held. After any exception, the attempt is withdrawn.
 
     ``holder`` is a weak reference. Once it is dead, the lease is released instead of renewed.
@@ -84,7 +82,7 @@ async def acquire(
     # A single attempt normally ends with the error of its call, which says more.
     deadline = channel.driver.now() + (terms.timeout or terms.call_timeout + _ABORT_WAIT)
     while True:
-        keeper = LeaseKeeper(channel, new_signal, terms, holder)
+        keeper = LeaseKeeper(channel, terms, holder)
         try:
             await keeper.enter(deadline)
         except LeaseLostError:
@@ -100,16 +98,13 @@ async def acquire(
 class LeaseKeeper:
     """One lease, from the request for it to its release. The public methods are thread-safe."""
 
-    def __init__(
-        self, channel: Channel, new_signal: Callable[[], Signal], terms: Terms, holder: Callable[[], object]
-    ) -> None:
+    def __init__(self, channel: Channel, terms: Terms, holder: Callable[[], object]) -> None:
         self.id = channel.random.randrange(1, LEASE_ID_LIMIT)
         self.terms = terms
         #: What the cluster has last reported about the request for the lock.
         self.request: LockRequest | None = None
         self._session, self._driver = channel.session, channel.driver
         self._process_id = os.getpid()
-        self._new_signal = new_signal
         self._holder = holder
         self._signals: dict[Signal, None] = {}
         # Why the lease cannot be used. It is never reset, so that a late renewal cannot revive a lock.
@@ -121,7 +116,6 @@ class LeaseKeeper:
         # Whether a request for the lease is in flight, and whether the cluster may have granted it.
         self._is_opening = self._may_exist = False
         self._is_acquired = self._is_stopped = self._is_released = False
-        self._latest_call: Call | None = None
         self._tasks: list[Task] = []
 
     @property
@@ -154,7 +148,7 @@ class LeaseKeeper:
             self._on_close(self._session.close_error)
         self._driver.post(self._start)
         if not await self._wait(lambda: self._is_acquired or self._error is not None, deadline):
-            if self.request is not None and not self.request.is_held:
+            if self._is_queued:
                 raise LockTimeoutError(f"{self._subject} is still held by someone else after {self.terms.timeout:g} s")
             cause = self._last_failure or "no response from a leader"
             raise RequestTimeoutError(f"{self._subject} was not acquired in time: {cause}")
@@ -197,6 +191,11 @@ class LeaseKeeper:
         return os.getpid() != self._process_id
 
     @property
+    def _is_queued(self) -> bool:
+        """Whether the request waits for another holder of the lock."""
+        return self.request is not None and not self.request.is_held
+
+    @property
     def _subject(self) -> str:
         return f"lease {self.id}" if self.terms.name is None else f"the lock {self.terms.name!r}"
 
@@ -206,7 +205,7 @@ class LeaseKeeper:
         return self.expires_in - (1 - _GIVE_UP_AT) * self.terms.ttl
 
     async def _wait(self, condition: Callable[[], bool], deadline: float) -> bool:
-        signal = self._new_signal()
+        signal = self._driver.new_signal()
         self._signals[signal] = None
         try:
             while not condition() and self._driver.now() < deadline:
@@ -249,9 +248,9 @@ class LeaseKeeper:
     def _call(self, method: str, timeout: float, **arguments: Any) -> Routine[Any]:
         codec, deadline = locks_codec(), self._driver.now() + timeout
         data = codec.encode({"lease": self.id, **arguments})
-        self._latest_call = call = Call(CallKind.COMMAND, f"{LOCKS}.{method}", data, None, deadline)
+        call = Call(CallKind.COMMAND, f"{LOCKS}.{method}", data, None, deadline)
         # Local reads must include the handoff. After that, a lagging replica must not make the renewals late.
-        call.awaits_replica = method != "renew" or not (self.request is None or self.request.is_held)
+        call.awaits_replica = method != "renew" or self._is_queued
         return decode_result(codec, (yield call))
 
     def _open(self) -> Routine[None]:
@@ -271,8 +270,8 @@ class LeaseKeeper:
         if self._is_stopped:
             self._stop(0.0)
         elif self._error is None:
-            self._tasks.append(self._session.spawn(self._renew(), is_urgent=True))
-            if self.request is not None and not self.request.is_held:
+            self._tasks.append(self._session.spawn(self._renew(is_queued=self._is_queued), is_urgent=True))
+            if self._is_queued:
                 self._tasks.append(self._session.spawn(self._await_turn()))
 
     def _request_lease(self) -> Routine[None]:
@@ -289,11 +288,14 @@ class LeaseKeeper:
         self._on_renewed(sent_at, revision, request)
 
     def _on_renewed(self, sent_at: float, revision: int, request: LockRequest | None) -> None:
-        if self.loss() is None:
+        if self.loss() is None and sent_at >= self._renewed_at:
             self._renewed_at, self._revision, self._last_failure = sent_at, revision, None
             self._on_request(request)
 
     def _on_request(self, request: LockRequest | None) -> None:
+        if self._is_queued and request is not None and request.is_held:
+            # The holder gets its own routine, because the waiter's last renewal may be stuck behind a lagging replica.
+            self._tasks.append(self._session.spawn(self._renew(is_queued=False), is_urgent=True))
         # The response to a renewal can be older than a change that the watch has reported.
         if self.request is None or not self.request.is_held:
             self.request = request
@@ -304,7 +306,8 @@ class LeaseKeeper:
             self._is_acquired = True
             self._notify()
 
-    def _renew(self) -> Routine[None]:
+    def _renew(self, *, is_queued: bool) -> Routine[None]:
+        """Renew the lease, either while it waits for the lock, or while it is held."""
         driver, ttl = self._driver, self.terms.ttl
         interval = min(_RENEW_AT * ttl, math.inf if self.terms.name is None else _LOCK_RENEWAL_INTERVAL_MAX)
         while True:
@@ -315,7 +318,7 @@ class LeaseKeeper:
                     self._subject,
                 )
                 self.stop()
-            if self.loss() is not None:
+            if self.loss() is not None or self._is_queued != is_queued:
                 return
             sent_at = driver.boot_time()
             try:
@@ -331,7 +334,7 @@ class LeaseKeeper:
         """Watch the request. Renewals report it too, so this only has to be fast, and can leave errors to them."""
         key, codec, renewer = encode_key(self.id), locks_codec(), self._tasks[0]
         revision, position = self._revision, None
-        while self._error is None and self.request is not None and not self.request.is_held:
+        while self._error is None and self._is_queued:
             watch = partial(WatchTable, f"{LOCKS}.requests", key, key + b"\0", revision, position)
             try:
                 _, (_, revision, changes, _), position = yield Call.of(watch, self._driver.now() + 2 * WATCH_WAIT)
@@ -346,9 +349,6 @@ class LeaseKeeper:
                 self._on_request(codec.decode(record))
             if changes and not self._is_acquired:
                 renewer.wake()
-        if self._error is None and self._latest_call is not None:
-            # Local reads include the handoff, so a renewal in flight need not wait for the replica any longer.
-            self._session.skip_replica(self._latest_call)
 
     def _release(self) -> Routine[None]:
         if self._may_exist:

@@ -8,11 +8,11 @@ import socket
 import weakref
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, NamedTuple, Self, TypeVar, cast
+from typing import Any, Final, Self, TypeVar, cast
 
 from zmqraft.client.io.waiting import run
 from zmqraft.errors import LockTimeoutError, shown
-from zmqraft.replicated.calls import BlockingCaller, CallerBase
+from zmqraft.replicated.calls import CallerBase, Channel
 from zmqraft.replicated.keeper import LeaseKeeper, Terms, acquire, locks_codec
 from zmqraft.replicated.node.call_queue import CallKind
 from zmqraft.replicated.node.messages import decode_result
@@ -30,13 +30,6 @@ from zmqraft.replicated.store.locks import (
 TTL: Final = 10.0
 
 _F = TypeVar("_F", bound=Callable[..., object])
-
-
-class LeaseRequest(NamedTuple):
-    """Who wants a lease or a lock, and on which terms."""
-
-    caller: CallerBase
-    terms: Terms
 
 
 class _ExitMethod:
@@ -65,10 +58,10 @@ def exit_method(function: _F) -> _F:
 class LeaseBase:
     """Base class of the blocking and asyncio `Lease`."""
 
-    def __init__(self, request: LeaseRequest) -> None:
-        self._request: LeaseRequest | None = request
+    def __init__(self, channel: Channel, terms: Terms) -> None:
+        self._channel, self._terms = channel, terms
+        self._is_used = False
         self._keeper: LeaseKeeper | None = None
-        self._was_lost = False
         self._exit_method: Callable[[], object] = lambda: None
 
     @property
@@ -97,8 +90,8 @@ class LeaseBase:
         return self._keeper
 
     async def _enter(self, timeout: float | None = None, *, is_manual: bool = False) -> None:
-        request, self._request = self._request, None
-        if request is None:
+        was_used, self._is_used = self._is_used, True
+        if was_used:
             name = type(self).__name__
             raise RuntimeError(f"a {name} can only be used once; call {name.lower()}() again for each use")
         # Without a `with` statement, as in an ExitStack, whoever refers to this object is the holder.
@@ -106,16 +99,15 @@ class LeaseBase:
         if is_manual:
             holder = object  # `if peer.lock(name).acquire():` keeps no reference, but relies on the lock.
         try:
-            terms = request.terms if timeout is None else request.terms._replace(timeout=_wait_seconds(timeout))
-            self._keeper = await acquire(request.caller._channel, request.caller._new_signal, terms, holder)
+            terms = self._terms if timeout is None else self._terms._replace(timeout=_wait_seconds(timeout))
+            self._keeper = await acquire(self._channel, terms, holder)
         except BaseException:
-            self._request, self._exit_method = request, lambda: None
+            self._is_used, self._exit_method = False, lambda: None
             raise
 
     async def _exit(self, error: BaseException | None) -> None:
         keeper = self._acquired()
         loss = keeper.loss()
-        self._was_lost = loss is not None
         await keeper.release(error)
         if loss is not None and error is None:
             raise loss
@@ -224,9 +216,9 @@ class Lock(LockBase, Lease):
 class LockingBase(CallerBase):
     """What the blocking and asyncio methods for leases and locks share. They ignore the idempotency key."""
 
-    def _lease(self, ttl: float) -> LeaseRequest:
+    def _lease_terms(self, ttl: float) -> Terms:
         check_ttl(ttl)
-        return LeaseRequest(self, Terms(float(ttl), self._timeout))
+        return Terms(float(ttl), self._timeout)
 
     async def _grant_lease(self, ttl: float) -> int:
         check_ttl(ttl)
@@ -234,13 +226,12 @@ class LockingBase(CallerBase):
         await self._call_locks(CallKind.COMMAND, "grant", lease=lease, ttl=float(ttl))
         return lease
 
-    def _lock(self, name: str, ttl: float, timeout: float | None, label: str | None) -> LeaseRequest:
+    def _lock_terms(self, name: str, ttl: float, timeout: float | None, label: str | None) -> Terms:
         label = process_label() if label is None else label
         check_text("name", name)
         check_text("label", label)
         check_ttl(ttl, LOCK_TTL_MAX)
-        terms = Terms(float(ttl), self._timeout, str(name), str(label), _wait_seconds(timeout))
-        return LeaseRequest(self, terms)
+        return Terms(float(ttl), self._timeout, str(name), str(label), _wait_seconds(timeout))
 
     async def _locks(self, name: str | None) -> dict[str, LockInfo]:
         if name is not None:
@@ -255,10 +246,11 @@ class LockingBase(CallerBase):
 
     async def _call_locks(self, kind: CallKind, method: str, **arguments: Any) -> Any:
         codec = locks_codec()
-        return decode_result(codec, await self._request(kind, f"{LOCKS}.{method}", None, codec.encode(arguments)))
+        invocation = (f"{LOCKS}.{method}", None, codec.encode(arguments), b"")
+        return decode_result(codec, await self._channel.request(kind, invocation, self._timeout))
 
 
-class Locking(LockingBase, BlockingCaller):
+class Locking(LockingBase):
     """The methods for leases and locks of the blocking `Peer`, `Observer` and `Client`."""
 
     def lease(self, *, ttl: float = TTL) -> Lease:
@@ -279,7 +271,7 @@ class Locking(LockingBase, BlockingCaller):
         Raises:
             ValueError: ``ttl`` is invalid.
         """
-        return Lease(self._lease(ttl))
+        return Lease(self._channel, self._lease_terms(ttl))
 
     def grant_lease(self, *, ttl: float = TTL) -> int:
         """Return the id of a new lease that is not renewed.
@@ -325,7 +317,7 @@ class Locking(LockingBase, BlockingCaller):
         Raises:
             ValueError: An argument is invalid.
         """
-        return Lock(self._lock(name, ttl, timeout, label))
+        return Lock(self._channel, self._lock_terms(name, ttl, timeout, label))
 
     def locks(self, name: str | None = None) -> dict[str, LockInfo]:
         """Return the holders and waiters of the locks that are held, by name. The read is linearizable.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import os
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent import futures
 from inspect import iscoroutinefunction
 from pathlib import Path
@@ -29,8 +29,8 @@ from zmqraft.replicated.direct import CallThread
 from zmqraft.replicated.hosting import NodeHealth, RealNodePlatform, catalog_of, member_node
 from zmqraft.replicated.local import local_config
 from zmqraft.replicated.locks import Locking
-from zmqraft.replicated.node.call_queue import COMMAND, QUERY
-from zmqraft.replicated.node.messages import DROP, RETURNED, decode_refusal
+from zmqraft.replicated.node.call_queue import QUERY
+from zmqraft.replicated.node.messages import DROP
 from zmqraft.replicated.node.node import Node, NodeConfig
 from zmqraft.replicated.replica_channel import ReplicaChannel
 from zmqraft.replicated.store.catalog import Catalog, Objects
@@ -61,6 +61,7 @@ _K = TypeVar("_K")
 _V = TypeVar("_V")
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
+_Peer = TypeVar("_Peer", bound="PeerBase")
 
 
 def _check_peers(peers: object) -> None:
@@ -197,9 +198,7 @@ class PeerBase(CallerBase):
 
     @classmethod
     def _from_settings(cls, settings: Settings, catalog: Catalog, wait: bool, timeout: float | None) -> Self:
-        peer = cls.__new__(cls)
-        peer._attach(member_node(settings, catalog, None, serves_monitor=True), wait, timeout)
-        return peer
+        return peer_for(cls, member_node(settings, catalog, None, serves_monitor=True), wait, timeout)
 
     @property
     def _options(self) -> ClientOptions:
@@ -310,38 +309,43 @@ class PeerBase(CallerBase):
             checked_range(items, keys)
         definition = view.definition(items.path)
         selection = Selection(items.path, definition.codec, keys, True, definition.code)
-        return open_watch(self, selection, revision, timeout)
+        return open_watch(self._channel, selection, revision, timeout)
 
     def _view_of(self, target: object) -> View:
         if not isinstance(target, Replicated) or (view := source_of(target)) not in self._channel.views:
             raise TypeError(f"this {type(target).__name__} is not one of the objects that were passed to this peer")
         return view
 
-    def _apply(self, command: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, Any]:
+    def _callee(self, command: object) -> Callee:
         if not isinstance(command, BoundCommand):
             raise TypeError(f"apply() needs a @command of an object, such as counter.add, not {command!r}")
         check_not_in_command()
         if (callee := self._commands.get(key := (id(command.target), command.method))) is None:
             definition = self._view_of(command.target).definition(path_of(command.target))
             callee = self._commands[key] = Callee(command.name, command.method, definition.codec, definition.code)
-        return self._call(COMMAND, callee, args, kwargs)
+        return callee
 
     async def _drop(self, name: str) -> None:
         if not isinstance(name, str):
             raise TypeError(f"drop() needs the name of an object, such as 'Counter', not a {type(name).__name__}")
-        result = await self._request(COMMAND, DROP, None, name.encode())
-        if not result.startswith(RETURNED):
-            raise decode_refusal(result)
+        await self._channel.run_builtin(DROP, name.encode(), self._timeout)
 
     async def _refresh(self) -> None:
-        await self._request(QUERY, "", None, b"")
+        await self._channel.request(QUERY, ("", None, b"", b""), self._timeout)
+
+
+def peer_for(cls: type[_Peer], node: Node, wait: bool, timeout: float | None) -> _Peer:
+    """Create a peer or an observer for a node that its constructor cannot build."""
+    peer = cls.__new__(cls)
+    peer._attach(node, wait, timeout)
+    return peer
 
 
 class RevisionIterator:
     """The iterator behind `Peer.changes`. Unlike a generator, it survives a timeout or a cancellation."""
 
     def __init__(self, peer: PeerBase, target: Replicated, timeout: float | None) -> None:
-        self._peer, self._view, self._path = peer, peer._view_of(target), path_of(target)
+        self._channel, self._view, self._path = peer._channel, peer._view_of(target), path_of(target)
         self._timeout = deadline_after(timeout, 0.0)
         self._seen = -1
 
@@ -349,9 +353,9 @@ class RevisionIterator:
         return self
 
     async def __anext__(self) -> int:
-        channel = self._peer._channel
+        channel = self._channel
         channel.check()
-        signal, deadline = self._peer._new_signal(), channel.driver.now() + self._timeout
+        signal, deadline = channel.driver.new_signal(), channel.driver.now() + self._timeout
         channel.watchers[signal.set] = None
         try:
             while True:

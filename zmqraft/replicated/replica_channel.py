@@ -12,13 +12,10 @@ from typing import Final
 from zmqraft.api.ready_emitter import Emitter
 from zmqraft.client.io.io_thread import check_process
 from zmqraft.errors import RequestTimeoutError
-from zmqraft.replicated.calls import (
-    Channel,
-    check_not_in_command,
-)
+from zmqraft.replicated.calls import Channel, ChannelDriver, check_not_in_command
 from zmqraft.replicated.node.member import Routing
 from zmqraft.replicated.node.messages import Position
-from zmqraft.replicated.node.node import Node, Phase, SessionDriver
+from zmqraft.replicated.node.node import Node, Phase
 from zmqraft.replicated.store.records import Store
 from zmqraft.replicated.store.view import View
 
@@ -67,7 +64,7 @@ class ReplicaChannel(Channel):
         view.adopt(node.catalog)
         self.views.append(view)
 
-    def open(self, driver: SessionDriver) -> None:
+    def open(self, driver: ChannelDriver) -> None:
         """Begin to use a driver for the session. Call this between `Node.claim_start` and `Node.start`."""
         self.driver, self.session.post, self.process_id, self._is_open = driver, driver.post, os.getpid(), True
         self.node.on_change = self._on_change

@@ -17,8 +17,8 @@ from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
 from zmqraft.client.arguments import deadline_after
 from zmqraft.client.io.driver import Signal
 from zmqraft.client.io.waiting import run
-from zmqraft.errors import CommandError, DecodeError, HistoryLostError, RequestTimeoutError, shown
-from zmqraft.replicated.calls import BlockingCaller, CallerBase
+from zmqraft.errors import ClosedError, CommandError, DecodeError, HistoryLostError, RequestTimeoutError, shown
+from zmqraft.replicated.calls import Channel
 from zmqraft.replicated.node import messages
 from zmqraft.replicated.node.call_queue import Call
 from zmqraft.replicated.node.messages import WATCH_WAIT, Operation, Position, ReadTable, RecordChange, Response, Status
@@ -137,11 +137,11 @@ class _ChangeFeed:
     are brought up to its revision. So the contents end at one revision, although no leader keeps an old one for them.
     """
 
-    def __init__(self, caller: CallerBase, selection: Selection, revision: int, timeout: float) -> None:
-        self.caller = caller
+    def __init__(self, channel: Channel, selection: Selection, revision: int, timeout: float) -> None:
+        self._channel = channel
         #: The revision from which a new watch would continue this one.
         self.resume_revision = revision
-        #: Takes a value and the time of its page, and returns whether it belongs to the contents.
+        #: See `filter_contents`.
         self.is_live: Callable[[Any, int], bool] | None = None
         # The keys that were left out of the contents, and have not changed since.
         self._omitted: set[bytes] = set()
@@ -161,9 +161,10 @@ class _ChangeFeed:
         self._is_reading = False
         self._process_id = os.getpid()
 
-    async def read(self) -> Change[Any, Any]:
-        channel, (space, codec, keys, *_) = self.caller._channel, self._selection
+    async def read(self, *, is_blocking: bool) -> Change[Any, Any]:
+        channel, (space, codec, keys, *_) = self._channel, self._selection
         channel.check()
+        channel.check_statement("for", is_blocking=is_blocking)
         if self._process_id != channel.process_id:
             # The response to a request from before a fork only reaches the parent.
             self._process_id, self._reply, self._is_reading = channel.process_id, None, False
@@ -240,7 +241,7 @@ class _ChangeFeed:
                 raise HistoryLostError(f"cannot continue to watch {space}: the table was dropped")
             if not is_declared:
                 raise CommandError(f"cannot watch {space}: the cluster has no such Table; check the names")
-            await self.caller._new_signal().wait(min(self.caller._channel.driver.now() + _RETRY_DELAY, deadline))
+            await self._channel.driver.new_signal().wait(min(self._channel.driver.now() + _RETRY_DELAY, deadline))
         elif self._is_resuming:
             self._rest = None
         else:
@@ -248,11 +249,11 @@ class _ChangeFeed:
 
     async def _send(self, operation: Operation, deadline: float) -> Response:
         """Return the response to the request in flight, which is for ``operation``, or else to a new one."""
-        channel = self.caller._channel
+        channel = self._channel
         while True:
             reply = self._reply = self._reply or self._start(operation)
             if reply.outcome is None:
-                reply.signals.append(signal := self.caller._new_signal())
+                reply.signals.append(signal := self._channel.driver.new_signal())
                 while reply.outcome is None:
                     if not await signal.wait(deadline) and channel.driver.now() >= deadline and reply.outcome is None:
                         raise self._timeout_error()
@@ -265,12 +266,12 @@ class _ChangeFeed:
                 raise reply.outcome
 
     def _timeout_error(self) -> RequestTimeoutError:
-        reason = self.caller._channel.session.postponement
+        reason = self._channel.session.postponement
         message = f"no change of {self._selection.space} has arrived within {self._timeout:g} s"
         return RequestTimeoutError(message if reason is None else f"{message} ({reason})")
 
     def _start(self, operation: Operation) -> _Reply:
-        channel = self.caller._channel
+        channel = self._channel
         waiting = operation if isinstance(operation, messages.WatchTable) and operation.wait else None
         # The changes after a position are the same for every watcher. A page must be read after its watch has begun.
         shared = channel.watch_replies if waiting is not None and waiting.position is not None else {}
@@ -281,7 +282,9 @@ class _ChangeFeed:
             call = Call.of(lambda: request.operation, channel.driver.now() + timeout)
             call.sink = request
             try:
-                self.caller._submit(call)
+                channel.driver.call(partial(channel.session.submit, call))
+            except ClosedError as error:
+                request.set_exception(error)
             except BaseException:
                 request.set_exception(RequestTimeoutError("the request was not sent"))  # the others send it again
                 raise
@@ -328,21 +331,22 @@ class Watch(Generic[_K, _V]):
         return self
 
     def __next__(self) -> Change[_K, _V]:
-        if not isinstance(self._cursor.caller, BlockingCaller):
-            raise TypeError("this watch belongs to an asyncio peer or client; use `async for`")
-        return self._convert(run(self._cursor.read()))
+        return self._convert(run(self._cursor.read(is_blocking=True)))
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> Change[_K, _V]:
-        if isinstance(self._cursor.caller, BlockingCaller):
-            raise TypeError("this watch belongs to a blocking peer or client; use `for`, or zmqraft.asyncio")
-        return self._convert(await self._cursor.read())
+        return self._convert(await self._cursor.read(is_blocking=False))
 
 
-def open_watch(caller: CallerBase, selection: Selection, revision: int, timeout: float | None) -> Watch[Any, Any]:
+def open_watch(channel: Channel, selection: Selection, revision: int, timeout: float | None) -> Watch[Any, Any]:
     """Return a watch, which has not sent anything yet. Raises ValueError if an argument is invalid."""
     if type(revision) is not int or not 0 <= revision < 2**63:
         raise ValueError(f"revision must be that of a change, or 0 for the current contents, not {shown(revision)}")
-    return Watch(_ChangeFeed(caller, selection, revision, deadline_after(timeout, 0.0)), lambda change: change)
+    return Watch(_ChangeFeed(channel, selection, revision, deadline_after(timeout, 0.0)), lambda change: change)
+
+
+def filter_contents(watch: Watch[Any, Any], is_live: Callable[[Any, int], bool]) -> None:
+    """Make a new watch omit those of the current contents for which ``is_live(value, time_us)`` is false."""
+    watch._cursor.is_live = is_live

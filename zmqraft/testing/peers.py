@@ -25,7 +25,7 @@ from zmqraft.replicated.node.executor import Executor
 from zmqraft.replicated.node.inline import InlineLeader
 from zmqraft.replicated.node.member import Member
 from zmqraft.replicated.node.node import Node, NodeConfig
-from zmqraft.replicated.peer import Observer, Peer, PeerBase
+from zmqraft.replicated.peer import Observer, Peer, PeerBase, peer_for
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.catalog import Catalog, Objects, named
 from zmqraft.replicated.store.objects import path_of, source_of
@@ -101,12 +101,8 @@ class _MemoryPeerBase(PeerBase):
         return {"peers": config.peers, "secret": config.secret, "types": types, "timeout": timeout}
 
     def _new_observer(self, cls: type[_O], objects: Objects, types: Iterable[type] | None) -> _O:
-        config, observer = self._node.config, cls.__new__(cls)
-        node = Node(
-            NodeConfig("observer", config.peers, config.secret), self._catalog_of(objects, types), self._platform
-        )
-        observer._attach(node, True, self._timeout)
-        return observer
+        config = NodeConfig("observer", self._node.config.peers, self._node.config.secret)
+        return peer_for(cls, Node(config, self._catalog_of(objects, types), self._platform), True, self._timeout)
 
     async def _settle(self) -> Executor:
         """Wait until the executor has done everything that is due, and return it."""
@@ -120,7 +116,7 @@ class _MemoryPeerBase(PeerBase):
     async def _run_round(self) -> None:
         """Let the executor read the clock, and wait until the objects show all that it has done so far."""
         # No command has this name, so it changes nothing, not even the revision.
-        await self._request(COMMAND, "-", None, b"")
+        await self._channel.request(COMMAND, ("-", None, b"", b""), self._timeout)
 
     async def _pass_time(self, seconds: float) -> None:
         if not 0 <= seconds < math.inf:

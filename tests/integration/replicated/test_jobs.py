@@ -291,7 +291,7 @@ def test_worker_continues_after_losing_its_lease(caplog: pytest.LogCaptureFixtur
         for job in jobs.consume(peer, wait=0):
             with job:
                 if job.attempts == 1:
-                    run(peer._call_locks(COMMAND, "release", lease=job._lease.id))
+                    run(peer._call_locks(COMMAND, "release", lease=job._worker._lease.id))
                     peer.pass_time(0)
         assert (job.attempts, jobs.counts()) == (2, IDLE)
     assert "may run again" in caplog.text

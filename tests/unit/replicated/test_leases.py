@@ -10,7 +10,7 @@ import types
 from collections.abc import Callable, Coroutine, Generator
 from concurrent.futures import Future
 from random import Random
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
@@ -143,13 +143,16 @@ class Process:
         self.session.post = self.post
         self.session.set_route(Routing("a", "", {}, None, True, lambda *request: self._requests.append(request)), 0.0)
         channel = Channel(self.session)
-        channel.driver, channel.random = self, Random(len(cluster.processes))
+        channel.driver, channel.random = cast(Any, self), Random(len(cluster.processes))
         self._application: Coroutine[Any, Any, Any] | None = self._acquire(channel, terms)
         cluster.processes.append(self)
         self.step()
 
     async def _acquire(self, channel: Channel, terms: Terms) -> None:
-        self.keeper = await acquire(channel, Polled, terms, lambda: self)  # type: ignore[arg-type]
+        self.keeper = await acquire(channel, terms, lambda: self)
+
+    def new_signal(self) -> Polled:
+        return Polled()
 
     @property
     def is_held(self) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import math
+import operator
 from collections import deque
 from collections.abc import Callable
 from random import Random
@@ -20,7 +21,7 @@ from zmqraft.constants import RECOVERY_TERM_MARGIN
 from zmqraft.errors import RemoteProtocolError
 from zmqraft.protocol import LogEntry
 from zmqraft.protocol.keys import Caller, KeyRole
-from zmqraft.replicated.calls import BlockingCaller, Channel
+from zmqraft.replicated.calls import Channel
 from zmqraft.replicated.hosting import catalog_of
 from zmqraft.replicated.node import messages, watches
 from zmqraft.replicated.node.call_queue import Call
@@ -38,11 +39,10 @@ READER = Caller("r", "dashboard", KeyRole.READER)
 CODEC = catalog_of(KeyValue()).definitions["KeyValue"].codec
 
 
-class Cluster(BlockingCaller):
+class Cluster:
     """A log with one table, the `Watches` of its leader, and a caller. Time passes only while the caller waits."""
 
     def __init__(self, entry_size_max: int = 10_000) -> None:
-        super().__init__(None)
         self.log = MemoryLog()
         self.now = 0.0
         self.term = 1
@@ -57,8 +57,17 @@ class Cluster(BlockingCaller):
         self._entry_size_max = entry_size_max
         self._ids = itertools.count(1)
         self._callbacks: deque[Callable[[], None]] = deque()
-        self._channel = Channel(cast(Any, SimpleNamespace(postponement=None)))
-        self._channel.driver = cast(Any, SimpleNamespace(check=lambda: None, now=lambda: self.now))
+        self._channel = Channel(cast(Any, SimpleNamespace(postponement=None, submit=self._submit)))
+        self._channel.driver = cast(
+            Any,
+            SimpleNamespace(
+                check=lambda: None,
+                now=lambda: self.now,
+                call=operator.call,
+                new_signal=self._new_signal,
+                is_blocking=True,
+            ),
+        )
         self._pending: list[Call] = []
         self._lead()
         self.commit([("App", b"table", TABLE), (SPACE, None, True)])
@@ -195,7 +204,9 @@ class Cluster(BlockingCaller):
     def watch(
         self, prefix: str = "", revision: int = 0, *, timeout: float = 1, is_declared: bool = False
     ) -> Watch[Any, Any]:
-        return open_watch(self, Selection(SPACE, CODEC, key_bounds(prefix, None, None), is_declared), revision, timeout)
+        return open_watch(
+            self._channel, Selection(SPACE, CODEC, key_bounds(prefix, None, None), is_declared), revision, timeout
+        )
 
     def contents(self, prefix: str, revision: float = math.inf) -> dict[str, Any]:
         values = {key: value for at, key, value in self.history if at <= revision and key.startswith(prefix)}

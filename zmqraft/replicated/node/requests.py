@@ -298,11 +298,6 @@ class CallSession(ClientSession):
             self.remove(rpc)
             self._send(rpc, now)
 
-    def skip_replica(self, call: Call) -> None:
-        """Complete a submitted call as soon as its result is known, even if local reads do not include it yet."""
-        call.awaits_replica = False
-        _resolve([(call, results[calls.index(call)]) for _, calls, results in self._unapplied if call in calls])
-
     def on_applied(self) -> None:
         """Complete the calls that local reads now include."""
         if self._unapplied and self.applied is not None:

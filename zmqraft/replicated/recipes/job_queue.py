@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import functools
 import math
 import threading
 import traceback
+import weakref
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar, cast
 
-from zmqraft._logging import get_logger
+from zmqraft._logging import get_logger, running_loop
 from zmqraft.client.io.waiting import iterate, run
 from zmqraft.errors import (
     CommandError,
@@ -24,13 +26,15 @@ from zmqraft.errors import (
     SchemaError,
     ZmqRaftError,
 )
-from zmqraft.replicated.calls import BlockingCaller, check_wait
+from zmqraft.replicated.calls import CallerBase, callee_of, channel_of, check_wait
 from zmqraft.replicated.client import ClientBase
-from zmqraft.replicated.locks import TTL, LeaseBase, process_label
+from zmqraft.replicated.keeper import LeaseKeeper, Terms, acquire
+from zmqraft.replicated.locks import TTL, process_label
 from zmqraft.replicated.node.call_queue import REPLICA_LAG
 from zmqraft.replicated.peer import PeerBase
 from zmqraft.replicated.store.collections import Table, awaited_queues, empty_error
 from zmqraft.replicated.store.jobs import JobRecord
+from zmqraft.replicated.store.locks import check_ttl
 from zmqraft.replicated.store.objects import Replicated, Timer, command, query, source_of, steady_time_us
 from zmqraft.replicated.store.timers import microseconds
 from zmqraft.replicated.store.transaction import Transaction
@@ -415,14 +419,9 @@ class Delivery(Generic[_T]):
         attempts: The number of attempts so far, including this one.
     """
 
-    def __init__(self, consumer: Consumer[_T], lease: LeaseBase, job: Job[_T], takes_next: bool) -> None:
+    def __init__(self, worker: Consumer[_T], job: Job[_T]) -> None:
         self.id, self.payload, self.attempts = job.id, job.payload, job.attempts
-        self._consumer, self._lease = consumer, lease
-        self._has_ended = False
-        # Whether the call that ends this job may also take the next one, and that job.
-        self._takes_next = takes_next
-        self._successor: Job[_T] | None = None
-        self._ended_at = -math.inf
+        self._worker, self._job = worker, job
 
     def __repr__(self) -> str:
         return f"job {self.id} (attempt {self.attempts})"
@@ -437,148 +436,157 @@ class Delivery(Generic[_T]):
         return self._enter(is_blocking=False)
 
     async def __aexit__(self, _type: object, error: BaseException | None, _traceback: object) -> bool:
-        if error is not None and self._consumer._is_interrupted_by(error):
-            # Without waiting for the end of the loop, whose iterator may stay referenced.
-            await self._lease._acquired().release(error)
-            return False
-        self._successor = await self._consumer._report(self._lease, self.id, error, self._takes_next)
-        self._has_ended, self._ended_at = True, self._consumer._now()
-        return True
+        return await self._worker._end_job(self.id, error)
 
     def _enter(self, *, is_blocking: bool) -> Self:
-        self._consumer._check_statement("with", is_blocking=is_blocking)
-        if self._has_ended:
+        self._worker._channel.check_statement("with", is_blocking=is_blocking)
+        if self._worker._current_job is not self._job:
             raise RuntimeError(f"{self!r} has ended; enter it once, inside its loop")
         return self
 
 
 class Consumer(Generic[_T]):
-    """The result of `JobQueue.consume`. Each loop over it is one worker, with a lease of its own."""
+    """The result of `JobQueue.consume`. Each loop over it is one worker, which runs on a copy of this object.
+
+    A worker takes one job at a time under its lease, so the cluster retries the job if the worker dies. To save a round
+    trip, a busy worker prefetches: the call that ends one job also takes the next.
+    """
 
     def __init__(
         self,
         queue: Any,
-        caller: Any,
+        caller: CallerBase,
         wait: float,
         stop: threading.Event | asyncio.Event | None,
         ttl: float,
         label: str | None,
     ) -> None:
+        check_ttl(ttl)
+        self._queue, self._caller, self._wait, self._ttl = queue, caller, wait, float(ttl)
         self._label = label or process_label()
-        self._queue, self._wait, self._acquire = queue, wait, caller._lease(ttl)
         self._is_stopped: Callable[[], bool] = bool if stop is None else stop.is_set
-        self._caller = caller.options(wait=0)
-        self._caller._key, self._caller._stops_waiting = None, self._is_stopped
-        # A job only starts once local reads include it. This limits how long a stalled replica can hold one up.
-        self._taker = self._caller.options(timeout=min(max(caller._timeout, ttl), _TAKE_INTERVAL))
-        self._taker._wakeup_awaits_replica = True
+        self._channel, self._timeout = channel_of(caller)
+        self._lease: LeaseKeeper | None = None
+        # The job that was yielded and has not ended, and when the previous one ended.
+        self._current_job: Job[_T] | None = None
+        self._ended_at = -math.inf
+        # Whether to prefetch when the current job ends, and the job that this has returned.
+        self._prefetches = False
+        self._prefetched: Job[_T] | None = None
         # Until when to skip the jobs that were set aside, and the last problem with the code that was logged.
         self._skips_until, self._logged = -math.inf, ""
 
     def __iter__(self) -> Iterator[Delivery[_T]]:
-        self._check_statement("for", is_blocking=True)
-        deliveries = self._deliveries()
+        deliveries = copy.copy(self)._deliveries(is_blocking=True)
         try:
             yield from iterate(deliveries.__anext__)
         finally:
             run(deliveries.aclose())
 
     def __aiter__(self) -> AsyncIterator[Delivery[_T]]:
-        self._check_statement("for", is_blocking=False)
-        return self._deliveries()
+        return copy.copy(self)._deliveries(is_blocking=False)
 
-    def _check_statement(self, keyword: str, *, is_blocking: bool) -> None:
-        if is_blocking != isinstance(self._caller, BlockingCaller):
-            kind, statement = ("an asyncio", f"async {keyword}") if is_blocking else ("a blocking", keyword)
-            raise TypeError(f"this worker has {kind} peer or client; use `{statement}`")
-
-    def _is_interrupted_by(self, error: BaseException) -> bool:
-        if isinstance(error, asyncio.CancelledError):
-            # It may come from a task that the job has awaited.
-            task = None if isinstance(self._caller, BlockingCaller) else asyncio.current_task()
-            return task is not None and task.cancelling() > 0
-        return not isinstance(error, Exception)
-
-    async def _deliveries(self) -> AsyncGenerator[Delivery[_T]]:
-        self._caller._channel.check()
-        # The asyncio `Lease` would cancel the worker's task when it is lost, and a generator cannot catch that.
-        lease, deadline = LeaseBase(self._acquire), self._now() + self._wait
-        delivery: Delivery[_T] | None = None
+    async def _deliveries(self, *, is_blocking: bool) -> AsyncGenerator[Delivery[_T]]:
+        self._channel.check()
+        self._channel.check_statement("for", is_blocking=is_blocking)
         try:
-            while not self._is_stopped():
-                # After `break`, an event loop closes this generator too late for it to give a job back.
-                is_busy = delivery is not None and self._now() < delivery._ended_at + _BUSY_SECONDS
-                takes_next = is_busy and asyncio._get_running_loop() is None
-                try:
-                    if not lease.is_held:
-                        await (lease := LeaseBase(self._acquire))._enter()
-                    job = delivery._successor if delivery is not None and delivery._lease is lease else None
-                    job, delivery = job or await self._take(lease, deadline), None
-                    if job is None or not lease.is_held:
-                        continue
-                except IndexError as error:
-                    if not awaited_queues(error):
-                        raise
-                    if self._now() >= deadline:
-                        return
-                except LeaseLostError:
-                    lease._acquired().stop()
-                except SchemaError as error:
-                    # A call that has timed out may have given the lease a job.
-                    with contextlib.suppress(SchemaError, *_OUTAGES):
-                        await self._caller._apply(self._queue._give_back, (lease.id, False), {})
-                    if not self._is_stopped():
-                        await self._back_off(error, deadline)
-                except _OUTAGES as error:
-                    if lease.is_held and getattr(error, "problem", None) == REPLICA_LAG:
-                        # The lease may hold a job that cannot start here, and its renewals would still succeed.
-                        lease._acquired().stop()
-                    await self._back_off(error, deadline)
-                else:
-                    delivery = Delivery(self, lease, job, takes_next)
-                    try:
-                        yield delivery
-                    finally:
-                        has_ended, delivery._has_ended = delivery._has_ended, True
-                    if not has_ended:
-                        raise RuntimeError(
-                            f"the loop has continued before {delivery!r} has ended, so that attempt has failed. Run "
-                            "each job in a `with job:` block, and give each thread or task a loop of its own"
-                        )
-                    deadline = self._now() + self._wait
+            while (job := await self._next_job()) is not None:
+                self._current_job = job
+                yield (delivery := Delivery(self, job))
+                if self._current_job is job:
+                    raise RuntimeError(
+                        f"the loop has continued before {delivery!r} has ended, so that attempt has failed. Run "
+                        "each job in a `with job:` block, and give each thread or task a loop of its own"
+                    )
         finally:
-            if lease.is_held:
-                if delivery is not None and delivery._takes_next and delivery._ended_at > -math.inf:
+            # Even a prefetch that has timed out may have taken a job.
+            may_have_prefetched = self._prefetches and self._current_job is None
+            self._current_job = None
+            if lease := self._held_lease():
+                if may_have_prefetched:
                     with contextlib.suppress(ZmqRaftError):
-                        await self._caller._apply(self._queue._give_back, (lease.id, False), {})
-                await lease._acquired().release()
+                        await self._call(self._queue._give_back, is_undecodable=False)
+                await lease.release()
 
-    async def _take(self, lease: LeaseBase, deadline: float) -> Any:
+    # --- taking a job -------------------------------------------------------------------------------------------------
+
+    async def _next_job(self) -> Job[_T] | None:
+        """Wait for a job, through outages and lost leases. Return None to end the loop."""
+        deadline = self._now() + self._wait
+        while not self._is_stopped():
+            is_busy = self._now() - self._ended_at < _BUSY_SECONDS
+            try:
+                if not self._held_lease():
+                    self._prefetched = None
+                    self._lease = await acquire(self._channel, Terms(self._ttl, self._timeout), weakref.ref(self))
+                job, self._prefetched = self._prefetched or await self._take(deadline), None
+                if job is not None and self._held_lease():
+                    # After `break`, an event loop closes the generator too late for it to give a job back.
+                    self._prefetches = is_busy and running_loop() is None
+                    return job
+            except IndexError as error:
+                if not awaited_queues(error):
+                    raise
+                if self._now() >= deadline:
+                    break
+            except LeaseLostError:
+                self._drop_lease()
+            except SchemaError as error:
+                # A call that has timed out may have given the lease a job.
+                with contextlib.suppress(SchemaError, *_OUTAGES):
+                    await self._call(self._queue._give_back, is_undecodable=False)
+                if not self._is_stopped():
+                    await self._back_off(error, deadline)
+            except _OUTAGES as error:
+                self._drop_lease_if_lagging(error)
+                await self._back_off(error, deadline)
+        return None
+
+    async def _take(self, deadline: float) -> Any:
         """Return the next job, or None if its payload cannot be delivered."""
         skips = (now := self._now()) < self._skips_until
         wait = max(min(deadline, self._skips_until if skips else now + _TAKE_INTERVAL) - now, 0)
-        options = {"label": self._label, "skip_undecodable": skips}
         try:
-            return await self._taker.options(wait=wait)._apply(self._queue.take, (lease.id,), options)
+            return await self._call_taking(self._queue.take, wait=wait, skip_undecodable=skips)
         except SchemaError:
             raise
         except CommandError:
             # Such a job would block the queue. Another one may be first by now, so claim it before blaming it.
-            job_id = await self._taker._apply(self._queue._claim, (lease.id,), options)
+            job_id = await self._call_taking(self._queue._claim, skip_undecodable=skips)
         try:
-            return await self._taker._apply(self._queue.take, (lease.id,), options)
+            return await self._call_taking(self._queue.take, skip_undecodable=skips)
         except SchemaError:
             raise
         except DecodeError as error:
             self._log_once(f"job {job_id} is set aside until a worker and the leader can decode it: {error}")
-            await self._caller._apply(self._queue._give_back, (lease.id, True), {})
+            await self._call(self._queue._give_back, is_undecodable=True)
             self._skips_until = self._now() + _SET_ASIDE_SECONDS
         except CommandError as error:
-            await self._report(lease, job_id, error, takes_next=False)
+            await self._report(job_id, error, prefetches=False)
         return None
 
-    async def _report(self, lease: LeaseBase, job_id: int, failure: BaseException | None, takes_next: bool) -> Any:
-        """End an attempt. Return the next job, if that could be taken in the same call."""
+    # --- ending a job -------------------------------------------------------------------------------------------------
+
+    async def _end_job(self, job_id: int, error: BaseException | None) -> bool:
+        """Handle the end of a ``with job:`` block, and return whether to suppress its exception."""
+        if error is not None and self._is_interrupted_by(error):
+            assert self._lease is not None
+            # Without waiting for the end of the loop, whose iterator may stay referenced.
+            await self._lease.release(error)
+            return False
+        await self._report(job_id, error, prefetches=self._prefetches and not self._is_stopped())
+        self._current_job, self._ended_at = None, self._now()
+        return True
+
+    def _is_interrupted_by(self, error: BaseException) -> bool:
+        if isinstance(error, asyncio.CancelledError):
+            # It may come from a task that the job has awaited.
+            task = None if self._channel.driver.is_blocking else asyncio.current_task()
+            return task is not None and task.cancelling() > 0
+        return not isinstance(error, Exception)
+
+    async def _report(self, job_id: int, failure: BaseException | None, *, prefetches: bool) -> None:
+        """Tell the cluster the outcome of an attempt, and retry through outages."""
         reason, trace, deadline = None, None, self._now() + self._wait
         if failure is not None:
             logger.error("job %d has failed", job_id, exc_info=failure)
@@ -587,25 +595,52 @@ class Consumer(Generic[_T]):
             trace = "".join(each[: _TRACEBACK_LENGTH // 3] for each in traceback.format_exception(failure))
         lacks_space = isinstance(failure, DiskFullError)
         end = self._queue._await_space if lacks_space else self._queue.done
-        arguments, was_held, successor = (lease.id, job_id, reason, trace), None, None
-        try:
-            if takes_next and not self._is_stopped() and not lacks_space:
-                was_held, successor = await self._taker._apply(self._queue._advance, (*arguments, self._label), {})
-        except (CommandError, LeaseLostError, *_OUTAGES) as error:
-            # `done` passes the version gate, and needs no payload. If the lease has got a job, `take` returns it again.
-            if getattr(error, "problem", None) == REPLICA_LAG:
-                lease._acquired().stop()
-            was_held = True if isinstance(error, DecodeError) and "the call has succeeded" in str(error) else None
-        while was_held is None:
+        was_held = is_reported = False
+        if prefetches and not lacks_space:
             try:
-                was_held = await self._caller._apply(end, arguments, {})
+                was_held, self._prefetched = await self._call_taking(self._queue._advance, job_id, reason, trace)
+                is_reported = True
+            except DecodeError:
+                was_held = True  # Otherwise, nobody would have decoded the next job.
+            except (CommandError, LeaseLostError, *_OUTAGES) as error:
+                self._drop_lease_if_lagging(error)
+        # `done` passes the version gate, needs no payload, and is harmless if the prefetch has taken effect after all.
+        while not is_reported:
+            try:
+                was_held |= await self._call(end, job_id, reason, trace)
+                is_reported = True
             except (SchemaError, *_OUTAGES) as error:
                 await self._back_off(error, deadline)
         if not was_held:
             logger.warning(
                 "job %d may run again: its timeout, the worker's ttl or an admin has ended this attempt", job_id
             )
-        return successor
+
+    # --- calls and the lease ------------------------------------------------------------------------------------------
+
+    async def _call(self, method: object, *args: Any, timeout: float = 0, wait: float = 0, **kwargs: Any) -> Any:
+        """Run a command of the queue, with the lease as its first argument."""
+        assert self._lease is not None
+        callee, args, timeout = callee_of(self._caller, method), (self._lease.id, *args), timeout or self._timeout
+        return await self._channel.apply(callee, args, kwargs, timeout, wait=wait, is_stopped=self._is_stopped)
+
+    async def _call_taking(self, method: object, *args: Any, **kwargs: Any) -> Any:
+        """Like `_call`, for a command that takes a job."""
+        # A job only starts once local reads include it. This limits how long a stalled replica can hold one up.
+        timeout = min(max(self._timeout, self._ttl), _TAKE_INTERVAL)
+        return await self._call(method, *args, timeout=timeout, label=self._label, **kwargs)
+
+    def _held_lease(self) -> LeaseKeeper | None:
+        return self._lease if self._lease is not None and self._lease.loss() is None else None
+
+    def _drop_lease(self) -> None:
+        if self._lease is not None:
+            self._lease.stop()
+
+    def _drop_lease_if_lagging(self, error: Exception) -> None:
+        # The lease may hold a job that cannot start here, and its renewals would still succeed.
+        if isinstance(error, RequestTimeoutError) and error.problem == REPLICA_LAG and self._held_lease():
+            self._drop_lease()
 
     async def _back_off(self, error: Exception, deadline: float) -> None:
         if self._now() >= deadline or self._is_stopped():
@@ -614,7 +649,7 @@ class Consumer(Generic[_T]):
             self._log_once(f"a worker is paused: {error}")
         else:
             logger.warning("a worker is waiting for the cluster: %s", error)
-        await self._caller._new_signal().wait(self._now() + _RETRY_DELAY)
+        await self._channel.driver.new_signal().wait(self._now() + _RETRY_DELAY)
 
     def _log_once(self, problem: str) -> None:
         if problem != self._logged:
@@ -622,4 +657,4 @@ class Consumer(Generic[_T]):
             logger.warning("%s", problem)
 
     def _now(self) -> float:
-        return float(self._caller._channel.driver.now())
+        return self._channel.driver.now()

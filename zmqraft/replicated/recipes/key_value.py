@@ -16,7 +16,7 @@ from zmqraft.replicated.peer import PeerBase
 from zmqraft.replicated.store.collections import Table
 from zmqraft.replicated.store.objects import Replicated, Timer, command, query, source_of, steady_time_us
 from zmqraft.replicated.store.timers import microseconds
-from zmqraft.replicated.watch import Change, Watch
+from zmqraft.replicated.watch import Change, Watch, filter_contents
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
@@ -195,7 +195,7 @@ class KeyValue(Replicated):
             raise TypeError(f"with a peer, call watch() on the object, not on the class {self.__name__}")
         else:
             watch = caller.watch(self._items, prefix=prefix, revision=revision, timeout=timeout)
-        watch._cursor.is_live = _is_live
+        filter_contents(watch, _is_live)
         return watch.map(_unwrap)
 
     def __getitem__(self, key: str) -> Any:
