@@ -146,7 +146,10 @@ def interrupt(call: Callable[[], object], number: int, handler: Callable[[], obj
 
 
 @each(BLOCKING)
-def test_call_in_signal_handler(open_guest: Opener, name: str) -> None:
+def test_call_in_signal_handler(open_guest: Opener, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It works, or is refused."""
+    monkeypatch.setattr(io_thread, "_HANDLER_WAIT_S", 0.05)
+    monkeypatch.setattr(io_thread, "SIGNAL_CHECK_INTERVAL_S", 0.05)
     guest, errors = open_guest(name), []
 
     def handler() -> None:
@@ -157,14 +160,14 @@ def test_call_in_signal_handler(open_guest: Opener, name: str) -> None:
 
     count = next(number for number in itertools.count() if not interrupt(guest.call, number, handler))
     assert count > 2
-    assert [error for error in errors if name != "ZmqRaft" or "a signal handler has" not in str(error)] == []
+    assert [error for error in errors if "a signal handler cannot wait" not in str(error)] == []
     guest.call()
 
 
 @pytest.mark.slow
 @each(BLOCKING)
 def test_close_in_signal_handler(open_guest: Opener, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(io_thread, "_HANDLER_JOIN_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(io_thread, "_HANDLER_WAIT_S", 0.2)
     for number in itertools.count():
         guest = open_guest(name)
         if not interrupt(guest.call, number, guest.close):
@@ -174,8 +177,30 @@ def test_close_in_signal_handler(open_guest: Opener, name: str, monkeypatch: pyt
     assert number > 2
 
 
+@each(["ZmqRaftClient", "ZmqRaft"])
+def test_close_after_signal_handler_has_raised(open_guest: Opener, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The exception leaves a lock held if it strikes on entry to ``Condition.__exit__``."""
+    monkeypatch.setattr(io_thread, "_HANDLER_WAIT_S", 0.2)
+
+    def trace(frame: FrameType, *_: object) -> None:
+        if frame.f_code is threading.Condition.__exit__.__code__ and next(exits) == number:
+            raise KeyboardInterrupt
+
+    for number in itertools.count():
+        guest, exits, previous = open_guest(name), itertools.count(), sys.gettrace()
+        sys.settrace(trace)
+        with contextlib.suppress(KeyboardInterrupt):
+            guest.call()
+        sys.settrace(previous)
+        if name == "ZmqRaftClient":
+            guest.call()
+        guest.close()
+        if next(exits) <= number:
+            break
+
+
 def test_close_gives_up_only_in_signal_handler(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(io_thread, "_HANDLER_JOIN_TIMEOUT_S", 0.001)
+    monkeypatch.setattr(io_thread, "_HANDLER_WAIT_S", 0.001)
     may_end = threading.Event()
     (thread := threading.Thread(target=may_end.wait, args=[WAIT_TIMEOUT_S])).start()
     before = signal.signal(signal.SIGUSR1, lambda *_: io_thread.join(thread))

@@ -98,3 +98,37 @@ if TYPE_CHECKING:
     assert found == {"zmqraft.server", "zmqraft.core.raft", "zmqraft.cli", "zmqraft.storage.log.file_log"}
     assert not points_down("zmqraft.server.engine.peers.inbound", "zmqraft.server.engine.clients.requests")
     assert not points_down("zmqraft.storage.memory", "zmqraft.client.clients")
+
+
+#: The names with an underscore that the standard library documents.
+DOCUMENTED = {"_asdict", "_current_frames", "_exit", "_field_defaults", "_fields", "_make", "_replace"}
+
+
+def foreign_private_names(source: str) -> set[str]:
+    """Return the private names that a module uses, but does not define. A subclass may use those of its bases."""
+    used, defined = set(), set()
+    for node in ast.walk(ast.parse(source)):
+        match node:
+            case ast.FunctionDef(name) | ast.AsyncFunctionDef(name) | ast.Name(name, ast.Store()):
+                defined.add(name)
+            case ast.Attribute(ast.Name("self" | "cls") | ast.Call(ast.Name("super")), name, context):
+                if isinstance(context, ast.Store):
+                    defined.add(name)
+            case ast.Attribute(_, name) | ast.Call(
+                ast.Name("getattr" | "setattr" | "hasattr"), [_, ast.Constant(str(name)), *_]
+            ):
+                used.add(name)
+            case ast.ImportFrom(module, aliases):
+                used |= {alias.name for alias in aliases if f"{module}.{alias.name}" not in MODULES}
+    return {name for name in used - defined - DOCUMENTED if name.startswith("_") and not name.endswith("__")}
+
+
+def test_no_module_uses_private_names_of_another() -> None:
+    modules = {name: path for name, path in MODULES.items() if not name.startswith("zmqraft.replicated.store")}
+    found = {name: foreign_private_names(path.read_text(encoding="utf-8")) for name, path in modules.items()}
+    assert {module: names for module, names in found.items() if names} == {}
+
+
+def test_detects_private_names() -> None:
+    source = "from a import _b; c._d = getattr(c, '_e'); self._own = other._own + self._inherited"
+    assert foreign_private_names(source) == {"_b", "_d", "_e"}

@@ -28,8 +28,21 @@ from zmqraft.protocol.request_id import new_request_id
 from zmqraft.protocol.schema import FramesProtocol
 
 
-class AsyncioClient(LogClientBase):
-    """Base class of the clients that run in the current event loop."""
+class ZmqProtocolSocket(LogClientBase):
+    """A low-level client that sends raw requests to one peer, and reconnects and retries after a timeout.
+
+    Use it with ``async with``, or await `close`.
+
+    Args:
+        urls: The URL of the peer: ``host``, ``host:port`` or ``tcp://host:port``.
+        options: Client options. Defaults to ``ClientOptions()``.
+        **keywords: Fields of `~zmqraft.client.ClientOptions`, such as ``secret`` and ``timeout``. They override
+            ``options``.
+
+    Raises:
+        ConfigurationError: A URL or an option is invalid.
+        RuntimeError: No event loop is running.
+    """
 
     _driver_type = LoopDriver
     _driver: LoopDriver
@@ -77,24 +90,7 @@ class AsyncioClient(LogClientBase):
         await self.close()
 
 
-class ZmqProtocolSocket(AsyncioClient):
-    """A low-level client that sends raw requests to one peer, and reconnects and retries after a timeout.
-
-    Use it with ``async with``, or await `close`.
-
-    Args:
-        urls: The URL of the peer: ``host``, ``host:port`` or ``tcp://host:port``.
-        options: Client options. Defaults to ``ClientOptions()``.
-        **keywords: Fields of `~zmqraft.client.ClientOptions`, such as ``secret`` and ``timeout``. They override
-            ``options``.
-
-    Raises:
-        ConfigurationError: A URL or an option is invalid.
-        RuntimeError: No event loop is running.
-    """
-
-
-class RaftRequests(AsyncioClient):
+class RaftRequests(ZmqProtocolSocket):
     """The request methods that `ZmqRaftClient` and `ZmqRaftPeerClient` share."""
 
     async def request_update(self, request_id: bytes | None, data: Bytes, *, timeout: float | None = None) -> int:
@@ -202,7 +198,7 @@ class RaftRequests(AsyncioClient):
         return cast(int, await self._send(request, timeout))
 
 
-class ZmqRaftPeerClient(RaftRequests, ZmqProtocolSocket):
+class ZmqRaftPeerClient(RaftRequests):
     """A client for one specific peer, for monitoring and administration.
 
     It has the request methods of `ZmqRaftClient`, but does not follow the leader. Requests that need the leader raise

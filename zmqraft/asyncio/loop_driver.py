@@ -19,7 +19,7 @@ import zmq
 
 from zmqraft._logging import running_loop
 from zmqraft.client.arguments import ClientOptions
-from zmqraft.client.io.base import PendingRequest
+from zmqraft.client.io.base import RequestFutureBase
 from zmqraft.client.io.driver import Command, Driver
 from zmqraft.client.session.session import ClientSession
 from zmqraft.errors import ClosedError, ConfigurationError
@@ -37,7 +37,7 @@ def _check_loop(loop: asyncio.AbstractEventLoop) -> None:
         raise RuntimeError("this client belongs to another event loop; create one in each loop, or a blocking client")
 
 
-class RequestFuture(PendingRequest, asyncio.Future[Any]):
+class RequestFuture(RequestFutureBase, asyncio.Future[Any]):
     """The outcome of a request. Cancelling the future cancels the request immediately."""
 
     #: Sets the result of a request that is already detached. Bypasses the Python override for speed.

@@ -9,7 +9,7 @@ from typing import Any, Generic, Self, TypeVar, cast
 from zmqraft.client.arguments import Bytes
 from zmqraft.client.io import streams
 from zmqraft.client.io.base import ClusterClientBase, LogClientBase, PeerSubBase, SubscriberBase
-from zmqraft.client.io.io_thread import IoThread, wait_result
+from zmqraft.client.io.io_thread import IoThread
 from zmqraft.client.io.waiting import iterate, next_item, run
 from zmqraft.client.session.entries_request import ReadIndexRequest
 from zmqraft.client.session.requests import (
@@ -114,8 +114,20 @@ class UpdatesStream(_BlockingStream[int]):
         return super().__next__() if index is None else index
 
 
-class BlockingClient(LogClientBase):
-    """Base class of the clients that have their own I/O thread."""
+class ZmqProtocolSocket(LogClientBase):
+    """A low-level client that sends raw requests to one peer, and reconnects and retries after a timeout.
+
+    It is thread-safe. Use it as a context manager, or call `close`.
+
+    Args:
+        urls: The URL of the peer: ``host``, ``host:port`` or ``tcp://host:port``.
+        options: Client options. Defaults to ``ClientOptions()``.
+        **keywords: Fields of `~zmqraft.client.ClientOptions`, such as ``secret`` and ``timeout``. They override
+            ``options``.
+
+    Raises:
+        ConfigurationError: A URL or an option is invalid.
+    """
 
     _driver_type = IoThread
     _driver: IoThread
@@ -176,20 +188,7 @@ class BlockingClient(LogClientBase):
             RequestTimeoutError: The timeout expired.
             ClosedError: The client is closed.
         """
-        return self._result(self.submit_message(message_type, *frames, timeout=timeout))
-
-    def submit_message(self, message_type: bytes, *frames: bytes, timeout: float | None = None) -> Future[list[bytes]]:
-        """Send a message like `request_message`, but without blocking.
-
-        Args:
-            message_type: The message type. One-byte types are reserved for the protocol.
-            *frames: The payload.
-            timeout: The time limit in seconds. Defaults to the ``timeout`` option of the client.
-
-        Returns:
-            A future of the reply's frames. It fails with the errors of `request_message`.
-        """
-        return cast("Future[list[bytes]]", self._send(MessageRequest(self._secret, message_type, frames), timeout))
+        return cast("list[bytes]", self._call(MessageRequest(self._secret, message_type, frames), timeout))
 
     def _call(self, request: Request, timeout: float | None) -> Any:
         return self._result(self._send(request, timeout))
@@ -198,7 +197,7 @@ class BlockingClient(LogClientBase):
         """Wait for a future, and cancel it if the wait is interrupted."""
         try:
             self._driver.check_can_wait()
-            return wait_result(future)
+            return future.result()
         except BaseException:
             future.cancel()
             raise
@@ -210,23 +209,7 @@ class BlockingClient(LogClientBase):
         self.close()
 
 
-class ZmqProtocolSocket(BlockingClient):
-    """A low-level client that sends raw requests to one peer, and reconnects and retries after a timeout.
-
-    It is thread-safe. Use it as a context manager, or call `close`.
-
-    Args:
-        urls: The URL of the peer: ``host``, ``host:port`` or ``tcp://host:port``.
-        options: Client options. Defaults to ``ClientOptions()``.
-        **keywords: Fields of `~zmqraft.client.ClientOptions`, such as ``secret`` and ``timeout``. They override
-            ``options``.
-
-    Raises:
-        ConfigurationError: A URL or an option is invalid.
-    """
-
-
-class RaftRequests(BlockingClient):
+class RaftRequests(ZmqProtocolSocket):
     """The request methods that `ZmqRaftClient` and `ZmqRaftPeerClient` share."""
 
     def request_update(self, request_id: bytes | None, data: Bytes, *, timeout: float | None = None) -> int:
@@ -361,17 +344,6 @@ class RaftRequests(BlockingClient):
         """
         return cast(int, self._call(ReadIndexRequest(), timeout))
 
-    def submit_read_index(self, *, timeout: float | None = None) -> Future[int]:
-        """Request a read index like `read_index`, but without blocking.
-
-        Args:
-            timeout: The time limit in seconds. Defaults to the ``timeout`` option of the client.
-
-        Returns:
-            A future of the read index. It fails with the errors of `read_index`.
-        """
-        return cast("Future[int]", self._send(ReadIndexRequest(), timeout))
-
     def request_config(self, *, timeout: float | None = None) -> ClusterInfo:
         """Return the leader and the members of the cluster.
 
@@ -385,18 +357,7 @@ class RaftRequests(BlockingClient):
             RequestTimeoutError: The timeout expired.
             ClosedError: The client is closed.
         """
-        return self._result(self.submit_config(timeout=timeout))
-
-    def submit_config(self, *, timeout: float | None = None) -> Future[ClusterInfo]:
-        """Request the configuration like `request_config`, but without blocking.
-
-        Args:
-            timeout: The time limit in seconds. Defaults to the ``timeout`` option of the client.
-
-        Returns:
-            A future of the `ClusterInfo`. It fails with the errors of `request_config`.
-        """
-        return cast("Future[ClusterInfo]", self._send(ClusterInfoRequest(self._secret), timeout))
+        return cast(ClusterInfo, self._call(ClusterInfoRequest(self._secret), timeout))
 
     def request_log_info(self, *, timeout: float | None = None) -> LogInfo:
         """Return the term, the log indexes and the snapshot size.
@@ -454,7 +415,7 @@ class RaftRequests(BlockingClient):
         return cast(int, self._call(request, timeout))
 
 
-class ZmqRaftPeerClient(RaftRequests, ZmqProtocolSocket):
+class ZmqRaftPeerClient(RaftRequests):
     """A client for one specific peer, for monitoring and administration.
 
     It has the request methods of `ZmqRaftClient`, but does not follow the leader. Requests that need the leader raise

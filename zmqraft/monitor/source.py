@@ -15,7 +15,7 @@ from zmqraft.client import ZmqRaftPeerClient
 from zmqraft.errors import ClosedError, NotSupportedError, RequestTimeoutError, ZmqRaftError
 from zmqraft.monitor.probe import Cluster, probe_cluster
 from zmqraft.server.runtime.local_updates import PrivateContext
-from zmqraft.server.runtime.peer import PeerProperties, ZmqRaft
+from zmqraft.server.runtime.peer import PeerProperties, ZmqRaft, threaded_peer
 from zmqraft.utils.monitor import PeerResponse, query_peer
 
 #: Stall time of the peer's loop after which the liveness check fails, in seconds.
@@ -148,7 +148,7 @@ def source_of(peer: PeerProperties | Monitored) -> PeerHealth:
     """Return a new source for any kind of peer."""
     if not isinstance(peer, PeerProperties):
         return peer._monitor_source()
-    raft = peer._threaded()
+    raft = threaded_peer(peer)
     # The state is also "closed" before the start, which must not fail the liveness check.
     return PeerHealth(lambda: raft if raft.state != "closed" or raft.wait_closed(0) else None)
 

@@ -1,6 +1,7 @@
 """Detects that a standby worker has other code than the process that owns the data directory and runs the commands.
 
 The owner describes itself in a file, since both are on one host, and a replicated copy would lag behind a restart.
+It holds a lock on the file, which tells it apart from one that a killed owner has left behind.
 The file only serves this diagnosis, so errors in reading or writing it are ignored.
 """
 
@@ -24,13 +25,14 @@ from zmqraft.errors import ConfigurationError
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.storage.fs.file_system import call_after_fork
 
+if sys.platform != "win32":
+    import fcntl
+
 logger = get_logger(__name__)
 
 _FILE_NAME: Final = "owner.json"
 #: Seconds between warnings about the same owner.
 _WARNING_INTERVAL: Final = 60.0
-#: Seconds for a new owner to replace the file of one that was killed.
-_REPLACE_DELAY: Final = 0.1
 _SCALARS: Final = (type(None), bool, int, float, str, bytes)
 
 #: The classes by object path of each owner in this process, by the real path of its file.
@@ -53,11 +55,14 @@ class Candidate:
     def owning(self, inner: contextlib.AbstractContextManager[object] | None) -> Iterator[None]:
         """Describe this process as the owner, and enter ``inner``. The directory must be locked meanwhile."""
         _local_owners[str(self._path)] = self._classes
+        resources = contextlib.ExitStack()
         with contextlib.suppress(OSError):
             self._path.unlink(missing_ok=True)
-            self._path.write_text(json.dumps({"pid": os.getpid(), "created": self._created_at, "code": self._digests}))
+            file = resources.enter_context(self._path.open("wb", buffering=0))
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            file.write(json.dumps({"pid": os.getpid(), "created": self._created_at, "code": self._digests}).encode())
         try:
-            with inner or contextlib.nullcontext():
+            with resources, inner or contextlib.nullcontext():
                 yield
         finally:
             # A forked child has no entry, and must leave the file of its parent.
@@ -80,14 +85,16 @@ class Candidate:
             ) from None
         warning = self._describe_difference()
         if warning and (warning != self._warning or time.monotonic() >= self._warned_at + _WARNING_INTERVAL):
-            time.sleep(_REPLACE_DELAY)
-            if warning == self._describe_difference():
-                self._warning, self._warned_at = warning, time.monotonic()
-                logger.warning("%s: %s", self._peer_id, warning)
+            self._warning, self._warned_at = warning, time.monotonic()
+            logger.warning("%s: %s", self._peer_id, warning)
 
     def _describe_difference(self) -> str | None:
         try:
-            owner = json.loads(self._path.read_bytes())
+            with self._path.open("rb") as file:
+                owner = json.load(file)
+                with contextlib.suppress(BlockingIOError):
+                    fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+                    return None  # Its writer is dead.
             pid, is_older, digests = owner["pid"], owner["created"] < self._created_at, dict(owner["code"])
         except (OSError, ValueError, KeyError, TypeError):
             return None

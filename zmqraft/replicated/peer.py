@@ -13,7 +13,7 @@ from threading import TIMEOUT_MAX
 from typing import Any, ClassVar, Literal, NoReturn, ParamSpec, Self, TypeVar, cast, overload
 
 from zmqraft.client.arguments import ClientOptions, deadline_after, parse_urls
-from zmqraft.client.io.io_thread import wait_result
+from zmqraft.client.io.io_thread import SIGNAL_CHECK_INTERVAL_S
 from zmqraft.client.io.waiting import run
 from zmqraft.errors import ConfigurationError, RequestTimeoutError, shown
 from zmqraft.protocol.keys import Keys
@@ -508,7 +508,9 @@ class Peer(PeerBase, Locking):
             if timeout is not None and not futures.wait([self._node.started], min(seconds, TIMEOUT_MAX)).done:
                 raise self._channel.start_timeout_error(seconds)
             if self._wait or timeout is not None:
-                wait_result(self._node.started)
+                while not futures.wait([self._node.started], SIGNAL_CHECK_INTERVAL_S).done:
+                    pass
+                self._node.started.result()
         except BaseException:
             self.close()
             raise

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from zmqraft.client import ClusterInfo, LogInfo, ZmqRaftPeerClient
+from zmqraft.client.session.requests import ClusterInfoRequest
 from zmqraft.errors import RequestError, RequestTimeoutError
 from zmqraft.protocol import Protocols
 from zmqraft.protocol.outgoing import Failure, Problem
@@ -100,9 +101,9 @@ def query_peer(url: str, timeout: float, *, fail_fast: bool = False, **options: 
     if fail_fast:
         # A reconnect would discard the diagnosis. Unlike `timeout`, this one must be finite.
         options["rpc_timeout"] = min(2 * timeout, 3600.0)
-    with ZmqRaftPeerClient(url, idle_timeout=timeout, **options) as client:
+    with (_FailFastClient if fail_fast else ZmqRaftPeerClient)(url, idle_timeout=timeout, **options) as client:
         try:
-            config = _config_or_diagnosis(client) if fail_fast else client.request_config()
+            config = client.request_config()
             log = client.request_log_info()
             # zmq-raft peers report no cluster id, and would ignore the status request.
             _, _, _, cluster_id, *_ = client.request(Protocols.REQUEST_CONFIGURATION, False)
@@ -118,15 +119,17 @@ def query_peer(url: str, timeout: float, *, fail_fast: bool = False, **options: 
             return PeerResponse(address, url, error=str(error))
 
 
-def _config_or_diagnosis(client: ZmqRaftPeerClient) -> ClusterInfo:
-    """Request the configuration. Raise RequestTimeoutError after the timeout, or once the diagnosis is conclusive."""
-    driver = client._driver
-    # The driver's own diagnosis would log a warning.
-    client._session.diagnose = lambda: None if (dealer := driver.dealer) is None else dealer.explain(dealer.diagnose())
-    response = client.submit_config()
-    while not futures.wait([response], _CHECK_INTERVAL).done:
-        if (connection := driver.dealer) is not None and connection.failure in _CONCLUSIVE:
-            error = RequestTimeoutError(NO_RESPONSE)
-            error.problem = connection.explain(connection.diagnose())
-            raise error
-    return response.result()
+class _FailFastClient(ZmqRaftPeerClient):
+    """A client whose `request_config` times out as soon as the diagnosis of its connection is conclusive."""
+
+    def request_config(self, *, timeout: float | None = None) -> ClusterInfo:
+        driver = self._driver
+        # The driver's own diagnosis would log a warning.
+        self._session.diagnose = lambda: dealer.explain(dealer.diagnose()) if (dealer := driver.dealer) else None
+        response: futures.Future[ClusterInfo] = self._send(ClusterInfoRequest(self._secret), timeout)
+        while not futures.wait([response], _CHECK_INTERVAL).done:
+            if (connection := driver.dealer) is not None and connection.failure in _CONCLUSIVE:
+                error = RequestTimeoutError(NO_RESPONSE)
+                error.problem = connection.explain(connection.diagnose())
+                raise error
+        return response.result()

@@ -14,7 +14,8 @@ from support.command import free_url
 from support.local_cluster import wait_for
 from support.process import PYTHON, Process
 from zmqraft import ConfigurationError, Peer
-from zmqraft.replicated.owner import code_digest
+from zmqraft.replicated.hosting import catalog_of
+from zmqraft.replicated.owner import Candidate, code_digest
 
 APP = """
 import dataclasses, functools, os
@@ -78,6 +79,12 @@ def test_redefined_class_is_refused(tmp_path: Path) -> None:
         assert peer.apply(counter.add) == 1
     with Peer("a", peers, counter := new(), **options) as peer:
         assert peer.apply(counter.add) == 200
+
+
+def test_killed_owner_is_not_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    (tmp_path / "owner.json").write_text('{"pid": 1, "created": 0, "code": {}}')
+    Candidate("a", tmp_path, catalog_of(counter_class(APP)())).check_owner()
+    assert "other code" not in caplog.text
 
 
 def test_worker_reports_other_code(

@@ -281,7 +281,7 @@ def test_client_reports_handshake_failure(peer: ZmqRaft, tmp_path: Path, caplog:
     }
     for (url, path), reason in reasons.items():
         with ZmqRaftPeerClient(url, keys=path) as client:
-            client.submit_config()
+            client.submit_update(b"data")
             wait_for(lambda client=client: client._session.problem, "the reason")
             with pytest.raises(RequestTimeoutError, match=reason):
                 client.request_config(timeout=0.1)
@@ -338,7 +338,7 @@ def test_peer_stops_if_authenticator_dies(keys: Path, tmp_path: Path, monkeypatc
     monkeypatch.setattr(threading, "excepthook", lambda problem: None)
     (settings,) = secure_settings(tmp_path, 1, keys)
     with build_peer(settings) as peer, ZmqRaftClient(peer.url, keys=keys / "writer") as client:
-        client.submit_config()
+        client.submit_update(b"data")
         assert peer.wait_closed(WAIT_TIMEOUT_S)
         assert isinstance(peer.error, PeerFailedError)
 

@@ -21,7 +21,7 @@ from zmqraft.client.arguments import (
 from zmqraft.client.io.driver import Driver
 from zmqraft.client.io.streams import EntriesStream, EntryReader, UpdateInput, UpdatesStream
 from zmqraft.client.io.updates import Update, UpdateQueue
-from zmqraft.client.io.waiting import FeedQueue, InFlightLimit
+from zmqraft.client.io.waiting import InFlightLimit, ItemQueue
 from zmqraft.client.session.entries_request import EntriesRequest, LinearizableEntriesRequest, item_size
 from zmqraft.client.session.requests import Request, SessionCounters, UpdateRequest
 from zmqraft.client.session.session import ClientSession
@@ -41,7 +41,7 @@ _IN_FLIGHT_SIZE_MAX = 64 * 1024 * 1024
 _T = TypeVar("_T")
 
 
-class PendingRequest:
+class RequestFutureBase:
     """Mixin for the futures of blocking and asyncio clients. The future receives the request's result or exception."""
 
     #: Cleared on completion, so that a retained future does not keep the client alive.
@@ -316,9 +316,20 @@ class _Subscriber(LogClientBase):
         """
         self._feed.off(event, callback)
 
-    def _attach(self, queue: FeedQueue[Any], feed: Feed) -> None:
-        self._feed = queue.feed = feed
-        self._driver.attach(feed)
+    def _attach(self, queue: ItemQueue[_T], feed: Feed, size_of: Callable[[_T], int]) -> None:
+        """Start a feed, and tell it how much is read, so that it stays within ``buffer_size_max`` bytes."""
+        # Report every quarter of the limit: early enough not to stall the feed, but not once per item.
+        driver, report_size, size = self._driver, max(self._options.buffer_size_max // 4, 1), 0
+
+        def on_consume(item: _T) -> None:
+            nonlocal size
+            size += size_of(item)
+            if size >= report_size:
+                report, size = partial(feed.consumed, size), 0
+                driver.call_if_open(report)
+
+        self._feed, queue.on_consume = feed, on_consume
+        driver.attach(feed)
 
     async def _read_or_stop(self, awaitable: Awaitable[_T]) -> _T:
         """Return the result of a read, but end the iteration instead of raising ClosedError after `close`."""
@@ -346,7 +357,7 @@ class SubscriberBase(_Subscriber):
         check_integer("last_index", last_index, 0)
         super().__init__(urls, options, **keywords)
         options = self._options
-        queue: FeedQueue[EntriesItem] = FeedQueue(self._driver, item_size, options.buffer_size_max)
+        queue: ItemQueue[EntriesItem] = ItemQueue(self._driver)
         self._reader = EntryReader(queue, last_index)
         feed = Subscription(
             self._session,
@@ -356,7 +367,7 @@ class SubscriberBase(_Subscriber):
             retry_delay_s=options.election_grace_delay,
             buffer_size_max=options.buffer_size_max,
         )
-        self._attach(queue, feed)
+        self._attach(queue, feed, item_size)
 
     @property
     def last_index(self) -> int:
@@ -383,6 +394,6 @@ class PeerSubBase(_Subscriber):
     def __init__(self, urls: Urls, options: ClientOptions | None = None, **keywords: Unpack[ClientKeywords]) -> None:
         super().__init__(urls, options, **keywords)
         size_max = self._options.buffer_size_max
-        self._queue: FeedQueue[Broadcast] = FeedQueue(self._driver, broadcast_size, size_max)
+        self._queue: ItemQueue[Broadcast] = ItemQueue(self._driver)
         feed = PeerBroadcast(self._session, self._queue, idle_timeout_s=_PEER_IDLE_TIMEOUT_S, buffer_size_max=size_max)
-        self._attach(self._queue, feed)
+        self._attach(self._queue, feed, broadcast_size)

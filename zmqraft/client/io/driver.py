@@ -160,7 +160,7 @@ class Driver(ABC):
 
     @abstractmethod
     def new_future(self) -> Any:
-        """Return a new future that is also a `PendingRequest`."""
+        """Return a new future that is also a `RequestFutureBase`."""
 
     @abstractmethod
     def new_signal(self) -> Signal:

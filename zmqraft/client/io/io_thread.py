@@ -16,14 +16,14 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from concurrent.futures import Future
+from concurrent.futures import Future, InvalidStateError
 from typing import Any, TypeVar
 
 import zmq
 
 from zmqraft._logging import LOG_QUEUE, get_logger
 from zmqraft.client.arguments import ClientOptions
-from zmqraft.client.io.base import PendingRequest
+from zmqraft.client.io.base import RequestFutureBase
 from zmqraft.client.io.driver import Command, Driver
 from zmqraft.client.io.sockets import ZmqSocketBase
 from zmqraft.client.io.waiting import run
@@ -36,12 +36,10 @@ _log = get_logger("zmqraft.client")
 _POLL_MAX_S = 3600.0
 #: The longest wait for threads that have received their results, in seconds.
 _RESUME_TIMEOUT_S = 0.005
-#: The longest time for which `close` waits for a thread in a signal handler, in seconds.
-_HANDLER_JOIN_TIMEOUT_S = 3.0
-#: The longest wait for the lock of a future, in seconds.
-_FUTURE_LOCK_TIMEOUT_S = 0.1
-#: The most seconds by which a blocking call delays a signal handler.
-_SIGNAL_CHECK_INTERVAL_S = 0.5
+#: The longest time for which a signal handler waits for another thread, in seconds.
+_HANDLER_WAIT_S = 3.0
+#: Seconds after which a blocked thread wakes up, because only then does it handle a signal from just before it blocked.
+SIGNAL_CHECK_INTERVAL_S = 0.5
 
 _T = TypeVar("_T")
 
@@ -72,7 +70,7 @@ def join(thread: threading.Thread) -> None:
     """
     if sys.is_finalizing() or not thread.is_alive():
         return
-    thread.join(_HANDLER_JOIN_TIMEOUT_S)
+    thread.join(_HANDLER_WAIT_S)
     if thread.is_alive() and _in_signal_handler():
         _log.warning("close() was called in a signal handler, and returns before the thread %r has ended", thread.name)
     else:
@@ -93,41 +91,13 @@ def _in_signal_handler() -> bool:
     return False
 
 
-def wait_result(future: Future[_T]) -> _T:
-    """Return the result of a future, without delaying signal handlers or missing what they do to it."""
-    # A signal that arrives just before the thread blocks is only handled once the thread wakes up.
-    while not future.done():
-        with contextlib.suppress(TimeoutError):
-            future.exception(_SIGNAL_CHECK_INTERVAL_S)
-    return future.result()
-
-
-def complete(future: Any, result: Any = None, error: BaseException | None = None, wait: bool = False) -> None:
-    """Give a `concurrent.futures.Future` its outcome, unless it is done or cancelled.
-
-    A signal handler can interrupt the application while it holds the future's lock, and then wait for the calling
-    thread. In that case, a temporary thread waits for the lock instead.
-    """
-    lock = future._condition
-    if not lock.acquire(True, -1 if wait else _FUTURE_LOCK_TIMEOUT_S):
-        threading.Thread(
-            target=complete, args=(future, result, error, True), name="zmqraft future", daemon=True
-        ).start()
-        return
-    try:
-        # In any other state, another thread has been faster, or has already reported the cancellation.
-        if future._state not in ("PENDING", "CANCELLED") or not future.set_running_or_notify_cancel():
-            return
-        # The callbacks must run without the lock, but taking it a second time could block.
-        callbacks, future._done_callbacks = future._done_callbacks, []
+def complete(future: Future[Any], result: Any = None, error: BaseException | None = None) -> None:
+    """Give a future its outcome, unless it is done or cancelled."""
+    with contextlib.suppress(InvalidStateError):
         if error is None:
             Future.set_result(future, result)
         else:
             Future.set_exception(future, error)
-        future._done_callbacks = callbacks
-    finally:
-        lock.release()
-    future._invoke_callbacks()
 
 
 def check_native_threads() -> None:
@@ -145,8 +115,35 @@ def check_native_threads() -> None:
     )
 
 
-class RequestFuture(PendingRequest, Future[Any]):
+class RequestFuture(RequestFutureBase, Future[_T]):
     """The outcome of a request. The I/O thread completes it, unless the caller has cancelled it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._is_done = False
+        self._pending = threading.Lock()
+        self._pending.acquire()
+        self.add_done_callback(RequestFuture._on_done)
+
+    def _on_done(self: Any) -> None:
+        if self.cancelled():
+            self.set_running_or_notify_cancel()  # `concurrent.futures.wait` needs this
+            self.cancel_request()
+        self._is_done = True
+        self._pending.release()
+
+    def result(self, timeout: float | None = None) -> _T:
+        # Wait on a plain lock. KeyboardInterrupt can leave a future's own lock held, which would block the I/O thread.
+        started_at, limit = time.monotonic(), math.inf if timeout is None else timeout
+        while not self._is_done and (waited := time.monotonic() - started_at) < limit:
+            if waited > _HANDLER_WAIT_S and _in_signal_handler():
+                raise RuntimeError(
+                    f"a signal handler cannot wait for more than {_HANDLER_WAIT_S:g} s, and the request may still take "
+                    "effect; make this call after the handler returns"
+                )
+            if self._pending.acquire(timeout=min(limit - waited, SIGNAL_CHECK_INTERVAL_S)):
+                self._pending.release()
+        return super().result(0)
 
     def set_result(self, result: Any) -> None:
         """Finish the request and set its result. Called by the session."""
@@ -160,22 +157,6 @@ class RequestFuture(PendingRequest, Future[Any]):
         """Finish the request and set its error. Called by the session."""
         self.detach()
         complete(self, error=exception)
-
-    def _cancel(self, now: float) -> None:
-        if self._client is not None:
-            super()._cancel(now)
-            complete(self)  # `concurrent.futures.wait` needs this
-
-    def cancel(self) -> bool:
-        """Cancel the request. An update that was already sent may still be committed.
-
-        Returns:
-            False if the request has already finished.
-        """
-        if not super().cancel():
-            return False
-        self.cancel_request()
-        return True
 
 
 class ThreadSignal:
@@ -268,7 +249,7 @@ class IoThread(Driver):
                 "a callback must not block in the client's I/O thread; use submit_update or another thread"
             )
 
-    def new_future(self) -> RequestFuture:
+    def new_future(self) -> RequestFuture[Any]:
         return RequestFuture()
 
     def new_signal(self) -> ThreadSignal:
@@ -305,7 +286,8 @@ class IoThread(Driver):
         self._closing = True
         self._wake()
         if self.can_wait():
-            join(self._thread)
+            # With a limit, because the thread may need the lock of a future that a signal has left held.
+            self._thread.join(0 if sys.is_finalizing() else _HANDLER_WAIT_S)
             LOG_QUEUE.flush()
 
     def _wake(self) -> bool:

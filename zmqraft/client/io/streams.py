@@ -108,17 +108,6 @@ class EntryReader:
         return None
 
 
-class _EntriesQueue(ItemQueue[EntriesItem]):
-    """The sink of an `EntriesRequest`. It acknowledges each item when the item is read."""
-
-    def __init__(self, driver: Driver, session: ClientSession, request: EntriesRequest) -> None:
-        super().__init__(driver)
-        self._consumed = partial(request.consumed, session)
-
-    def _on_consume(self, item: EntriesItem) -> None:
-        self._driver.call_if_open(self._consumed)
-
-
 class EntriesStream(Stream["LogEntry | SnapshotChunk"]):
     """An async iterator over log entries, as returned by `ZmqRaftClient.request_entries`.
 
@@ -130,7 +119,8 @@ class EntriesStream(Stream["LogEntry | SnapshotChunk"]):
     def __init__(self, driver: Driver, session: ClientSession, request: EntriesRequest) -> None:
         self._driver = driver
         self._cancel = lambda _now: session.cancel(request)
-        self._queue = request.sink = _EntriesQueue(driver, session, request)
+        self._queue = request.sink = ItemQueue[EntriesItem](driver)
+        self._queue.on_consume = lambda _: driver.call_if_open(partial(request.consumed, session))
         self._reader = EntryReader(self._queue, request.flow.previous_index)
         #: Returns the next entry of the current batch without waiting, or None.
         self.next_entry = self._reader.next_entry

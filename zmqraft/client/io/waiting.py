@@ -10,11 +10,9 @@ import math
 import threading
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
-from functools import partial
 from typing import Any, Generic, TypeVar, cast
 
 from zmqraft.client.io.driver import Driver
-from zmqraft.client.session.subscription import Feed
 from zmqraft.errors import ClosedError, RequestTimeoutError
 
 _T = TypeVar("_T")
@@ -174,6 +172,8 @@ class ItemQueue(Generic[_T]):
     def __init__(self, driver: Driver) -> None:
         #: Whether the producer has finished.
         self.ended = False
+        #: Called with each item that is read, so that the producer can fetch more.
+        self.on_consume: Callable[[_T], object] = lambda _: None
         self._driver = driver
         self._signal = driver.new_signal()
         self._items: deque[_T] = deque()
@@ -214,30 +214,9 @@ class ItemQueue(Generic[_T]):
             ended = self.ended  # read this first, because the last item may arrive between the two checks
             if self._items:
                 item = self._items.popleft()
-                self._on_consume(item)
+                self.on_consume(item)
                 return item
             if ended:
                 raise self._error or StopAsyncIteration
             if not await self._signal.wait(deadline) and not self._items:
                 raise RequestTimeoutError(f"nothing arrived within {timeout} s")
-
-    def _on_consume(self, item: _T) -> None:
-        """Handle the consumption of an item. For subclasses to override."""
-
-
-class FeedQueue(ItemQueue[_T]):
-    """The queue of a `Feed`. It reports consumption, so that the feed stays within ``buffer_size_max`` bytes."""
-
-    def __init__(self, driver: Driver, size_of: Callable[[_T], int], buffer_size_max: int) -> None:
-        super().__init__(driver)
-        self.feed: Feed | None = None
-        self._size_of = size_of
-        # Report every quarter of the limit: early enough not to stall the feed, but not once per item.
-        self._report_size = max(buffer_size_max // 4, 1)
-        self._consumed_size = 0
-
-    def _on_consume(self, item: _T) -> None:
-        self._consumed_size += self._size_of(item)
-        if self._consumed_size >= self._report_size and self.feed is not None:
-            size, self._consumed_size = self._consumed_size, 0
-            self._driver.call_if_open(partial(self.feed.consumed, size))

@@ -24,7 +24,8 @@ import zmq
 
 from zmqraft.client.arguments import Bytes, deadline_after
 from zmqraft.client.clients import ZmqRaftClient
-from zmqraft.client.io.io_thread import check_process, complete
+from zmqraft.client.io.io_thread import RequestFuture, check_process, complete
+from zmqraft.client.session.entries_request import ReadIndexRequest
 from zmqraft.client.session.requests import Request, RequestContext
 from zmqraft.errors import ClosedError, RequestTimeoutError, ResultForgottenError
 from zmqraft.protocol import EntryBatch
@@ -37,7 +38,7 @@ class _LocalUpdate:
     """A pending update from a caller in this process."""
 
     request_id: bytes
-    future: Future[Any] = field(default_factory=Future)
+    future: Future[Any] = field(default_factory=RequestFuture)
     #: Whether the entry was applied locally after the call.
     is_applied: bool = False
     #: The state machine's return value for the entry.
@@ -80,6 +81,10 @@ class InternalClient(ZmqRaftClient):
         """Update the members, as ``(id, url)`` pairs, and switch to the leader if it is known."""
         self._driver.call(partial(self._session.follow, leader_id, peers))
 
+    def submit_read_index(self, *, timeout: float | None) -> Future[int]:
+        """Return a future of the result of `read_index`."""
+        return cast("Future[int]", self._send(ReadIndexRequest(), timeout))
+
     def start_timer(self, deadline: float) -> Future[None]:
         """Return a future that fails with RequestTimeoutError at a monotonic time, even if the peer's threads hang."""
         return cast("Future[None]", self._send(_UnsentRequest([b""]), max(deadline - time.monotonic(), 1e-6)))
@@ -107,6 +112,7 @@ class LocalUpdates:
         self._closed = False
         self._reason: BaseException | None = None
         self._process_id = os.getpid()
+        # Reentrant, because a signal handler may close the peer.
         self._lock = threading.RLock()
         self._updates: dict[bytes, list[_LocalUpdate]] = {}
         #: A heap of (index, tie breaker, future). Each future completes when its index is applied.
@@ -117,23 +123,24 @@ class LocalUpdates:
         """See `ZmqRaft.update`."""
         client, deadline = self._open_client(), _deadline(timeout)
         update = _LocalUpdate(request_id or new_request_id())
+        # Before another thread can need the lock of this future, which KeyboardInterrupt may leave held.
+        update.future.add_done_callback(lambda future: commit_future.cancel() if future.cancelled() else None)
         with self._lock:
             self._updates.setdefault(update.request_id, []).append(update)
         try:
-            commit_future = client.submit_update(data, request_id=update.request_id, timeout=timeout)
+            commit_future: Future[int] = client.submit_update(data, request_id=update.request_id, timeout=timeout)
         except BaseException as error:
             self._discard(update)
             if isinstance(error, ClosedError):
                 self._check_open()  # The client does not know why the peer has just closed it.
             raise
-        update.future.add_done_callback(lambda future: commit_future.cancel() if future.cancelled() else None)
         commit_future.add_done_callback(lambda future: self._on_committed(update, deadline, future))
         return update.future
 
     def wait_applied(self, index: int) -> Future[int]:
         """See `ZmqRaft.wait_applied`."""
-        self._check_caller()
-        future: Future[int] = Future()
+        check_process(self._process_id, "peer")
+        future: Future[int] = RequestFuture()
         with self._lock:
             self._check_open()
             heapq.heappush(self._waiters, (index, next(self._sequence), future))
@@ -142,7 +149,7 @@ class LocalUpdates:
 
     def read_index(self, timeout: float | None) -> Future[int]:
         """See `ZmqRaft.read_index`."""
-        future, deadline = Future[int](), _deadline(timeout)
+        future, deadline = RequestFuture[int](), _deadline(timeout)
         try:
             read_future = self._open_client().submit_read_index(timeout=timeout)
         except ClosedError:
@@ -208,20 +215,12 @@ class LocalUpdates:
         return sorted(urls.items(), key=lambda peer: (peer[0] != self._settings.id, peer[0] not in members))
 
     def _open_client(self) -> InternalClient:
-        self._check_caller()
+        check_process(self._process_id, "peer")
         with self._lock:
             self._check_open()
             if self._client is None:
                 self._client = self._connect(self._known_peers())
             return self._client
-
-    def _check_caller(self) -> None:
-        check_process(self._process_id, "peer")
-        # The applier needs the lock, so the call could not finish before the handler returns.
-        if self._lock._is_owned():  # type: ignore[attr-defined]
-            raise RuntimeError(
-                "a signal handler has interrupted another call of this peer; make this call after the handler returns"
-            )
 
     def _check_open(self) -> None:
         if self._closed:

@@ -153,6 +153,11 @@ class PeerProperties(ABC):
         return self._threaded()._host.prune_index
 
 
+def threaded_peer(peer: PeerProperties) -> ZmqRaft:
+    """Return the peer itself, or the one behind an asyncio peer."""
+    return peer._threaded()
+
+
 class ZmqRaft(PeerProperties, ReadyEmitter):
     """One peer of a cluster, running in its own thread.
 
