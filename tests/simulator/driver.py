@@ -183,7 +183,7 @@ class SimulatedConnection:
         return self._start(UpdateRequest(self._session.secret, request_id, bytes(data)), timeout)
 
     def submit_read_index(self, *, timeout: float | None = None) -> Future[int]:
-        """See `ZmqRaftClient.submit_read_index`."""
+        """See `InternalClient.submit_read_index`."""
         return self._start(ReadIndexRequest(), timeout)
 
     def follow(self, leader_id: str | None, peers: Sequence[tuple[str, str]]) -> None:

@@ -221,15 +221,17 @@ class MemoryLog(IndexedLog):
         self.fail(StorageFailedError("the log has crashed"))
         log = self._empty(self._durable_snapshot)
         # Request ids below the snapshot survive, as they do on disk.
-        old = self.request_index
-        requests = log._indexes.requests = RequestIndex(old.ttl_s, old.count_max, old.clock)
-        requests.expire_until(old.expired_until)
-        requests.add_packed(old.packed(log.last_index), log.last_index)
+        log._restore_requests(self.request_index)
         frames = self._durable_frames[log.last_index - self._snapshot.index :]
         if frames:
             log.append(EntryBatch.from_frames(log.first_index, frames))
             log.sync()
         return log
+
+    def _restore_requests(self, old: RequestIndex) -> None:
+        requests = self._indexes.requests = RequestIndex(old.ttl_s, old.count_max, old.clock)
+        requests.expire_until(old.expired_until)
+        requests.add_packed(old.packed(self.last_index), self.last_index)
 
 
 class MemoryPersistence(FailStop, PersistenceBase):

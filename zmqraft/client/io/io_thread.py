@@ -288,6 +288,8 @@ class IoThread(Driver):
         if self.can_wait():
             # With a limit, because the thread may need the lock of a future that a signal has left held.
             self._thread.join(0 if sys.is_finalizing() else _HANDLER_WAIT_S)
+            if self._thread.is_alive() and not sys.is_finalizing():
+                _log.warning("close() returns early, because a callback or a signal has blocked the I/O thread")
             LOG_QUEUE.flush()
 
     def _wake(self) -> bool:

@@ -22,6 +22,7 @@ from zmqraft.protocol.url import NO_KEY, parse_bind_url, parse_host_port, parse_
 from zmqraft.server.config.validation import (
     Section,
     camel_case,
+    checked,
     choice,
     duration,
     flag,
@@ -97,7 +98,7 @@ class PeerAddress(Section):
             ConfigurationError: The value is invalid.
         """
         if isinstance(value, str):
-            address = cls._try("url", _connect_url, value)
+            address = checked(cls, "url", _connect_url, value)
             return cls(split_key(address)[0], address)
         if isinstance(value, Mapping):
             return cls.from_table(value)
@@ -513,7 +514,7 @@ class Settings(Section):
     def _check_keys(self) -> None:
         for key_path, peer in self._addresses():
             if self.keys is not None:
-                self._try(f"{key_path}.url", check_has_key, peer.url)
+                checked(Settings, f"{key_path}.url", check_has_key, peer.url)
             elif peer.plain is not None or split_key(peer.url)[1] not in ("", NO_KEY):
                 raise self.error("keys", f"is missing, although {key_path} has a key")
             if self.keys is not None and peer.id == self.id and split_key(peer.url)[1] != self.keys.public:
@@ -640,7 +641,7 @@ class Settings(Section):
             values["keys"] = _key_file(keys, values["id"])
         kwargs = cls._read(values, "router")
         kwargs["peers"], kwargs["spares"] = read_peers(mapping, "peers"), read_peers(mapping, "spares")
-        router = _RouterSettings.from_table(cls._try("router", table, mapping.get("router", {})))
+        router = _RouterSettings.from_table(checked(cls, "router", table, mapping.get("router", {})))
         kwargs["router_bind"] = router.bind if bind is None else bind
         own = next((peer for peer in kwargs["peers"] + kwargs["spares"] if peer.id == kwargs["id"]), None)
         if own is not None:
@@ -662,10 +663,10 @@ def settings_for_clients(mapping: Mapping[str, Any]) -> tuple[tuple[PeerAddress,
     if "peers" not in mapping:
         raise Settings.error("peers", "is missing")
     peers = read_peers(mapping, "peers")
-    secret = Settings._try("secret", _read_secret, mapping.get("secret", b""))
+    secret = checked(Settings, "secret", _read_secret, mapping.get("secret", b""))
     if mapping.get("keys") is None:
         return peers, secret, None
-    keys = Settings._try("keys", text, mapping["keys"])
+    keys = checked(Settings, "keys", text, mapping["keys"])
     # Without the admin key, a client on a peer's machine falls back to that peer's key.
     ids = [peer.id for peer in peers + read_peers(mapping, "spares")]
     paths = [_key_file(keys, name) for name in (CLIENT_KEY, *ids)]

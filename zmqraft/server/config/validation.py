@@ -89,13 +89,6 @@ class Section:
         return ConfigurationError(f"{cls._PREFIX}{camel_case(name)}: {reason}")
 
     @classmethod
-    def _try(cls, name: str, check: Check, value: object) -> Any:
-        try:
-            return check(value)
-        except ConfigurationError as error:
-            raise cls.error(name, str(error)) from None
-
-    @classmethod
     def from_table(cls: type[_Section], value: object) -> _Section:
         """Create the section from the configuration file table ``value``, or raise ConfigurationError."""
         return cls(**cls._read(table(value)))
@@ -116,10 +109,18 @@ class Section:
                 continue
             kwargs[item.name] = values[key]
             if "read" in item.metadata:
-                kwargs[item.name] = cls._try(item.name, item.metadata["read"], values[key])
+                kwargs[item.name] = checked(cls, item.name, item.metadata["read"], values[key])
             elif (kind := _section_of(item)) is not None:
-                kwargs[item.name] = kind.from_table(cls._try(item.name, table, values[key]))
+                kwargs[item.name] = kind.from_table(checked(cls, item.name, table, values[key]))
         return kwargs
+
+
+def checked(section: type[Section], name: str, check: Check, value: object) -> Any:
+    """Return ``check(value)``. Its ConfigurationError gets the key path of the field ``name``."""
+    try:
+        return check(value)
+    except ConfigurationError as error:
+        raise section.error(name, str(error)) from None
 
 
 def _section_of(item: Field[Any]) -> type[Section] | None:
