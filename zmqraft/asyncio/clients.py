@@ -33,15 +33,7 @@ class ZmqProtocolSocket(LogClientBase):
 
     Use it with ``async with``, or await `close`.
 
-    Args:
-        urls: The URL of the peer: ``host``, ``host:port`` or ``tcp://host:port``.
-        options: Client options. Defaults to ``ClientOptions()``.
-        **keywords: Fields of `~zmqraft.client.ClientOptions`, such as ``secret`` and ``timeout``. They override
-            ``options``.
-
-    Raises:
-        ConfigurationError: A URL or an option is invalid.
-        RuntimeError: No event loop is running.
+    The arguments and errors are those of `zmqraft.client.ZmqProtocolSocket`. It needs a running event loop.
     """
 
     _driver_type = LoopDriver
@@ -204,15 +196,7 @@ class ZmqRaftPeerClient(RaftRequests):
     It has the request methods of `ZmqRaftClient`, but does not follow the leader. Requests that need the leader raise
     `~zmqraft.errors.NotLeaderError` if the peer is not the leader.
 
-    Args:
-        urls: The URL of the peer: ``host``, ``host:port`` or ``tcp://host:port``.
-        options: Client options. Defaults to ``ClientOptions()``.
-        **keywords: Fields of `~zmqraft.client.ClientOptions`, such as ``secret`` and ``timeout``. They override
-            ``options``.
-
-    Raises:
-        ConfigurationError: A URL or an option is invalid.
-        RuntimeError: No event loop is running.
+    The arguments and errors are those of `zmqraft.client.ZmqRaftPeerClient`. It needs a running event loop.
     """
 
 
@@ -225,17 +209,7 @@ class ZmqRaftClient(ClusterClientBase, RaftRequests):
         async with ZmqRaftClient(["10.0.0.1", "10.0.0.2"], secret="demo", timeout=10) as client:
             index = await client.request_update(None, b"hello")
 
-    Args:
-        urls: One or more peers: a URL, an iterable of URLs or of ``(id, url)`` pairs, or a mapping from id to URL. A
-            URL is ``host``, ``host:port`` or ``tcp://host:port``; the default port is 8047. The client discovers the
-            other members.
-        options: Client options. Defaults to ``ClientOptions()``.
-        **keywords: Fields of `~zmqraft.client.ClientOptions`, such as ``secret`` and ``timeout``. They override
-            ``options``.
-
-    Raises:
-        ConfigurationError: A URL or an option is invalid.
-        RuntimeError: No event loop is running.
+    The arguments and errors are those of `zmqraft.client.ZmqRaftClient`. It needs a running event loop.
     """
 
 
@@ -245,18 +219,7 @@ class ZmqRaftSubscriber(SubscriberBase, ZmqRaftClient):
     It has the same guarantees and events as `zmqraft.client.ZmqRaftSubscriber`, and is also a `ZmqRaftClient`. Only one
     task may read at a time, and a cancelled read loses nothing. Closing the subscriber ends the iteration.
 
-    Args:
-        urls: One or more peers: a URL, an iterable of URLs or of ``(id, url)`` pairs, or a mapping from id to URL. A
-            URL is ``host``, ``host:port`` or ``tcp://host:port``; the default port is 8047. The client discovers the
-            other members.
-        last_index: The index of the last entry that you already have. Iteration starts after it.
-        options: Client options. Defaults to ``ClientOptions()``.
-        **keywords: Fields of `~zmqraft.client.ClientOptions`, such as ``secret`` and ``timeout``. They override
-            ``options``.
-
-    Raises:
-        ConfigurationError: A URL or an option is invalid.
-        RuntimeError: No event loop is running.
+    The arguments and errors are those of `zmqraft.client.ZmqRaftSubscriber`. It needs a running event loop.
     """
 
     async def get(self, timeout: float | None = None) -> LogEntry | SnapshotChunk:
@@ -289,15 +252,7 @@ class ZmqRaftPeerSub(PeerSubBase, ZmqRaftPeerClient):
 
     Messages can be lost. See `zmqraft.client.ZmqRaftPeerSub` for the details and the events.
 
-    Args:
-        urls: The URL of the peer: ``host``, ``host:port`` or ``tcp://host:port``.
-        options: Client options. Defaults to ``ClientOptions()``.
-        **keywords: Fields of `~zmqraft.client.ClientOptions`, such as ``secret`` and ``timeout``. They override
-            ``options``.
-
-    Raises:
-        ConfigurationError: A URL or an option is invalid.
-        RuntimeError: No event loop is running.
+    The arguments and errors are those of `zmqraft.client.ZmqRaftPeerSub`. It needs a running event loop.
     """
 
     async def get(self, timeout: float | None = None) -> Broadcast:

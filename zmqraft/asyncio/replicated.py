@@ -81,32 +81,8 @@ class Peer(PeerBase, Locking):
         async with Peer("a", PEERS, counter, data_dir="data", secret="demo") as peer:
             total = await peer.apply(counter.add, 5)
 
-    Args:
-        me: The id of this peer.
-        peers: The initial members, as a mapping from id to ``host:port``. With ``keys``, each address ends with that
-            peer's public key: ``host:port?key=...``.
-        objects: The objects to replicate: one, an iterable, or a mapping from name to object. The default name is the
-            class name. From now on, they are read-only views of the replicated state.
-        data_dir: The parent of the data directory. The peer stores its data in the subdirectory named ``me``.
-        secret: A string that all members and clients share. It separates clusters, but provides no security. Required
-            unless ``keys`` is given.
-        keys: The path of this process's key file; see ``zmqraft keys --help``. Enables encryption and authentication on
-            all connections.
-        bind: The ``host:port`` to listen on. Required for a new peer that is not in ``peers`` yet.
-        pub: The ``host:port`` on which to publish the log for `~zmqraft.client.ZmqRaftSubscriber`.
-        www: The ``http://host:port`` on which to serve health checks, metrics and the dashboard. Requires the extra
-            ``monitor``.
-        plain: Unencrypted addresses by peer id, for processes that have no keys yet during a migration to ``keys``.
-        types: Value classes to support in addition to those in the annotations and the module of an object.
-        limits: Time and size limits. Defaults to ``ObjectLimits()``.
-        wait: Whether `start` waits until the peer is `ready`. If False, the first calls wait instead, and reads raise
-            `~zmqraft.errors.RequestTimeoutError` at once until the peer has caught up, as after `refresh`.
-        timeout: The default time limit of each call in seconds, or None for no limit.
-
-    Raises:
-        ConfigurationError: An address, the key file or the data directory is invalid.
-        TypeError: Neither ``secret`` nor ``keys`` is given, or an object cannot be replicated.
-        ValueError: Another argument is invalid.
+    The arguments and errors are those of `zmqraft.Peer`. With ``wait=False``, reads do not wait: they raise
+    `~zmqraft.errors.RequestTimeoutError` until it has caught up, as after `refresh`.
     """
 
     _is_stepwise = True
@@ -239,18 +215,8 @@ class Observer(ObserverBase, Peer):
 
     Any number of observers can join and leave without a membership change. A commit never waits for them.
 
-    Args:
-        peers: The members, as a mapping from id to ``host:port``.
-        objects: The objects to replicate, as for `Peer`.
-        secret: The cluster secret. Required unless ``keys`` is given.
-        keys: The path of this process's key file. The ``reader`` role is sufficient if the observer never writes.
-        types: Value classes to support in addition to those in the annotations and the module of an object.
-        wait: Whether `start` waits until the observer has caught up. If False, reads raise until then, as with `Peer`.
-        timeout: The default time limit of each call in seconds, or None for no limit.
-
-    Raises:
-        ConfigurationError: An address, the key file or ``timeout`` is invalid.
-        TypeError: Neither ``secret`` nor ``keys`` is given.
+    The arguments and errors are those of `zmqraft.Observer`. With ``wait=False``, reads do not wait: they raise
+    `~zmqraft.errors.RequestTimeoutError` until it has caught up, as after `refresh`.
     """
 
 
@@ -262,17 +228,7 @@ class Client(ClientBase, Locking):
         async with Client(PEERS, secret="demo") as client:
             total = await client.apply(Counter.add, 5)
 
-    Args:
-        peers: One or more members: a mapping from id to ``host:port``, or an iterable of addresses.
-        secret: The cluster secret. Required unless ``keys`` is given.
-        keys: The path of this process's own key file; see ``zmqraft keys --help``.
-        types: Value classes to support in addition to those in the annotations and the module of an object.
-        timeout: The default time limit of each call in seconds, or None for no limit.
-
-    Raises:
-        ConfigurationError: An address, the key file or ``timeout`` is invalid.
-        TypeError: Neither ``secret`` nor ``keys`` is given.
-        RuntimeError: No event loop is running.
+    The arguments and errors are those of `zmqraft.Client`.
     """
 
     _driver_type = CallDriver

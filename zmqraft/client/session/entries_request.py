@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Sequence
-from typing import Protocol
+from typing import Any, Protocol
 
 from zmqraft.client.session.requests import (
     NO_SINK,
@@ -37,11 +37,11 @@ _BUFFER_SIZE_MAX = 64 * 1024 * 1024
 ITEM_OVERHEAD = 256
 
 
-class EntriesSink(ResultSink, Protocol):
-    """Receives entry batches and snapshot chunks, followed by ``set_result(None)`` or ``set_exception``."""
+class StreamSink(ResultSink, Protocol):
+    """Receives the items of an `EntriesRequest` or a `Feed`, followed by ``set_result(None)`` or ``set_exception``."""
 
-    def put(self, item: EntriesItem, /) -> None:
-        """Receive an item. The sink must call `EntriesRequest.consumed` once for it later, and must not raise."""
+    def put(self, item: Any, /) -> None:
+        """Receive an item. The sink must report it to the producer's ``consumed`` later, and must not raise."""
 
 
 class EntriesRequest(Request):
@@ -54,9 +54,9 @@ class EntriesRequest(Request):
 
     __slots__ = ("_active_at", "_buffered", "_buffered_size", "_link", "_secret", "_streaming", "_url", "flow")
 
-    sink: EntriesSink
+    sink: StreamSink
 
-    def __init__(self, secret: bytes, flow: EntriesFlow, sink: EntriesSink | None = None) -> None:
+    def __init__(self, secret: bytes, flow: EntriesFlow, sink: StreamSink | None = None) -> None:
         super().__init__([b""], NO_SINK if sink is None else sink)
         self._secret = secret
         self.flow = flow

@@ -9,11 +9,11 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections import deque
-from typing import Any, Protocol, TypeAlias
+from typing import Any, TypeAlias
 
 from zmqraft._logging import get_logger
 from zmqraft.api.ready_emitter import Emitter
-from zmqraft.client.session.entries_request import ITEM_OVERHEAD, EntriesRequest, item_size
+from zmqraft.client.session.entries_request import ITEM_OVERHEAD, EntriesRequest, StreamSink, item_size
 from zmqraft.client.session.requests import BroadcastUrlRequest, LogInfo, LogInfoRequest
 from zmqraft.client.session.session import ClientSession
 from zmqraft.client.session.splicer import Splicer
@@ -33,20 +33,12 @@ _QUERY_TIMEOUT_FACTOR = 5
 Broadcast: TypeAlias = "tuple[int, int, EntryBatch]"
 
 
-class FeedSink(Protocol):
-    """Receives the items of a `Feed`. The methods must not raise."""
-
-    def put(self, item: Any, /) -> None:
-        """Receive an item. The sink must report its size to `Feed.consumed` later, alone or as part of a sum."""
-
-    def set_exception(self, exception: BaseException, /) -> None:
-        """Receive the error that ends the feed."""
-
-
 class Feed(Emitter, ABC):
     """A feed: the sans-I/O part of a subscriber. Selects the publisher, handles its messages, and emits events."""
 
-    def __init__(self, session: ClientSession, sink: FeedSink, *, idle_timeout_s: float, buffer_size_max: int) -> None:
+    def __init__(
+        self, session: ClientSession, sink: StreamSink, *, idle_timeout_s: float, buffer_size_max: int
+    ) -> None:
         super().__init__()
         #: Incremented whenever the driver must open a new SUB socket to ``url``.
         self.generation = 0
@@ -177,7 +169,7 @@ class Subscription(Feed):
     def __init__(
         self,
         session: ClientSession,
-        sink: FeedSink,
+        sink: StreamSink,
         *,
         last_index: int,
         idle_timeout_s: float,
