@@ -174,7 +174,7 @@ def test_deploy_reports_orphans_and_their_timers(peer: MemoryPeer) -> None:
     with pytest.warns(UserWarning, match="object Office") as caught:
         peer.deploy([])
     assert caught[0].filename == __file__
-    with pytest.raises(CommandError, match="waits for code"):
+    with pytest.raises(CommandError, match="release waits: the code of the leader"):
         peer.pass_time(600)
     peer.deploy(office)
     assert not office.seats
