@@ -14,12 +14,12 @@ import pytest
 
 import zmqraft
 from support.command import printed
+from support.entries import batch_of, make_entry
 from support.zmq_raft_page import Table, code_in, read_tables
 from zmqraft.client import ClientOptions
 from zmqraft.client.io.base import LogClientBase
 from zmqraft.common import StateMachineWriter
 from zmqraft.errors import OutOfOrderError
-from zmqraft.testing.entries import batch_of, make_entry
 
 TABLES = read_tables()
 SOURCE = "\n".join(path.read_text(encoding="utf-8") for path in Path(zmqraft.__file__).parent.rglob("*.py"))

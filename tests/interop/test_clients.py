@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 import pytest
 
+from support.entries import batch_of, make_entry
 from support.exclusive import Appender
 from support.local_cluster import cluster_settings, wait_for
 from support.mixed_cluster import NODE, PYTHON, MixedCluster
@@ -20,7 +21,6 @@ from zmqraft.client import SnapshotChunk, ZmqRaftClient, ZmqRaftPeerClient
 from zmqraft.errors import NotSupportedError
 from zmqraft.protocol import EntryType, LogEntry, new_request_id, request_id_seconds
 from zmqraft.server import FileLog, RaftPersistence, build_peer
-from zmqraft.testing.entries import batch_of, make_entry
 
 CROSSED = [(PYTHON, NODE), (NODE, PYTHON)]
 

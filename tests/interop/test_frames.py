@@ -17,10 +17,10 @@ from typing import Any
 
 import msgpack
 
+from support.entries import random_entry
 from support.node import LONG, NodeProcess
 from zmqraft.errors import RemoteProtocolError
 from zmqraft.protocol import ABSENT, FramesProtocol, Protocols
-from zmqraft.testing.entries import random_entry
 
 COUNT = 300_000 if LONG else 20_000
 RECORDED = Path(__file__).parents[1] / "compat"

@@ -19,6 +19,7 @@ from simulator.network import Network
 from simulator.peer import SimulatedPeer
 from simulator.protocol_invariants import ResponseTracker
 from simulator.trace import Trace
+from support.entries import to_append_entries
 from zmqraft import constants
 from zmqraft.api import SnapshotBase, StateMachineBase
 from zmqraft.core.quorum import is_quorum
@@ -29,7 +30,6 @@ from zmqraft.protocol.packing import unpack
 from zmqraft.server.config.settings import CompactSettings, DataSettings, Limits, PeerAddress, Settings
 from zmqraft.server.engine.peers.outbound import LinkAction
 from zmqraft.server.runtime.host import HostedMachine
-from zmqraft.testing.entries import to_append_entries
 
 __all__ = ["SECRET", "ClusterBase", "SimulatedCluster"]
 

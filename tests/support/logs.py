@@ -5,10 +5,10 @@ from __future__ import annotations
 from copy import copy
 from typing import Any
 
+from support.entries import batch_of, expire_request_ids, make_entry, random_entry, read_all, request_id_at
 from zmqraft.api import LogBase
 from zmqraft.protocol import EntryBatch, LogEntry
 from zmqraft.storage import FileLog, FileSystem
-from zmqraft.testing.entries import batch_of, expire_request_ids, make_entry, random_entry, read_all, request_id_at
 
 __all__ = ["batch_of", "expire_request_ids", "make_entry", "random_entry", "read_all", "request_id_at"]
 

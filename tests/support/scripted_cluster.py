@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+from support.entries import to_append_entries
 from support.virtual_cluster import Peer, VirtualCluster
 from zmqraft import constants
-from zmqraft.testing.entries import to_append_entries
 
 _SHOWN = (
     constants.REQUEST_VOTE,

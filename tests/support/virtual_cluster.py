@@ -15,6 +15,7 @@ import pytest
 
 from simulator.cluster import ClusterBase
 from simulator.peer import SimulatedPeer
+from support.entries import to_append_entries
 from zmqraft.api import SnapshotBase, SnapshotContext, StateMachineBase
 from zmqraft.constants import (
     CAPABILITIES,
@@ -35,7 +36,6 @@ from zmqraft.server.engine.peers.outbound import LinkAction
 from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.server.runtime.compaction import configuration_at
 from zmqraft.storage import MemoryLog, MemoryPersistence
-from zmqraft.testing.entries import to_append_entries
 
 SECRET = b"secret"
 WALL_START = 1_800_000_000.0

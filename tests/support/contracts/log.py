@@ -11,12 +11,12 @@ from concurrent.futures import ThreadPoolExecutor
 from random import Random
 from typing import ClassVar
 
+from support.contracts.base import check, check_raises
+from support.entries import batch_of, expire_request_ids, make_entry, random_entry, read_all, request_id_at
 from zmqraft.api.log import LogBase
 from zmqraft.api.snapshot import SnapshotBase, SnapshotContext
 from zmqraft.errors import StorageError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
-from zmqraft.testing.contracts.base import check, check_raises
-from zmqraft.testing.entries import batch_of, expire_request_ids, make_entry, random_entry, read_all, request_id_at
 
 _PEERS = [("1", "tcp://127.0.0.1:8047"), ("2", "tcp://127.0.0.1:8147")]
 

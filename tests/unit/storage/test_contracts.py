@@ -1,19 +1,19 @@
-"""The contract tests in zmqraft.testing run without pytest and detect each violated guarantee."""
+"""The storage contracts detect each violated guarantee."""
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from collections.abc import Callable
 from typing import Any
 
 import pytest
 
+from support.contracts.log import LogContract
+from support.contracts.persistence import PersistenceContract
+from support.contracts.snapshot import SnapshotContract
 from zmqraft.api import LogBase, PersistenceBase, SnapshotBase
 from zmqraft.protocol import EntryBatch
 from zmqraft.storage import MemoryLog, MemoryPersistence, MemorySnapshot
 from zmqraft.storage.log.indexed_log import TermRuns
-from zmqraft.testing import LogContract, PersistenceContract, SnapshotContract
 
 
 class Logs(LogContract):
@@ -208,8 +208,3 @@ def test_detects_violation(broken: type) -> None:
     derived = type("Broken", (contract,), {"kind": broken})
     with pytest.raises(AssertionError, match=r": expected .*, (found|returned|raised) "):
         run_contract(derived)
-
-
-def test_contracts_do_not_import_pytest() -> None:
-    source = "import sys, zmqraft.testing; sys.exit('pytest' in sys.modules)"
-    assert subprocess.run([sys.executable, "-c", source], check=False).returncode == 0

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from random import Random
 
+from support.contracts.base import check
 from zmqraft import constants
 from zmqraft.api.log import LogBase
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
 from zmqraft.server.engine.peers.inbound import unpack_append
 from zmqraft.storage.request_index import RequestIndex
-from zmqraft.testing.contracts.base import check
 
 
 def request_id_at(seconds: int, number: int) -> bytes:
