@@ -25,7 +25,7 @@ for name in ("O_DIRECTORY", "fchmod", "fdatasync", "fork", "posix_fallocate", "p
 CLIENTS = """
 import asyncio
 import zmqraft.asyncio
-import zmqraft.cli.commands, zmqraft.cli.top, zmqraft.common, zmqraft.monitor, zmqraft.utils
+import zmqraft.cli.commands, zmqraft.cli.status, zmqraft.common, zmqraft.monitor, zmqraft.utils
 from zmqraft.protocol import new_request_id
 from zmqraft.client import ZmqRaftClient
 

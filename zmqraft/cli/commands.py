@@ -22,7 +22,7 @@ _STATUS_BROKEN_PIPE = 141
 
 _SECTIONS = {
     "Run a cluster": ("demo", "init", "run", "bootstrap"),
-    "Monitor": ("status", "top", "doctor"),
+    "Monitor": ("status", "doctor"),
     "Read and write": ("state", "history", "kv", "log", "console"),
     "Administer": ("check", "member", "keys", "locks", "jobs", "timers", "backup", "restore", "data"),
 }

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import os
 import shlex
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -102,11 +102,10 @@ class ClusterAddress:
         """The keyword arguments that authenticate a client."""
         return {"secret": self.secret, "keys": self.keys}
 
-    def probe(self, members: Mapping[str, str] | None = None) -> Cluster:
-        """Run the cluster probe. With the ``members`` from an earlier probe, it does not depend on `urls`."""
+    def probe(self) -> Cluster:
+        """Query every peer of the cluster."""
         query = functools.partial(query_peer, timeout=self.timeout, fail_fast=True, **self.credentials)
-        members = members or {}
-        cluster = probe_cluster((*self.urls, *members.values()), {**self.configured_urls, **members}, query)
+        cluster = probe_cluster(self.urls, self.configured_urls, query)
         configured = self.with_spares(cluster.members).configured_urls
         # Members may keep their unencrypted URLs until all clients have keys.
         plain = {peer.id: with_key(peer.plain, NO_KEY) for peer in self.configured_peers if peer.plain is not None}

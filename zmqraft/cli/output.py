@@ -89,7 +89,7 @@ class Output:
             is_number = right_align_from is not None and position >= right_align_from
             table.add_column(name, justify="right" if is_number else "left", overflow="fold", no_wrap=position > 0)
         for row in rows:
-            table.add_row(*map(literal, row))
+            table.add_row(*map(_literal, row))
         buffer = io.StringIO()
         Console(file=buffer, force_terminal=styled, width=None if styled else _TABLE_WIDTH_MAX).print(table)
         for line in buffer.getvalue().splitlines():
@@ -101,11 +101,11 @@ class Output:
             self._stream.flush()
 
 
-def literal(text: str, style: str = "") -> Text:
+def _literal(text: str) -> Text:
     """Return one line of text for rich, in which neither markup nor control characters take effect."""
     from rich.text import Text
 
-    return Text(escape_controls(text).replace("\n", "\\n"), style)
+    return Text(escape_controls(text).replace("\n", "\\n"))
 
 
 def to_json(value: object) -> str:

@@ -24,7 +24,7 @@ _MODULES = {"PeerCollector": "zmqraft.monitor.metrics", "monitor": "zmqraft.moni
 
 
 def __getattr__(name: str) -> Any:
-    """Import the exports lazily, so that ``zmqraft top`` works without the ``monitor`` extra."""
+    """Import the exports lazily, so that ``zmqraft doctor`` works without the ``monitor`` extra."""
     if name in _MODULES:
         return getattr(importlib.import_module(_MODULES[name]), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

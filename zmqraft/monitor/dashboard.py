@@ -1,4 +1,4 @@
-"""Derives what the dashboards show from a series of cluster probes, without I/O.
+"""Derives what the dashboard shows from a series of cluster probes, without I/O.
 
 The web page has no login, and gets nothing but the result of `Dashboard.to_json`. That must not contain application
 data, error texts, file paths or the addresses of clients.
@@ -30,7 +30,7 @@ _CHANGES_MAX: Final = 10
 
 
 class Dashboard:
-    """What a series of probes shows. ``zmqraft top`` renders it as text, and the web page from `to_json`."""
+    """Turns a series of probes into events for the web page."""
 
     def __init__(self) -> None:
         self.cluster = self._previous = Cluster([], {})
@@ -100,11 +100,6 @@ class Dashboard:
         return {"rate": sum(rates) if rates else None, "p50": _quantile(commits, 0.5), "p99": _quantile(commits, 0.99)}
 
 
-def role(peer: PeerResponse) -> str:
-    """Return the ``state`` of a responding peer. A zmq-raft peer only tells whether it is the leader."""
-    return str(peer.status.get("state", "Leader" if peer.log and peer.log.is_leader else "Follower"))
-
-
 def _count(peer: PeerResponse) -> int | None:
     """Return the number of calls, or without objects the commit index of a leader."""
     if "objects" in peer.status:
@@ -117,7 +112,8 @@ def _member(peer: PeerResponse) -> dict[str, Any]:
     member: dict[str, Any] = {"id": peer.id, "url": split_key(peer.url)[0], "status": None}
     if (log := peer.log) is not None:
         member["status"] = {name: peer.status.get(name) for name in _FIELDS} | {
-            "state": role(peer),
+            # A zmq-raft peer only tells whether it is the leader.
+            "state": peer.status.get("state", "Leader" if log.is_leader else "Follower"),
             "currentTerm": log.term,
             "commitIndex": log.commit_index,
             "lastApplied": log.last_applied,

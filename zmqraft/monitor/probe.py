@@ -1,4 +1,4 @@
-"""The cluster probe behind ``zmqraft status``, ``top``, ``doctor`` and the dashboard.
+"""The cluster probe behind ``zmqraft status``, ``doctor`` and the dashboard.
 
 It finds the members and queries each one, including zmq-raft peers. `zmqraft.monitor.checks` interprets the result.
 """

@@ -68,9 +68,6 @@ def test_successive_failures(tmp_path: Path) -> None:
         peers[2].close()
         at_risk = {"quorum at risk": ["3"]}
         expect(at_risk | {"not running": ["3"]}, "-c", config)
-        # With the members of an earlier probe, `zmqraft top` outlives the peer that it has started with.
-        address = ClusterAddress((peers[2].url,), SECRET, WAIT_TIMEOUT_S)
-        assert [peer.id for peer in address.probe(dict(first.peer_urls)).up] == ["1", "2"]
         # The kernel accepts connections for a process that is suspended, or that waits for an HTTP request.
         with socket.create_server(host_and_port(peers[2].url)):
             expect(at_risk | {"frozen": ["3"]}, "-c", config)
