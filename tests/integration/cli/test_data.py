@@ -8,20 +8,14 @@ import shutil
 from pathlib import Path
 from typing import Any
 
-import msgpack
 import pytest
 
-from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_url, printed, run_command
+from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, printed, run_command
 from support.local_cluster import running_cluster
 from support.logs import batch_of, make_entry
-from zmqraft import Peer, Replicated, Table, command
-from zmqraft.cli.data.transactions import TransactionDecoder
 from zmqraft.cli.output import decode_msgpack
 from zmqraft.constants import ENTRY_HEADER_SIZE
 from zmqraft.protocol import EntryType, LogEntry
-from zmqraft.replicated.store import entries
-from zmqraft.replicated.store.keys import encode_key
-from zmqraft.replicated.store.records import Store
 from zmqraft.storage import FileLog, RaftPersistence, SnapshotFile
 
 COMPAT = Path(__file__).parents[2] / "compat" / "data"
@@ -167,50 +161,6 @@ def test_dump_formats(data: Path) -> None:
     raw = [json.loads(line) for line in dumped("--range", "10,12", "--format", "raw", "--json").splitlines()]
     assert [entry["data"] for entry in raw] == ["gaFhkgHA", "text"]
     assert [entry.get("encoding") for entry in raw] == ["base64", None]
-
-
-class Office(Replicated):
-    def __init__(self) -> None:
-        self.sold = 0
-        self.seats: Table[str, list[str]] = Table()
-
-    @command
-    def sell(self, seat: str, user: str) -> None:
-        self.sold += 1
-        self.seats[seat] = [user]
-
-
-def test_dump_transactions(tmp_path: Path) -> None:
-    office = Office()
-    with Peer("a", {"a": free_url()}, office, data_dir=tmp_path, secret="") as peer:
-        peer.apply(office.sell, "A1", "ada")
-    found = objects("dump", tmp_path / "a", "--format", "objects")
-    *_, sale = (
-        transaction
-        for entry in found
-        if entry["encoding"] == "objects"
-        for transaction in entry["data"]["transactions"]
-        if transaction["revision"]
-    )
-    assert (sale["command"], sale["caller"]) == ("Office.sell", "a")
-    assert sorted(sale["writes"], key=len) == [
-        {"put": "Office.sold", "value": 1},
-        {"put": "Office.seats", "key": "A1", "value": ["ada"]},
-    ]
-
-
-def test_decodes_fragments_and_rejects_malformed_entries() -> None:
-    writes = [("Office.seats", encode_key((1, "A")), None), ("Office.queue", None, None)]
-    record = msgpack.packb((7, "ada", "Office.clear", writes))
-    *first, last = entries.encode(1, b"", Store({}), [record], 32)
-    decoder = TransactionDecoder()
-    assert all("fragment" in decoder.decode(each) for each in first)
-    (transaction,) = decoder.decode(last)["transactions"]
-    assert transaction["writes"] == [{"delete": "Office.seats", "key": "(1, 'A')"}, {"drop": "Office.queue"}]
-    assert "fragment" in TransactionDecoder().decode(last)
-    for data in (entries.MAGIC, entries.MAGIC + b"\x01", entries.FRAGMENT_MAGIC, PACKED):
-        with pytest.raises(ValueError, match=r"entry|unpack"):
-            decoder.decode(data)
 
 
 @pytest.mark.parametrize("name", sorted(name for name, value in EXPECTED.items() if "entries" in value))

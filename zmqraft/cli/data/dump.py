@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import re
-from collections.abc import Callable
 from typing import Any
 
 import click
@@ -65,11 +64,10 @@ def _parse_ranges(ctx: click.Context, param: click.Parameter, value: str | None)
 @click.option(
     "--format",
     "data_format",
-    type=click.Choice(("raw", "hex", "msgpack", "objects")),
+    type=click.Choice(("raw", "hex", "msgpack")),
     default="hex",
     show_default=True,
-    help="raw prints only the data (with --json: as text or base64). msgpack decodes to JSON, objects shows the "
-    "transactions of replicated objects as JSON, and both fall back to hex.",
+    help="raw prints only the data (with --json: as text or base64). msgpack decodes to JSON, or falls back to hex.",
 )
 @json_option
 def dump(path: str, as_json: bool, ranges: _Ranges, data_format: str) -> int:
@@ -105,11 +103,6 @@ class _Dumper:
         self.empty_ranges: list[tuple[int, int]] = []
         self._format = data_format
         self._as_json = as_json
-        self._decode: Callable[[bytes], Any] | None = decode_msgpack if data_format == "msgpack" else None
-        if data_format == "objects":
-            from zmqraft.cli.data.transactions import TransactionDecoder  # slow to import
-
-            self._decode = TransactionDecoder().decode
 
     def report_error(self, text: str) -> None:
         """Report a problem on standard error."""
@@ -176,21 +169,21 @@ class _Dumper:
 
     def _data(self, data: bytes) -> dict[str, Any]:
         """Return the JSON fields for ``data``."""
-        if self._decode is not None:
+        if self._format == "msgpack":
             with contextlib.suppress(ValueError):
-                return {"data": self._decode(data), "encoding": self._format}
+                return {"data": decode_msgpack(data), "encoding": self._format}
         return encode_data(data, "text" if self._format == "raw" else "hex")
 
     def _format_data(self, data: bytes) -> str:
-        if self._decode is not None:
+        if self._format == "msgpack":
             with contextlib.suppress(ValueError):
-                return json.dumps(self._decode(data))
+                return json.dumps(decode_msgpack(data))
         return data.hex()
 
     def dump_snapshot(self, path: str) -> None:
         """Print the data of a snapshot."""
-        if self._decode is not None:
-            raise click.UsageError(f"--format {self._format} decodes entries, but {path} is a snapshot; use raw or hex")
+        if self._format == "msgpack":
+            raise click.UsageError(f"--format msgpack decodes entries, but {path} is a snapshot; use raw or hex")
         with contextlib.closing(SnapshotFile.open(path)) as snapshot:
             for offset in range(0, snapshot.size, _SNAPSHOT_READ_SIZE):
                 data = snapshot.read(offset, _SNAPSHOT_READ_SIZE)
