@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from support.command import WAIT_TIMEOUT_S, free_url
-from support.local_cluster import wait_for
+from support.local_cluster import transfer_leadership, wait_for
 from zmqraft import (
     Client,
     KeyValue,
@@ -21,7 +21,6 @@ from zmqraft import (
     Observer,
     Peer,
     Replicated,
-    RequestError,
     RequestTimeoutError,
     Table,
     command,
@@ -150,9 +149,8 @@ class Cluster(contextlib.ExitStack):
         def is_leader() -> bool:
             for raft in map(self.raft, self.peers.keys() - {peer_id}):
                 if raft.state == "leader":
-                    with contextlib.suppress(RequestError):
-                        raft.transfer_leadership(peer_id).result(WAIT_TIMEOUT_S)
-                        wait_for(lambda raft=raft: raft.leader_id is not None, "a leader")
+                    transfer_leadership(raft, peer_id)
+                    wait_for(lambda raft=raft: raft.leader_id is not None, "a leader")
             return self.raft(peer_id).state == "leader"
 
         wait_for(is_leader, f"{peer_id} to lead")

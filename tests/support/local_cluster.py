@@ -113,3 +113,18 @@ class RawClient:
         while (message := self.receive())[0] != last[0]:
             received.append(message)
         return received
+
+
+def transfer_leadership(peer: ZmqRaft, target_id: str | None = None) -> None:
+    """Make a peer hand over its leadership, and wait until it has stepped down. Failed attempts are retried."""
+    transfer, term = peer.engine.transfer, peer.term
+
+    def begin() -> None:
+        if peer.term == term and not transfer.in_progress:
+            transfer.begin(target_id, time.monotonic(), "a test", force=False)
+
+    def has_stepped_down() -> bool:
+        peer.call_soon(begin)
+        return (peer.state, peer.term) != ("leader", term) and not transfer.in_progress
+
+    wait_for(has_stepped_down, f"{peer.id} to step down")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import itertools
 import signal
 from functools import partial
@@ -15,11 +14,10 @@ import zmq
 
 import zmqraft.asyncio
 from support.command import WAIT_TIMEOUT_S, free_url, write_config
-from support.local_cluster import wait_for
+from support.local_cluster import transfer_leadership, wait_for
 from support.process import PROXIED
 from support.process_cluster import SECRET, ProcessCluster
 from support.tcp_proxy import Link, Links
-from zmqraft import RequestTimeoutError
 from zmqraft.client import ZmqRaftClient
 from zmqraft.core.raft import Raft
 from zmqraft.protocol import Protocols
@@ -144,8 +142,7 @@ def _transfer_leadership_away(peer: ZmqRaft) -> None:
 
     def has_other_leader() -> bool:
         if peer.state == "leader":
-            with contextlib.suppress(RequestTimeoutError, zmqraft.errors.NotLeaderError):
-                peer.transfer_leadership().result(TIMEOUT_S)
+            transfer_leadership(peer)
         return peer.leader_id not in (None, peer.id)
 
     wait_for(has_other_leader, "another leader")

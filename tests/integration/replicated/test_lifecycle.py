@@ -162,7 +162,7 @@ def subject(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Subject]
 def test_use_and_close_before_start(subject: Subject) -> None:
     peer = subject.create(has_quorum=False)
     subject.check_calls_raise("not started")
-    for name in ("compact", "install_snapshot", "transfer_leadership"):
+    for name in ("compact", "install_snapshot"):
         if hasattr(peer, name):
             with pytest.raises(ClosedError, match="not started"):
                 subject.run(getattr(peer, name))

@@ -14,7 +14,7 @@ import pytest
 
 from support.command import WAIT_TIMEOUT_S, free_ports, run_command, write_config
 from support.hostile import RawConnection
-from support.local_cluster import SECRET, RawClient, cluster_settings, key_of_peer, wait_for
+from support.local_cluster import SECRET, RawClient, cluster_settings, key_of_peer, transfer_leadership, wait_for
 from zmqraft import constants
 from zmqraft.cli.keys import create_key
 from zmqraft.client import ZmqRaftClient, ZmqRaftSubscriber
@@ -162,7 +162,7 @@ def test_peers_with_and_without_keys(tmp_path: Path) -> None:
         with ZmqRaftClient(urls, secret=SECRET, keys=keys / "admin", timeout=WAIT_TIMEOUT_S) as client:
             for target_id in ("1", "2", "3"):
                 if target_id != leader.id:
-                    leader.transfer_leadership(target_id).result(WAIT_TIMEOUT_S)
+                    transfer_leadership(leader, target_id)
                     leader = cluster.leader()
                 client.request_update(None, b"data")
             with pytest.raises(RequestError, match="needs the public key of the peer, because the cluster uses keys"):
@@ -222,7 +222,7 @@ def test_returning_peer_accepts_rotated_leader_key(tmp_path: Path, is_new: bool)
             cluster.start("2")
             change.result(WAIT_TIMEOUT_S)
             if cluster.leader().id != "2":
-                cluster.leader().transfer_leadership("2").result(WAIT_TIMEOUT_S)
+                transfer_leadership(cluster.leader(), "2")
             cluster.settings["3"] = replace(settings[2], peers=tuple(peers)) if is_new else settings[2]
             cluster.start("3")
             index = admin.request_update(None, b"data")

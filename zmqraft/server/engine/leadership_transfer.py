@@ -16,16 +16,14 @@ timeouts. Safety is unaffected: the target needs a quorum of votes like any othe
 from __future__ import annotations
 
 import math
-import threading
 from collections.abc import Collection, Iterable, Sequence
-from concurrent.futures import Future
 from dataclasses import dataclass
 
 from zmqraft import constants
 from zmqraft._logging import get_logger
 from zmqraft.core.progress import ProgressState
 from zmqraft.core.raft import Raft
-from zmqraft.errors import ClosedError, NotLeaderError, RequestTimeoutError, shown
+from zmqraft.errors import NotLeaderError, shown
 from zmqraft.protocol import Protocols
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.clients.requests import ClientRequests
@@ -95,23 +93,14 @@ class LeadershipTransfer:
         self.attempt = _Attempt(raft.current_term, candidates if target_id is None else [target_id], reason, force)
         self._deadline = now + self._timeout
 
-    def request(self, target_id: str | None, now: float) -> None:
-        """Begin a transfer that an operator or the application has asked for.
-
-        Raises:
-            NotLeaderError: This peer is not the leader.
-            ValueError: The target is not another member.
-        """
-        if not self._raft.is_leader:
-            raise NotLeaderError(self._raft.leader_id)
-        self.begin(target_id, now, f"{self._raft.id} received a transfer request", force=False)
-
     def handle_request(self, frames: Sequence[bytes], now: float) -> Sequence[bytes]:
         """Handle a RequestTransfer message, and return the response."""
         _, _, target_id = Protocols.REQUEST_TRANSFER.decode_request(frames)
+        if not self._raft.is_leader:
+            return Protocols.REQUEST_TRANSFER.encode_response(False, str(NotLeaderError(self._raft.leader_id)))
         try:
-            self.request(target_id or None, now)
-        except (NotLeaderError, ValueError) as error:
+            self.begin(target_id or None, now, f"{self._raft.id} received a transfer request", force=False)
+        except ValueError as error:
             return Protocols.REQUEST_TRANSFER.encode_response(False, str(error))
         return Protocols.REQUEST_TRANSFER.encode_response(True)
 
@@ -200,61 +189,3 @@ class LeadershipTransfer:
         if self._raft.is_removed:
             return now + _POLL_INTERVAL if self._is_removal_applied else self._removal_deadline
         return math.inf
-
-
-class TransferRequests:
-    """Pending calls of `ZmqRaft.transfer_leadership`. Every future completes, at the latest when the peer stops.
-
-    Only `request` and `close` are thread-safe.
-    """
-
-    def __init__(self, raft: Raft, transfer: LeadershipTransfer) -> None:
-        self._raft = raft
-        self._transfer = transfer
-        # Reentrant, because a signal handler may make a request.
-        self._lock = threading.RLock()
-        self._is_closed = False
-        self._queued: list[tuple[str | None, Future[None]]] = []
-        self._in_flight: list[Future[None]] = []
-
-    def request(self, target_id: str | None) -> Future[None]:
-        """Queue a transfer. The caller must wake the loop."""
-        future: Future[None] = Future()
-        future.set_running_or_notify_cancel()
-        with self._lock:
-            if self._is_closed:
-                future.set_exception(ClosedError(f"peer {self._raft.id} is closed"))
-            else:
-                self._queued.append((target_id, future))
-        return future
-
-    def tick(self, now: float) -> None:
-        """Complete the futures of a finished transfer, and begin the queued transfers."""
-        if not self._queued and not self._in_flight:
-            return
-        raft = self._raft
-        if not self._transfer.in_progress:
-            for future in self._in_flight:
-                if raft.is_leader:
-                    future.set_exception(RequestTimeoutError("no other peer took over within the election timeout"))
-                else:
-                    future.set_result(None)
-            self._in_flight = []
-        with self._lock:
-            queued, self._queued = self._queued, []
-        for target_id, future in queued:
-            try:
-                self._transfer.request(target_id, now)
-            except (NotLeaderError, ValueError) as error:
-                future.set_exception(error)
-            else:
-                self._in_flight.append(future)
-
-    def close(self) -> None:
-        """Fail all pending futures with `ClosedError`. Idempotent."""
-        with self._lock:
-            self._is_closed = True
-            futures = [future for _, future in self._queued] + self._in_flight
-            self._queued, self._in_flight = [], []
-        for future in futures:
-            future.set_exception(ClosedError(f"peer {self._raft.id} is closed"))

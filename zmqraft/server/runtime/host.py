@@ -27,7 +27,6 @@ from zmqraft.server.engine.clients.read_budget import WRITE_WINDOW
 from zmqraft.server.engine.clients.requests import ACCEPT_AFTER, UNCOMMITTED_SIZE_MAX
 from zmqraft.server.engine.clients.router import ReplyQueue
 from zmqraft.server.engine.engine import Changes, Engine
-from zmqraft.server.engine.leadership_transfer import TransferRequests
 from zmqraft.server.engine.log_writer import BackgroundSync
 from zmqraft.server.engine.peers import remote_peer
 from zmqraft.server.engine.peers.outbound import LinkAction
@@ -262,9 +261,8 @@ class Host:
     is split so that the simulator can advance time in between, to model a slow disk. With `use_commit_loop`,
     one call of `begin` may run many iterations.
 
-    Other threads may use only `call_soon`, `send`, `fail`, `commit_index`, `local_updates`, and the ``request`` methods
-    of `compactor` and `transfers`, which need a `Platform.wake`. The caller closes the log, the persistence and the
-    state machine.
+    Other threads may use only `call_soon`, `send`, `fail`, `commit_index`, `local_updates`, and `Compactor.request`,
+    which needs a `Platform.wake`. The caller closes the log, the persistence and the state machine.
 
     Raises:
         ConfigurationError: The stored data does not match the settings or the state machine.
@@ -305,7 +303,6 @@ class Host:
         self.compactor = Compactor(
             engine, self, deferred, machine.wants_snapshot, machine.retention_reason, machine.snapshot_size
         )
-        self.transfers = TransferRequests(engine.raft, engine.transfer)
         self.local_updates = LocalUpdates(settings, engine.last_applied, platform.connect)
         #: The deadline for the next iteration if no message arrives first.
         self.deadline = -math.inf
@@ -401,7 +398,6 @@ class Host:
         """Fail all pending requests after the loop has ended. ``error`` is what has stopped the peer, if anything."""
         self.compactor.close()
         self._calls.clear()  # They may hold a snapshot's file.
-        self.transfers.close()
         self.local_updates.close(error)
 
     def status(self) -> dict[str, Any]:
@@ -503,7 +499,6 @@ class Host:
             self.is_preallocating = True
             # An error can be ignored here, because the next append raises it too.
             self._platform.submit("preallocation", log.preallocate, self._on_preallocated, self._on_preallocated)
-        self.transfers.tick(now)
         self._platform_at = self._platform.maintain(now)
         progress = log.last_index + engine.last_applied
         if now >= min(self._maintain_at, self.idle_at) or (

@@ -405,25 +405,6 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
         """
         return self._wake_for(self._started().compactor.request(force=force, install=True))
 
-    def transfer_leadership(self, target_id: str | None = None) -> Future[None]:
-        """Transfer leadership to another member (Raft thesis, §3.10).
-
-        The target starts an election immediately, and waiting clients are redirected to it.
-
-        Args:
-            target_id: The new leader. Defaults to the member with the most entries.
-
-        Returns:
-            A future that completes when this peer has stepped down. It fails with `NotLeaderError` if this peer is not
-            the leader, with `ValueError` if the target is not another member, or with `ClosedError` if the peer stops.
-            If the target is a zmq-raft peer or does not take over within an election timeout, it fails with
-            `RequestTimeoutError`, and this peer remains the leader.
-
-        Raises:
-            ClosedError: The peer has not been started.
-        """
-        return self._wake_for(self._started().transfers.request(target_id))
-
     def status(self) -> Future[dict[str, Any]]:
         """Collect the peer status.
 
