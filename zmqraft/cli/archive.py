@@ -37,7 +37,6 @@ from zmqraft.replicated.store.records import (
 from zmqraft.storage.fs.failure import wrap_os_errors
 
 _MAGIC: Final = b"zmqraft backup 2\n"
-_OBSOLETE_MAGIC: Final = b"zmqraft backup 1\n"
 _DIGEST_SIZE: Final = hashlib.sha256().digest_size
 _READ_SIZE: Final = 1024 * 1024
 _MEMBER_COUNT_MAX: Final = 256
@@ -240,9 +239,7 @@ def _read_values(file: IO[bytes], name: str) -> Iterator[Any]:
         raise click.ClickException(f"{name} is a pipe, but a backup is verified before it is used; save it to a file")
     size = file.seek(0, os.SEEK_END) - _DIGEST_SIZE
     file.seek(0)
-    if (magic := file.read(len(_MAGIC))) == _OBSOLETE_MAGIC:
-        raise click.ClickException(f"{name} is from an earlier build of zmqraft, in another format; use that build")
-    if magic != _MAGIC:
+    if file.read(len(_MAGIC)) != _MAGIC:
         raise CorruptionError(f"{name} is not a file from zmqraft backup, or its first bytes are damaged")
     if _digest(file, size) != file.read():
         raise CorruptionError(f"{name} is damaged or incomplete: its checksum does not match; use another backup")

@@ -80,7 +80,7 @@ def test_check(config: Path, tmp_path: Path, source: str, options: list[str], st
     assert result.stdout.decode().startswith(text)
 
 
-def test_refuses_backup_of_earlier_build(config: Path, tmp_path: Path) -> None:
+def test_refuses_backup_in_unknown_format(config: Path, tmp_path: Path) -> None:
     (tmp_path / "old").write_bytes((config.parent / "backup").read_bytes().replace(b"backup 2", b"backup 1", 1))
     result = run_command("check", f"{config.parent}/office.py:Office", "--backup", tmp_path / "old")
-    assert (result.returncode, b"from an earlier build" in result.stderr) == (1, True)
+    assert (result.returncode, b"is not a file from zmqraft backup" in result.stderr) == (1, True)

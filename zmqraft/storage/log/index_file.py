@@ -5,7 +5,7 @@ On disk (docs/protocol.md, "Index files"; integers are little-endian)::
     RLOG  16 + 4 x capacity bytes: version 1, capacity, first index (8 bytes), then 4 bytes for each entry:
           its end offset from the start of the data, or 0 if there is no entry
     META  MessagePack map: created, hostname
-    CRCS  entry checksums, see checksum_segment.py; absent in files from zmq-raft or early zmqraft versions
+    CRCS  entry checksums, see checksum_segment.py; absent in files from zmq-raft
     ...   unknown segments
     ITMZ  length 0; the entries follow back to back. In an open file, preallocated zeros follow the last entry.
           A closed file ends with its last entry.

@@ -8,7 +8,7 @@ Findings have one of these severities:
 - BAD: corruption. A peer fails to start, or stops on reading it. However, it fetches corrupt entries that have a
   checksum from other peers (`zmqraft.server.runtime.repair`), and skips those below its snapshot.
 - TORN: an unacknowledged write left by a crash, or another harmless defect. The next startup removes or repairs it.
-- UNKNOWN: structurally valid, but written without a checksum by zmq-raft or an early zmqraft version.
+- UNKNOWN: structurally valid, but written without a checksum by zmq-raft.
 """
 
 from __future__ import annotations

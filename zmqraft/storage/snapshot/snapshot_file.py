@@ -5,7 +5,7 @@ On disk (docs/protocol.md, "Snapshot files"; integers are little-endian)::
     SNAP  28 bytes: version 1, index (8 bytes), term (8 bytes), data size (8 bytes)
     META  MessagePack map: created, hostname
     CRCS  8 bytes: version 1 and a checksum, the CRC32C of the header (with this field zeroed) followed by the 4-byte
-          CRC32C of the data; absent in snapshots from zmq-raft or early zmqraft versions
+          CRC32C of the data; absent in snapshots from zmq-raft
     CONF, REQS  the configuration and request ids at the index; see context.py
     ...   unknown segments
     DATA  length 0; the data follows, to the end of the file

@@ -91,7 +91,7 @@ class StateRecord(NamedTuple):
 
     @property
     def has_checksum(self) -> bool:
-        """Whether the record has a checksum. Records from zmq-raft or early zmqraft versions have none."""
+        """Whether the record has a checksum. Records from zmq-raft have none."""
         return _CHECKSUM_KEY in self.content
 
 
