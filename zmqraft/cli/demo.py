@@ -57,10 +57,6 @@ _PHASE_S = 20.0
 _Result = TypeVar("_Result")
 
 
-class DemoError(ZmqRaftError):
-    """The demo could not be completed, or a check failed."""
-
-
 @click.command()
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path), required=False)
 @click.option("--keep", is_flag=True, help="Keep the peers' data, and print its path.")
@@ -81,12 +77,14 @@ def demo(file: Path | None, keep: bool, as_json: bool, dashboard: bool) -> None:
         with SignalGuard() as signals, _directory(keep) as directory:
             _show_dashboard(directory, signals)
     if file is None and not DEFAULT_FILE.is_file():
-        raise DemoError(f"the default input {DEFAULT_FILE} does not exist; pass any text file: zmqraft demo FILE")
+        raise click.ClickException(
+            f"the default input {DEFAULT_FILE} does not exist; pass any text file: zmqraft demo FILE"
+        )
     file = file or DEFAULT_FILE
     with file.open("rb") as source:
         lines = source.readlines()
     if len(lines) < 2:
-        raise DemoError(f"{file}: the demo needs a file with at least 2 lines")
+        raise click.ClickException(f"{file}: the demo needs a file with at least 2 lines")
     with SignalGuard() as signals, _directory(keep) as directory, Reporter(quiet=as_json) as reporter:
         reporter.message(f"{describe_version()}: starting three peers in {directory}")
         reporter.message(f"input: {file} ({len(lines)} lines, {sum(map(len, lines))} bytes)")
@@ -94,7 +92,7 @@ def demo(file: Path | None, keep: bool, as_json: bool, dashboard: bool) -> None:
     if as_json:
         click.echo(json.dumps({**result, **({"directory": str(directory)} if keep else {})}))
     if not result["ok"]:
-        raise DemoError("one or more replicas differ from the input file")
+        raise click.ClickException("one or more replicas differ from the input file")
 
 
 @contextlib.contextmanager
@@ -263,7 +261,7 @@ def first_mismatch(entries: Iterable[LogEntry], lines: Sequence[bytes], indexes:
 class _DemoCluster:
     """Three peer processes, started on entering the context and killed on leaving it.
 
-    Methods raise DemoError if a peer exits unexpectedly or a step times out.
+    Methods raise click.ClickException if a peer exits unexpectedly or a step times out.
     """
 
     def __init__(self, directory: Path, signals: SignalGuard, command: Sequence[str] = ("run",)) -> None:
@@ -329,9 +327,9 @@ class _DemoCluster:
 
         self._signals.wait_for(check, f"peer {peer_id} {failure}")
 
-    def _exit_error(self, peer_id: str) -> DemoError:
+    def _exit_error(self, peer_id: str) -> click.ClickException:
         text = " ".join(self._file(peer_id, "err").read_text(errors="replace").split())[-500:]
-        return DemoError(f"peer {peer_id} exited with status {self._processes[peer_id].returncode}: {text}")
+        return click.ClickException(f"peer {peer_id} exited with status {self._processes[peer_id].returncode}: {text}")
 
     def kill(self, *peer_ids: str) -> None:
         """Kill peers with SIGKILL, so that they cannot close their files."""
@@ -382,12 +380,12 @@ class SignalGuard:
             raise click.Abort
 
     def wait_for(self, probe: Callable[[], _Result | None], failure: str, timeout: float = _STEP_TIMEOUT_S) -> _Result:
-        """Poll ``probe`` and return its first truthy result. Raises DemoError on timeout."""
+        """Poll ``probe`` and return its first truthy result. Raises click.ClickException on timeout."""
         deadline = time.monotonic() + timeout
         while not (result := probe()):
             self.check()
             if time.monotonic() > deadline:
-                raise DemoError(f"{failure} within {timeout:.0f} s")
+                raise click.ClickException(f"{failure} within {timeout:.0f} s")
             time.sleep(_POLL_INTERVAL_S)
         return result
 

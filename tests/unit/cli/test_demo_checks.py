@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import click
 import pytest
 
-from zmqraft.cli.demo import DemoError, SignalGuard, first_mismatch
+from zmqraft.cli.demo import SignalGuard, first_mismatch
 from zmqraft.protocol import EntryType, LogEntry
 
 LINES = [b"one\n", b"\n", b"\n", b"four"]
@@ -42,7 +42,7 @@ def test_signal_interrupts_wait() -> None:
     with SignalGuard() as signals:
         signals.check()
         assert signals.wait_for(lambda: "found", "nothing was found", timeout=0.0) == "found"
-        with pytest.raises(DemoError, match="nothing was found within 0 s"):
+        with pytest.raises(click.ClickException, match="nothing was found within 0 s"):
             signals.wait_for(lambda: None, "nothing was found", timeout=0.0)
         os.kill(os.getpid(), signal.SIGTERM)
         with pytest.raises(click.Abort):
