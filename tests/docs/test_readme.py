@@ -129,8 +129,8 @@ def test_operations_commands(pages: Pages) -> None:
         assert peer.readline().startswith("tcp://")
     numbers = [str(number) for number in range(1, 1001)]
     assert len(pages.run(line("seq")).splitlines()) == 1000
-    assert pages.run(line("zmqraft log read")).splitlines() == numbers
-    subscriber = pages.start(line("zmqraft log follow"))
+    assert pages.run(line("zmqraft log read -c")).splitlines() == numbers
+    subscriber = pages.start(line("zmqraft log read -f"))
     assert [subscriber.readline() for _ in numbers] == numbers
     assert pages.run(line("zmqraft status")).count("leader") == 1
     # On a busy machine, doctor may report a finding and exit with 1.

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import os
 import queue
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from concurrent.futures import Future
-from typing import Any
 
 import click
 
@@ -93,75 +93,51 @@ def _append(
         yield used_id, future.result()
 
 
-def _read_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    for option in (
-        cluster_options,
-        json_option,
-        click.option("--raw", is_flag=True, help="Do not add newlines."),
-        click.option("--all", "all_types", is_flag=True, help="Include configuration and checkpoint entries."),
-        click.option("--count", type=click.IntRange(min=1), metavar="N", help="Stop after N entries, printed or not."),
-        click.option("--from", "first", type=click.IntRange(min=1), default=1, metavar="INDEX", help="Start here."),
-    ):
-        command = option(command)
-    return command
-
-
 @log.command()
-@_read_options
-def read(cluster: ClusterAddress, first: int, count: int | None, **formatting: Any) -> None:
+@click.option("-f", "--follow", is_flag=True, help="Then wait for new entries.")
+@click.option("--from", "first", type=click.IntRange(min=1), default=1, metavar="INDEX", help="Start here.")
+@click.option("--count", type=click.IntRange(min=1), metavar="N", help="Stop after N entries, printed or not.")
+@click.option("--all", "all_types", is_flag=True, help="Include configuration and checkpoint entries.")
+@click.option("--raw", is_flag=True, help="Do not add newlines.")
+@json_option
+@cluster_options
+def read(
+    cluster: ClusterAddress, follow: bool, first: int, count: int | None, all_types: bool, raw: bool, as_json: bool
+) -> None:
     """Print the committed entries, one per line."""
-    printer = _EntryPrinter(**formatting)
+    if as_json and raw:
+        raise click.UsageError("--json and --raw cannot be combined")
+    output = Output()
     with ZmqRaftSubscriber(cluster.urls, last_index=first - 1, **cluster.credentials) as entries:
-        last_index = entries.request_log_info(timeout=cluster.timeout).last_applied
+        # This fails if the cluster is unreachable at the start. With --follow, later outages only cause a delay.
+        last_applied = entries.request_log_info(timeout=cluster.timeout).last_applied
+        last_index = math.inf if follow else last_applied
         if count is not None:
             last_index = min(last_index, first - 1 + count)
         while entries.last_index < last_index:
-            printer.print(entries.get(cluster.timeout))
+            item = entries.get(None if follow else cluster.timeout)
+            if isinstance(item, SnapshotChunk):
+                _print_chunk(output, item, as_json)
+            elif item.is_state or all_types:
+                _print_entry(output, item, as_json, raw)
+            if follow:
+                output.flush()
 
 
-@log.command()
-@_read_options
-def follow(cluster: ClusterAddress, first: int, count: int | None, **formatting: Any) -> None:
-    """Print the committed entries, then wait for new entries."""
-    printer = _EntryPrinter(**formatting)
-    with ZmqRaftSubscriber(cluster.urls, last_index=first - 1, **cluster.credentials) as entries:
-        # Fail if the cluster is unreachable at the start. Later outages only delay the subscriber.
-        entries.request_config(timeout=cluster.timeout)
-        while count is None or entries.last_index < first - 1 + count:
-            printer.print(entries.get())
-            printer.output.flush()
+def _print_entry(output: Output, entry: LogEntry, as_json: bool, raw: bool) -> None:
+    if as_json:
+        record = {"index": entry.index, "term": entry.term, "type": entry.type.name}
+        output.json({**record, "requestId": entry.request_id.hex(), **encode_data(entry.data)})
+    elif raw:
+        output.write(entry.data)
+    else:
+        output.line(entry.data)
 
 
-class _EntryPrinter:
-    """Prints entries and snapshot chunks in the selected format."""
-
-    def __init__(self, as_json: bool, raw: bool, all_types: bool) -> None:
-        if as_json and raw:
-            raise click.UsageError("--json and --raw cannot be combined")
-        self.output = Output()
-        self._as_json = as_json
-        self._raw = raw
-        self._all_types = all_types
-
-    def print(self, item: LogEntry | SnapshotChunk) -> None:
-        if isinstance(item, SnapshotChunk):
-            self._print_chunk(item)
-        elif item.is_state or self._all_types:
-            self._print_entry(item)
-
-    def _print_entry(self, entry: LogEntry) -> None:
-        if self._as_json:
-            record = {"index": entry.index, "term": entry.term, "type": entry.type.name}
-            self.output.json({**record, "requestId": entry.request_id.hex(), **encode_data(entry.data)})
-        elif self._raw:
-            self.output.write(entry.data)
-        else:
-            self.output.line(entry.data)
-
-    def _print_chunk(self, chunk: SnapshotChunk) -> None:
-        if self._as_json:
-            record = {"index": chunk.index, "term": chunk.term, "offset": chunk.offset, "size": chunk.size}
-            # A chunk may end in the middle of a character.
-            self.output.json({"snapshot": record, **encode_data(chunk.data, "base64")})
-        elif chunk.offset == 0:
-            notice(f"entries up to {chunk.index} were compacted; use --json to print the snapshot ({chunk.size} bytes)")
+def _print_chunk(output: Output, chunk: SnapshotChunk, as_json: bool) -> None:
+    if as_json:
+        record = {"index": chunk.index, "term": chunk.term, "offset": chunk.offset, "size": chunk.size}
+        # A chunk may end in the middle of a character.
+        output.json({"snapshot": record, **encode_data(chunk.data, "base64")})
+    elif chunk.offset == 0:
+        notice(f"entries up to {chunk.index} were compacted; use --json to print the snapshot ({chunk.size} bytes)")

@@ -51,7 +51,7 @@ def test_file_round_trip(config: Path) -> None:
     window = ("-c", config, "--from", str(indexes[0]), "--count", "5")
     assert printed("log", "read", "--raw", *window) == CONTENT
     assert printed("log", "read", *window) == CONTENT + b"\n"
-    assert printed("log", "follow", "--raw", *window) == CONTENT
+    assert printed("log", "read", "-f", "--raw", *window) == CONTENT
 
 
 def test_argument_is_one_entry(config: Path) -> None:
@@ -106,7 +106,7 @@ def test_append_prints_index_before_next_line(config: Path) -> None:
 
 def test_follow_prints_new_entries(config: Path) -> None:
     (index,) = append(config, b"before\n")
-    with Process(*ZMQRAFT, "log", "follow", "-c", config, "--from", str(index)) as process:
+    with Process(*ZMQRAFT, "log", "read", "-f", "-c", config, "--from", str(index)) as process:
         assert process.readline() == "before"
         for line in (b"one\n", b"two\n"):
             append(config, line)
@@ -114,12 +114,12 @@ def test_follow_prints_new_entries(config: Path) -> None:
         assert (process.stop(signal.SIGINT), "".join(process.log)) == (130, "")
 
 
-@pytest.mark.parametrize("command", ["append", "read", "follow"])
+@pytest.mark.parametrize("command", ["append", "read", "read -f"])
 def test_broken_pipe_exits_quietly(config: Path, command: str) -> None:
     # This is more than fits into a pipe.
     append(config, (b"x" * 999 + b"\n") * 500)
     reader, writer = os.pipe()
-    with Process(*ZMQRAFT, "log", command, "-c", config, stdout=writer) as process:
+    with Process(*ZMQRAFT, "log", *command.split(), "-c", config, stdout=writer) as process:
         os.close(writer)
         process.send("x")
         with open(reader, "rb") as output:
@@ -178,7 +178,7 @@ def test_status_reports_unresponsive_peers(config: Path) -> None:
     assert [json.loads(line) for line in result.stdout.splitlines()] == expected
 
 
-@pytest.mark.parametrize("arguments", [["log", "append", "x"], ["log", "read"], ["log", "follow"]])
+@pytest.mark.parametrize("arguments", [["log", "append", "x"], ["log", "read"], ["log", "read", "-f"]])
 def test_timeout_is_one_line(config: Path, arguments: list[str]) -> None:
     url = f"tcp://127.0.0.1:{free_ports(1)[0]}"
     result = run_command(*arguments, "-u", url, "--timeout", "0.1")
@@ -230,7 +230,7 @@ def is_listening(port: int) -> bool:
 
 
 @pytest.mark.parametrize(
-    "arguments", [["log", "append", "x"], ["log", "read"], ["log", "follow", "--count", "1", "--all"], ["status"]]
+    "arguments", [["log", "append", "x"], ["log", "read"], ["log", "read", "-f", "--count", "1", "--all"], ["status"]]
 )
 def test_accepts_huge_timeouts(config: Path, arguments: list[str]) -> None:
     for timeout in ("inf", "1e300"):

@@ -75,7 +75,7 @@ def use_cluster(directory: Path, has_keys: bool) -> None:
     with (
         running_peer(config, "a"),
         running_peer(config, "b"),
-        Process(*ZMQRAFT, "log", "follow", "-c", config) as subscriber,
+        Process(*ZMQRAFT, "log", "read", "-f", "-c", config) as subscriber,
     ):
         for _ in range(2):
             printed("log", "append", "-c", config, input=DATA)
