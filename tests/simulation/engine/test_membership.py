@@ -274,9 +274,6 @@ class TestJoining:
         last = cluster.commit(b"later")
         cluster.run_until(lambda: four.running.last_applied == last)
         assert four.role == "client"
-        progress = four.running.catch_up_progress
-        assert progress is not None
-        assert (progress.index, progress.snapshot) == (last, None)
         cluster.run_until(lambda: str(four.running.catch_up_progress) == f"entry {last} (100 %)")
         cluster.change("1234")
         cluster.run_until(lambda: four.role == "follower")

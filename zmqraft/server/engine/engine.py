@@ -42,7 +42,7 @@ from zmqraft.server.engine.disk_space import DiskMonitor
 from zmqraft.server.engine.leadership_transfer import LeadershipTransfer
 from zmqraft.server.engine.log_writer import LogWriter
 from zmqraft.server.engine.peers.admission import Admission, load_record
-from zmqraft.server.engine.peers.catch_up import CatchUp, CatchUpProgress
+from zmqraft.server.engine.peers.catch_up import CatchUp
 from zmqraft.server.engine.peers.identities import NONCE_SIZE, Identities, Rejection, is_peer_connection, routing_id
 from zmqraft.server.engine.peers.inbound import InboundRpcs
 from zmqraft.server.engine.peers.outbound import LinkAction, OutboundRpcs
@@ -264,7 +264,7 @@ class Engine:
         )
 
     @property
-    def catch_up_progress(self) -> CatchUpProgress | None:
+    def catch_up_progress(self) -> str | None:
         """A learner's catch-up progress, or None for a member."""
         return self._catch_up.progress if self.raft.role is Role.LEARNER else None
 

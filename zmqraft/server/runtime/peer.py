@@ -30,7 +30,6 @@ from zmqraft.protocol.keys import Caller
 from zmqraft.server.config.settings import Limits, Settings
 from zmqraft.server.engine.clients.router import ReplyQueue
 from zmqraft.server.engine.engine import Changes, Engine
-from zmqraft.server.engine.peers.catch_up import CatchUpProgress
 from zmqraft.server.engine.queues import Wakeup
 from zmqraft.server.runtime.host import Host, HostedMachine, Route, ThreadName
 from zmqraft.server.runtime.local_updates import InternalClient
@@ -235,11 +234,6 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
     def secret(self) -> bytes:
         """The cluster secret."""
         return self.settings.secret
-
-    @property
-    def catch_up_progress(self) -> CatchUpProgress | None:
-        """A learner's progress in fetching the log, or None for a member."""
-        return self.engine.catch_up_progress
 
     def start(self) -> None:
         """Start the peer's thread, and wait until its sockets are bound. If this fails, the peer is closed.

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from typing import Any
 
 from zmqraft import constants
@@ -55,31 +54,6 @@ DIVERGED = (
     "this peer has committed entries that the leader lacks (possibly after zmqraft data recover). If this persists, "
     f"check that the leader has the data that you want to keep. Then, {RESYNC_REMEDY}"
 )
-
-
-@dataclass(frozen=True, slots=True)
-class CatchUpProgress:
-    """The progress of a learner that is copying the log.
-
-    Attributes:
-        index: The index of the last committed entry in the learner's log.
-        target_index: The commit index of the source peer, or None if unknown.
-        snapshot: The received and the total bytes while a snapshot is being downloaded, otherwise None.
-    """
-
-    index: int
-    target_index: int | None
-    snapshot: tuple[int, int] | None
-
-    @property
-    def percent(self) -> int | None:
-        """The progress in percent: of the snapshot during a download, otherwise of the entries. None if unknown."""
-        done, total = self.snapshot or (self.index, self.target_index)
-        return None if total is None else 100 * min(done, total) // max(total, 1)
-
-    def __str__(self) -> str:
-        what = f"entry {self.index}" if self.snapshot is None else "a snapshot, {} of {} bytes".format(*self.snapshot)
-        return what if self.percent is None else f"{what} ({self.percent} %)"
 
 
 class CatchUp:
@@ -151,9 +125,11 @@ class CatchUp:
         return max(self._request_at, self._needed_at())
 
     @property
-    def progress(self) -> CatchUpProgress:
-        """The progress of the download."""
-        return CatchUpProgress(self._raft.commit_index, self._target_index, self._snapshot_progress)
+    def progress(self) -> str:
+        """A description of how much has been copied: of the snapshot during its download, otherwise of the log."""
+        done, total = self._snapshot_progress or (self._raft.commit_index, self._target_index)
+        what = f"entry {done}" if self._snapshot_progress is None else f"a snapshot, {done} of {total} bytes"
+        return what if total is None else f"{what} ({100 * min(done, total) // max(total, 1)} %)"
 
     def is_caught_up(self, now: float) -> bool:
         """Return whether this is a learner that recently reached the leader's applied index."""
