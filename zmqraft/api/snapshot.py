@@ -114,22 +114,18 @@ class SnapshotReceiver(ABC):
     """Receives the chunks of a snapshot, in order. Created by `LogBase.begin_receive`.
 
     The snapshot does not exist until `finish` returns. If the process crashes first, the partial data is deleted.
+
+    Attributes:
+        index: The last index that the snapshot covers.
+        term: The term of the entry at ``index``.
+        size: The total size of the data in bytes.
+        received: The result of `finish`, with which the log can validate `LogBase.install`.
     """
 
-    @property
-    @abstractmethod
-    def index(self) -> int:
-        """The last index that the snapshot covers."""
-
-    @property
-    @abstractmethod
-    def term(self) -> int:
-        """The term of the entry at `index`."""
-
-    @property
-    @abstractmethod
-    def size(self) -> int:
-        """The total size of the data in bytes."""
+    index: int
+    term: int
+    size: int
+    received: SnapshotBase | None = None
 
     @property
     @abstractmethod
@@ -144,7 +140,7 @@ class SnapshotReceiver(ABC):
             chunk: Data of any size.
 
         Raises:
-            ValueError: The chunk extends beyond `size`. Nothing was written.
+            ValueError: The chunk extends beyond ``size``. Nothing was written.
             StorageFailedError: The write failed. This receiver is no longer usable, but the log is.
             StorageError: The receiver is finished or aborted.
         """
@@ -166,7 +162,7 @@ class SnapshotReceiver(ABC):
         """Delete the received data. Idempotent, and does nothing after `finish`."""
 
     def check_fits(self, chunk: bytes | memoryview) -> None:
-        """Raise ValueError if ``chunk`` would extend beyond `size`."""
+        """Raise ValueError if ``chunk`` would extend beyond ``size``."""
         size = memoryview(chunk).nbytes
         if self.offset + size > self.size:
             raise ValueError(f"{size} bytes at offset {self.offset} exceed the snapshot size of {self.size}")

@@ -10,12 +10,12 @@ import copy
 from collections.abc import Callable, Iterable
 
 from zmqraft.api.persistence import PeersValue, PersistenceBase
-from zmqraft.api.snapshot import SnapshotBase, SnapshotContext
+from zmqraft.api.snapshot import SnapshotBase, SnapshotContext, SnapshotReceiver
 from zmqraft.constants import REQUEST_ID_CACHE_MAX, REQUEST_ID_TTL
 from zmqraft.errors import StorageError, StorageFailedError
 from zmqraft.protocol import EntryBatch
 from zmqraft.storage.fs.failure import FailStop
-from zmqraft.storage.log.indexed_log import IndexedLog, LogIndexes, ReceiverBase
+from zmqraft.storage.log.indexed_log import IndexedLog, LogIndexes
 from zmqraft.storage.request_index import RequestIndex
 from zmqraft.storage.state.raft_persistence import check_vote
 
@@ -47,7 +47,7 @@ class MemorySnapshot(SnapshotBase):
         pass
 
 
-class _MemoryReceiver(ReceiverBase):
+class _MemoryReceiver(SnapshotReceiver):
     """Buffers an incoming snapshot."""
 
     offset = 0
@@ -191,7 +191,7 @@ class MemoryLog(IndexedLog):
         self._common_count = max(self._common_count - count, 0)
         self._snapshot = snapshot
 
-    def _receive(self, index: int, term: int, size: int, context: SnapshotContext) -> ReceiverBase:
+    def _receive(self, index: int, term: int, size: int, context: SnapshotContext) -> SnapshotReceiver:
         return _MemoryReceiver(index, term, size, context)
 
     def install(self, snapshot: SnapshotBase) -> None:

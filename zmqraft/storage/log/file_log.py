@@ -32,7 +32,7 @@ from operator import attrgetter
 from pathlib import PurePath
 from typing import Final, NamedTuple
 
-from zmqraft.api.snapshot import SnapshotBase, SnapshotContext
+from zmqraft.api.snapshot import SnapshotBase, SnapshotContext, SnapshotReceiver
 from zmqraft.constants import (
     INDEX_FILE_CAPACITY,
     INDEX_FILE_CAPACITY_MAX,
@@ -50,7 +50,7 @@ from zmqraft.storage.fs.rotation import rotated_paths, try_remove
 from zmqraft.storage.log.checksum_segment import MARK_DURABLE, MARK_NONE, MARK_SYNCING
 from zmqraft.storage.log.directory import LogDirectory
 from zmqraft.storage.log.index_file import TABLE_OFFSET, IndexFile
-from zmqraft.storage.log.indexed_log import IndexedLog, ReceiverBase
+from zmqraft.storage.log.indexed_log import IndexedLog
 from zmqraft.storage.log.opening import LogContents, capacity_at, discard_log, log_capacity, open_log
 from zmqraft.storage.log.snapshots import LogSnapshots, as_snapshot_file
 from zmqraft.storage.log.tail_cache import TAIL_CACHE_SIZE_MAX, TailCache
@@ -582,7 +582,7 @@ class FileLog(IndexedLog):
 
     # --- snapshot installation ----------------------------------------------------------------------------------------
 
-    def _receive(self, index: int, term: int, size: int, context: SnapshotContext) -> ReceiverBase:
+    def _receive(self, index: int, term: int, size: int, context: SnapshotContext) -> SnapshotReceiver:
         self._check_open()
         return self._snapshots.receive(index, term, size, context)
 

@@ -82,14 +82,6 @@ class LogIndexes:
         self.requests.truncate_after(index)
 
 
-class ReceiverBase(SnapshotReceiver):
-    """A snapshot receiver that keeps its result, so that the log can validate `LogBase.install`."""
-
-    index = term = size = 0
-    #: The result of `finish`.
-    received: SnapshotBase | None = None
-
-
 class IndexedLog(FailStop, LogBase):
     """Implements the queries that need only metadata, and validates the arguments of writes."""
 
@@ -98,7 +90,7 @@ class IndexedLog(FailStop, LogBase):
         self._indexes = indexes
         self._snapshot = snapshot
         self._last_index = last_index
-        self._receiver: ReceiverBase | None = None
+        self._receiver: SnapshotReceiver | None = None
 
     @property
     def first_index(self) -> int:
@@ -186,7 +178,7 @@ class IndexedLog(FailStop, LogBase):
         return self._receiver
 
     @abstractmethod
-    def _receive(self, index: int, term: int, size: int, context: SnapshotContext) -> ReceiverBase:
+    def _receive(self, index: int, term: int, size: int, context: SnapshotContext) -> SnapshotReceiver:
         """Create the receiver for `begin_receive`, which has validated the arguments."""
 
     def _check_received(self, snapshot: SnapshotBase) -> None:

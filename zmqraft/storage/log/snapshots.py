@@ -21,12 +21,11 @@ from pathlib import PurePath
 from typing import Final
 
 from zmqraft._logging import get_logger
-from zmqraft.api.snapshot import SnapshotBase, SnapshotContext
+from zmqraft.api.snapshot import SnapshotBase, SnapshotContext, SnapshotReceiver
 from zmqraft.errors import CorruptionError
 from zmqraft.storage.fs.data_directory import ensure_directory
 from zmqraft.storage.fs.file_system import FileSystem
 from zmqraft.storage.fs.rotation import TEMPORARY_SUFFIX, replace_file
-from zmqraft.storage.log.indexed_log import ReceiverBase
 from zmqraft.storage.snapshot.snapshot_file import SnapshotFile, SnapshotWriter
 
 _log = get_logger(__name__)
@@ -79,7 +78,7 @@ class LogSnapshots:
         path = self._path + NEXT_SUFFIX
         return lambda chunks: SnapshotFile.create(path, index, term, chunks, fs=self._fs, context=context, kept_max=0)
 
-    def receive(self, index: int, term: int, size: int, context: SnapshotContext) -> ReceiverBase:
+    def receive(self, index: int, term: int, size: int, context: SnapshotContext) -> SnapshotReceiver:
         """Return a receiver for a leader's snapshot."""
         path = self._path + _RECEIVED_SUFFIX
         return _Receiver(
@@ -128,7 +127,7 @@ def as_snapshot_file(snapshot: SnapshotBase) -> SnapshotFile:
     return snapshot
 
 
-class _Receiver(ReceiverBase):
+class _Receiver(SnapshotReceiver):
     """Writes a received snapshot to a file."""
 
     def __init__(self, writer: SnapshotWriter, size: int) -> None:
