@@ -80,10 +80,6 @@ class CompactionHost(Protocol):
         """Report that the log now starts after ``index``."""
 
 
-class _DeferredError(ValueError):
-    """A snapshot cannot be installed yet."""
-
-
 class _RejectedError(Exception):
     """A job was rejected. The reason is in ``__cause__``, and must not be logged again."""
 
@@ -418,11 +414,12 @@ class Compactor:
                 # Already installed: a crash prevented the deletion of the file.
                 yield self._remove_external
                 return index
-            self._check_external(index, term, force=job.force)
+            if (delay := self._check_external(index, term, force=job.force)) is not None:
+                self._reject(job, ValueError(delay), logging.DEBUG)
         except (FileNotFoundError, NotADirectoryError):
             self._reject(job, FileNotFoundError(f"no snapshot found at {self._external_path}"), logging.DEBUG)
         except (OSError, StorageError, ValueError) as error:
-            self._reject(job, error, logging.DEBUG if isinstance(error, _DeferredError) else logging.WARNING)
+            self._reject(job, error)
         return (yield from self._write(job, index, self._external_chunks(index)))
 
     def _external_chunks(self, index: int) -> Iterator[bytes]:
@@ -431,17 +428,18 @@ class Compactor:
                 raise StorageError(f"{self._external_path} changed during the installation; retrying")
             yield from external.chunks(_CHUNK_SIZE)
 
-    def _check_external(self, index: int, term: int, *, force: bool) -> None:
-        """Raise ValueError if the external snapshot cannot be installed, or _DeferredError if it must be deferred."""
+    def _check_external(self, index: int, term: int, *, force: bool) -> str | None:
+        """Return why the external snapshot must wait, or None. Raise ValueError if it can never be installed."""
         log, label = self._log, f"{self._external_path} (index {index})"
         if index <= log.snapshot.index:
             raise ValueError(f"{label} is not newer than the log's snapshot (index {log.snapshot.index})")
         if index > self._engine.last_applied:
-            raise _DeferredError(f"{label} must wait until the applied index exceeds {self._engine.last_applied}")
+            return f"{label} must wait until the applied index exceeds {self._engine.last_applied}"
         if (log_term := log.term_at(index)) != term:
             raise ValueError(f"{label} belongs to another log: it has term {term}, but the log has term {log_term}")
         if not force and (reason := self._deferral_reason(index)) is not None:
-            raise _DeferredError(f"{label} must wait: {reason}")
+            return f"{label} must wait: {reason}"
+        return None
 
     def _remove_external(self) -> None:
         with contextlib.suppress(OSError):
