@@ -6,7 +6,7 @@ import contextlib
 from typing import Any
 
 from support.mutant import Mutant, RareMutant, UnsimulatedMutant, both, changed, replaced, without
-from zmqraft.storage.fs.failure import FailStop, _Writing
+from zmqraft.storage.fs.failure import FailStop
 from zmqraft.storage.log import opening as log_opening
 from zmqraft.storage.log import torn_tail
 from zmqraft.storage.log.directory import LogDirectory
@@ -59,7 +59,7 @@ STORAGE = (
         "47, 48",
         both(
             changed(FailStop, "write_failed", "self.fail(error)", "return"),
-            changed(_Writing, "__exit__", "self._owner.write_failed(self._action, error)", "return True"),
+            lambda: without(FailStop, "writing", contextlib.suppress(Exception)),
             changed(FileLog, "append", "raise\n", "pass\n"),
             changed(FileLog, "sync", "raise\n", "pass\n"),
         ),

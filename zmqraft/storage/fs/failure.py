@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import errno
 from collections.abc import Iterator
-from types import TracebackType
 from typing import Final
 
 from zmqraft.errors import StorageError, StorageFailedError, ZmqRaftError
@@ -60,30 +59,19 @@ class FailStop:
         if isinstance(error, Exception):
             raise StorageFailedError(f"{self._name}: cannot {action}: {describe(error)}") from error
 
-    def writing(self, action: str) -> _Writing:
-        """Return a context manager that raises StorageFailedError if this or an earlier write fails.
+    @contextlib.contextmanager
+    def writing(self, action: str) -> Iterator[None]:
+        """Guard a write: raise StorageFailedError if it fails, or if an earlier one has failed.
 
         Args:
             action: The operation, phrased to follow "cannot" in the error message.
         """
-        return _Writing(self, action)
-
-
-class _Writing:
-    """The context manager of `FailStop.writing`."""
-
-    __slots__ = ("_action", "_owner")
-
-    def __init__(self, owner: FailStop, action: str) -> None:
-        self._owner = owner
-        self._action = action
-
-    def __enter__(self) -> None:
-        self._owner.check_writable()
-
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: TracebackType | None) -> None:
-        if error is not None:
-            self._owner.write_failed(self._action, error)
+        self.check_writable()
+        try:
+            yield
+        except BaseException as error:
+            self.write_failed(action, error)
+            raise
 
 
 @contextlib.contextmanager
