@@ -10,6 +10,9 @@ from zmqraft.api.snapshot import SnapshotBase
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol import EntryBatch
 
+#: The address of a reply: the client's routing id, and the message id.
+Route = tuple[bytes, bytes]
+
 
 class PeerHandle(Protocol):
     """The part of a peer that is available to its state machine."""

@@ -26,6 +26,7 @@ from typing import Any, NamedTuple
 from zmqraft import constants
 from zmqraft._logging import LOG_QUEUE, get_logger
 from zmqraft.api import LogBase, PersistenceBase, SnapshotBase, SnapshotContext
+from zmqraft.api.state_machine import Route
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.core.raft import Role
 from zmqraft.errors import InvariantError, LocalProtocolError, RemoteProtocolError
@@ -63,9 +64,9 @@ _NO_LEADER = (None, 0)
 #: Maximum number of frames after the secret in a message of `constants.OBJECT_TYPES`.
 _OBJECT_FRAMES_MAX = 2
 #: Handler for messages to the state machine. Arguments: (identity, message id), type, frames after the secret.
-MessageHandler = Callable[[tuple[bytes, bytes], bytes, Sequence[bytes]], object]
+MessageHandler = Callable[[Route, bytes, Sequence[bytes]], object]
 #: Handler for requests to an exclusive state machine. See `HostedMachine.on_request`.
-RequestHandler = Callable[[tuple[bytes, bytes], bytes, Sequence[bytes], Caller], object]
+RequestHandler = Callable[[Route, bytes, Sequence[bytes], Caller], object]
 
 
 class Changes(NamedTuple):
@@ -484,9 +485,7 @@ class Engine:
                 raise RemoteProtocolError(f"unknown message type {message_type[:100]!r}")
             self._pass_on(self._on_message, frames)
 
-    def queue_call(
-        self, route: tuple[bytes, bytes], _type: bytes, frames: Sequence[bytes], caller: Caller, now: float
-    ) -> None:
+    def queue_call(self, route: Route, _type: bytes, frames: Sequence[bytes], caller: Caller, now: float) -> None:
         """Add a request with a header and a body to `commands`, or drop it."""
         assert self.commands is not None
         if (reason := self.commands.add(*route, caller.key.encode(), frames[0], frames[1], now)) is not None:
@@ -500,9 +499,7 @@ class Engine:
         if (reads := self.open_reads) is not None and reads.has_unstamped:
             reads.stamp(self.raft.begin_read(), self.raft.commit_index)
 
-    def queue_read(
-        self, route: tuple[bytes, bytes], _type: bytes, frames: Sequence[bytes], caller: Caller, now: float
-    ) -> None:
+    def queue_read(self, route: Route, _type: bytes, frames: Sequence[bytes], caller: Caller, now: float) -> None:
         """Add a request with a header and a body to `reads`, or drop it."""
         assert self.reads is not None
         request, raft = (*route, caller.key.encode(), *frames), self.raft

@@ -16,6 +16,7 @@ from typing import Any, Literal, NoReturn, Protocol, TypeVar
 
 from zmqraft._logging import get_logger
 from zmqraft.api import LogBase, PeerHandle, PersistenceBase, SnapshotBase, StateMachineBase
+from zmqraft.api.state_machine import Route as Route
 from zmqraft.constants import CUSTOM_ID_PREFIX, FAILED
 from zmqraft.errors import ConfigurationError, PeerFailedError, RemoteProtocolError, StorageError, ZmqRaftError, shown
 from zmqraft.protocol import EntryBatch
@@ -48,8 +49,6 @@ _BUSY_INTERVAL, _IDLE_INTERVAL, _INTERVAL_MAX = 0.1, 0.5, 1.0
 #: Seconds that a closing leader waits for the leadership transfer.
 _TRANSFER_TIMEOUT = 1.0
 
-#: The address of a reply: the client's routing id, and the message id.
-Route = tuple[bytes, bytes]
 #: The threads that a host has besides the peer's own and the applier.
 ThreadName = Literal["preallocation", "sync", "compaction"]
 _Result = TypeVar("_Result")

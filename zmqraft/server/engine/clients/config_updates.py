@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 from zmqraft import constants
+from zmqraft.api.state_machine import Route
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.core.raft import Raft
 from zmqraft.errors import ConfigurationError, RemoteProtocolError, shown
@@ -19,8 +20,6 @@ from zmqraft.protocol.url import NO_KEY, parse_url, split_key
 
 #: Seconds between "accepted" replies to waiting clients, which otherwise fail over after 500 ms.
 _ACCEPT_INTERVAL = 0.2
-
-_Route = tuple[bytes, bytes]
 
 
 class ChangeRejectedError(Exception):
@@ -134,7 +133,7 @@ class ConfigUpdates:
         self._zmq_raft_members = zmq_raft_members
         self._pending: ConfigChange | None = None
         # The clients waiting for a pending or appended change, by request id.
-        self._waiting: dict[bytes, _Route] = {}
+        self._waiting: dict[bytes, Route] = {}
         #: The time at which `tick` must be called.
         self.deadline = math.inf
 
@@ -173,13 +172,13 @@ class ConfigUpdates:
     def _is_pending(self, request_id: bytes) -> bool:
         return self._pending is not None and self._pending.request_id == request_id
 
-    def _respond(self, route: _Route, status: int, *value: object) -> None:
+    def _respond(self, route: Route, status: int, *value: object) -> None:
         self._reply(*route, Protocols.CONFIG_UPDATE.encode_response(status, *value))
 
-    def _reject(self, route: _Route, error: ChangeRejectedError) -> None:
+    def _reject(self, route: Route, error: ChangeRejectedError) -> None:
         self._respond(route, constants.CONFIG_BAD, {"name": error.name, "message": str(error)})
 
-    def _wait(self, route: _Route, now: float) -> None:
+    def _wait(self, route: Route, now: float) -> None:
         """Reply immediately if the change is complete, otherwise register the client for `tick`."""
         if (index := self._completed_index(route[1])) is not None:
             self._respond(route, constants.CONFIG_ACCEPTED, index)

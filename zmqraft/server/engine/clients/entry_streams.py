@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 from zmqraft.api import LogBase, SnapshotBase
+from zmqraft.api.state_machine import Route
 from zmqraft.constants import (
     ENTRIES_LAST,
     ENTRIES_MORE,
@@ -35,8 +36,6 @@ ITERATION_SIZE_MAX = 2 * 1024 * 1024
 #: Seconds between attempts to resume streams that are paused by backpressure.
 _RESUME_INTERVAL = 0.01
 
-#: (socket identity, message id)
-Route = tuple[bytes, bytes]
 #: The position in an acknowledgment: (previous index, snapshot offset).
 Position = tuple[int, "int | None"]
 
