@@ -198,7 +198,7 @@ def test_remedies(healthy: Cluster) -> None:
 
 def test_deploy_is_not_blamed_on_slow_disks(healthy: Cluster) -> None:
     leader, *others = healthy.peers
-    planned = elections(1, 2, reason="a is shutting down") + elections(3, 4, reason="the code of b cannot run a call")
+    planned = elections(1, 2, 3, 4, reason="planned: a is shutting down")
     deployed = replace(healthy, peers=[replace(leader, status={**leader.status, "leaders": planned}), *others])
     assert not findings(deployed, "a", leaders=elections(1, 2, 3, 4, reason="reason unknown to a"))
     (killed,) = findings(healthy, "a", leaders=elections(1, 2, 3, 4, reason="b closed its connection"))

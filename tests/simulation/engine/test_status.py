@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from support.virtual_cluster import VirtualCluster
-from zmqraft.server.engine.status import SECONDS, Histogram
+from zmqraft.server.engine.status import SECONDS, Histogram, planned
 
 
 def status(cluster: VirtualCluster, peer_id: str) -> dict[str, object]:
@@ -61,7 +61,7 @@ def test_all_peers_count_leader_change(cluster: VirtualCluster) -> None:
 
 def test_only_unplanned_leader_change_is_a_failover(cluster: VirtualCluster) -> None:
     old = cluster.leader()
-    old.running.transfer.begin(None, old.now(), f"{old.id} is shutting down", force=False)
+    old.running.transfer.begin(None, old.now(), planned("any text"), force=False)
     cluster.run(1.0)
     assert cluster.leader() is not old
     assert status(cluster, old.id)["failovers"] == 0

@@ -68,6 +68,7 @@ from zmqraft.replicated.store.records import Store
 from zmqraft.replicated.store.view import QueryView
 from zmqraft.server.engine.clients.read_budget import FairQueue, ReadBudget, transfer_seconds
 from zmqraft.server.engine.queues import CommandQueue, ReadQueue
+from zmqraft.server.engine.status import planned
 from zmqraft.server.runtime.host import Host
 
 #: Seconds for which a request for entries waits for new ones. Clients retransmit after 0.5 s.
@@ -461,7 +462,7 @@ class Leader:
         if successor in dict(self._engine.raft.configuration.peers) and not self._engine.transfer.in_progress:
             # A failed transfer blocks writes for an election timeout, so do not repeat it until the member reports.
             self._clock.mark_asked(successor)
-            reason = f"the code of {self._services.peer_id} cannot run a call"
+            reason = planned(f"the code of {self._services.peer_id} cannot run a call")
             self._engine.transfer.begin(successor, self._services.now(), reason, force=False)
 
     # --- writes -------------------------------------------------------------------------------------------------------

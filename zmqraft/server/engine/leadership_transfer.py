@@ -28,6 +28,7 @@ from zmqraft.protocol import Protocols
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.clients.requests import ClientRequests
 from zmqraft.server.engine.peers.outbound import LinkAction, OutboundRpcs
+from zmqraft.server.engine.status import planned
 
 logger = get_logger(__name__)
 
@@ -99,7 +100,7 @@ class LeadershipTransfer:
         if not self._raft.is_leader:
             return Protocols.REQUEST_TRANSFER.encode_response(False, str(NotLeaderError(self._raft.leader_id)))
         try:
-            self.begin(target_id or None, now, f"{self._raft.id} received a transfer request", force=False)
+            self.begin(target_id or None, now, planned(f"{self._raft.id} received a transfer request"), force=False)
         except ValueError as error:
             return Protocols.REQUEST_TRANSFER.encode_response(False, str(error))
         return Protocols.REQUEST_TRANSFER.encode_response(True)
@@ -144,7 +145,7 @@ class LeadershipTransfer:
             self._removal_deadline = now + self._timeout
         if self._is_removal_applied or now >= self._removal_deadline:
             logger.info("%s: this peer was removed from the cluster; transferring leadership", self._raft.id)
-            self.begin(None, now, f"{self._raft.id} was removed from the cluster", force=True)
+            self.begin(None, now, planned(f"{self._raft.id} was removed from the cluster"), force=True)
 
     @property
     def _is_removal_applied(self) -> bool:

@@ -22,15 +22,7 @@ SECONDS: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.
 #: Bucket upper bounds for histograms of entry counts.
 ENTRIES: Final = (1, 4, 16, 64, 256, 1024, 4096, 16384)
 
-#: The endings of the reasons for leader changes that an operator or a deploy has caused.
-_PLANNED_REASONS: Final = (
-    " is shutting down",
-    " received a transfer request",
-    " was removed from the cluster",
-    " is no longer a member",
-    " cannot run a call",
-)
-
+_PLANNED_TAG: Final = "planned: "
 _SHARED_SETTINGS: Final = (
     "election_timeout_min",
     "election_timeout_max",
@@ -49,9 +41,17 @@ _WRONG_SECRETS_MAX: Final = 16
 _WARNING_INTERVAL: Final = 3600.0
 
 
+def planned(reason: str) -> str:
+    """Tag the reason for a leader change as a restart, a deploy or an operator's request, which is not a failover.
+
+    The tag is part of the text, so that it reaches the other peers in transfer notices and vote requests.
+    """
+    return _PLANNED_TAG + reason
+
+
 def is_planned(reason: str) -> bool:
-    """Return whether the reason for a leader change is a restart, a deploy or an operator's request."""
-    return reason.endswith(_PLANNED_REASONS)
+    """Return whether the reason for a leader change is from `planned`."""
+    return reason.startswith(_PLANNED_TAG)
 
 
 class Histogram:

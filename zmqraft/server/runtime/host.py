@@ -33,7 +33,7 @@ from zmqraft.server.engine.peers import remote_peer
 from zmqraft.server.engine.peers.outbound import LinkAction
 from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.server.engine.queues import ApplyQueue, Wakeup
-from zmqraft.server.engine.status import SECONDS, Histogram
+from zmqraft.server.engine.status import SECONDS, Histogram, planned
 from zmqraft.server.runtime.compaction import CapturedState, Compactor
 from zmqraft.server.runtime.local_updates import InternalClient, LocalUpdates
 from zmqraft.storage import FileLog
@@ -390,7 +390,7 @@ class Host:
         if self._stop_deadline is None:
             self._stop_deadline = now + _TRANSFER_TIMEOUT
             if len(engine.raft.configuration.peers) > 1:
-                engine.transfer.begin(None, now, f"{self.id} is shutting down", force=True)
+                engine.transfer.begin(None, now, planned(f"{self.id} is shutting down"), force=True)
         return not engine.transfer.in_progress or now >= self._stop_deadline
 
     def close(self, error: BaseException | None) -> None:
