@@ -97,7 +97,7 @@ STORAGE = (
     Mutant(
         "zeros at the end of the log are read as entries",
         "49",
-        changed(torn_tail, "count_untorn", "while kept and not any(file.entry_bytes(kept - 1)):", "while False:"),
+        changed(torn_tail, "_count_untorn", "while kept and not any(file.entry_bytes(kept - 1)):", "while False:"),
         (f"{_OPENING}::test_removes_all_zero_tail_entries", {"zeroed": 3}),
     ),
     Mutant(

@@ -215,6 +215,29 @@ def test_dump_reports_empty_ranges(data: Path) -> None:
     ]
 
 
+@pytest.mark.parametrize(
+    ("lost_size", "indexes", "repair"), [(19, [1, 2], b"restoring the term"), (120, [1], b"removing")]
+)
+def test_dump_shows_what_the_next_start_keeps(
+    tmp_path: Path, lost_size: int, indexes: list[int], repair: bytes
+) -> None:
+    """A crash has lost the term of the last entry, which looks like a bit flip, or all of that entry."""
+    log = FileLog.open(tmp_path / "log", tmp_path / "snap", capacity=8)
+    for index in (1, 2):
+        log.append(batch_of(LogEntry(index, 4, EntryType.STATE, bytes(12), b"%d" % index * 100)))
+        log.sync()
+    (path,) = (tmp_path / "log").rglob("*.rlog")
+    content = bytearray(path.read_bytes())
+    log.close()
+    start = content.index(b"2" * 100) - ENTRY_HEADER_SIZE
+    content[start : start + lost_size] = bytes(lost_size)
+    path.write_bytes(content)
+    result = run_command("data", "dump", tmp_path, "--json")
+    assert (result.returncode, repair in result.stderr) == (0, True), result.stderr
+    assert [json.loads(line)["index"] for line in result.stdout.splitlines()] == indexes
+    assert path.read_bytes() == content
+
+
 def test_dump_skips_corrupt_entries(data: Path) -> None:
     offset = corrupt(data / INDEX_FILE, PACKED)
     result = run_command("data", "dump", data)

@@ -16,9 +16,11 @@ from zmqraft.constants import INTEGER_MAX
 from zmqraft.errors import CorruptionError, shown
 from zmqraft.protocol import LogEntry
 from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM
+from zmqraft.storage.fs.overlay import OverlayFileSystem
 from zmqraft.storage.log.index_file import IndexFile
-from zmqraft.storage.log.torn_tail import count_untorn, newest_with_entries
+from zmqraft.storage.log.torn_tail import newest_with_entries
 from zmqraft.storage.recovery.data_files import DataFile, PathKind, data_files, detect_kind
+from zmqraft.storage.recovery.verification import repair_tail
 from zmqraft.storage.snapshot.snapshot_file import SnapshotFile
 from zmqraft.storage.state.raft_persistence import read_state_file
 from zmqraft.storage.state.records import StateRecord
@@ -113,20 +115,22 @@ class _Dumper:
         """Print the entries in the ranges."""
         with contextlib.ExitStack() as stack:
             index_files = [file for path in files if (file := self._open(path, stack)) is not None]
-            newest = newest_with_entries(index_files)
+            if (newest := newest_with_entries(index_files)) is not None:
+                for repair in repair_tail(newest):
+                    notice(f"{newest.path}: torn: {repair}")
             for first, last in ranges:
                 found = False
                 for file in index_files:
                     low, high = max(first, file.first_index), min(last, file.last_index)
                     if low <= high:
                         found = True
-                        self._dump_file(file, low, high, file is newest)
+                        self._dump_file(file, low, high)
                 if not found:
                     self.empty_ranges.append((first, last))
 
     def _open(self, path: DataFile, stack: contextlib.ExitStack) -> IndexFile | None:
         try:
-            file = IndexFile.open(path.path, fs=OS_FILE_SYSTEM, writable=False, tolerant=True)
+            file = IndexFile.open(path.path, fs=OverlayFileSystem(OS_FILE_SYSTEM), tolerant=True)
         except CorruptionError as error:
             self.report_error(str(error))
             return None
@@ -137,13 +141,8 @@ class _Dumper:
             self.report_error(str(file.table_error))
         return file
 
-    def _dump_file(self, file: IndexFile, first: int, last: int, may_be_torn: bool) -> None:
-        torn_from = last + 1
-        if may_be_torn:
-            # Corruption is reported below, per entry.
-            with contextlib.suppress(CorruptionError):
-                torn_from = file.first_index + count_untorn(file)
-        for found, slot in file.parts(first, min(last, torn_from - 1)):
+    def _dump_file(self, file: IndexFile, first: int, last: int) -> None:
+        for found, slot in file.parts(first, last):
             if isinstance(found, CorruptionError):
                 if self._as_json:
                     self.output.json({"index": found.index, "offset": found.offset, "error": str(found)})
@@ -152,8 +151,6 @@ class _Dumper:
                 for entry in found:
                     # ``slot`` is None if the entries were verified against stored checksums.
                     self._write_entry(entry, slot is None)
-        if torn_from <= last:
-            notice(f"{file.path}: entries {torn_from} to {last} are torn; the peer discards them at its next start")
         file.release()
 
     def _write_entry(self, entry: LogEntry, verified: bool) -> None:

@@ -211,7 +211,7 @@ def trim_torn_tail(files: list[IndexFile], snapshot_index: int, findings: Findin
                 unmatched = file.all_unmatched()
             if correct_end(file, findings, unmatched):
                 unmatched = None
-        kept = count_untorn(file, snapshot_index, unmatched)
+        kept = _count_untorn(file, snapshot_index, unmatched)
         first = file.first_index + kept
         if file.unordered_end is not None and kept == file.count:
             message = f"removing entry {first}, which was not written or removed completely"
@@ -289,7 +289,7 @@ def _find_true_end(file: IndexFile, position: int, stored: int) -> int | None:
     return find_end(index, data, start, first, stop + 1, step, checksum)
 
 
-def count_untorn(file: IndexFile, snapshot_index: int = 0, unmatched: list[tuple[int, int]] | None = None) -> int:
+def _count_untorn(file: IndexFile, snapshot_index: int, unmatched: list[tuple[int, int]] | None) -> int:
     """Find the first torn entry of the newest non-empty file, without modifying it.
 
     ``unmatched`` is the result of `IndexFile.all_unmatched`, if available.

@@ -29,7 +29,7 @@ from zmqraft.storage.fs.overlay import OverlayFileSystem
 from zmqraft.storage.log.directory import LogDirectory
 from zmqraft.storage.log.index_file import IndexFile
 from zmqraft.storage.log.opening import open_log
-from zmqraft.storage.log.torn_tail import Findings
+from zmqraft.storage.log.torn_tail import Findings, trim_torn_tail
 from zmqraft.storage.memory import MemorySnapshot
 from zmqraft.storage.recovery.data_files import PathKind, corruption_detail, data_files, detect_kind
 from zmqraft.storage.request_index import RequestIndex
@@ -228,6 +228,19 @@ class _Collector(Findings):
             first, count = unverified[0].start, sum(map(len, unverified))
             text = f"no checksum for {count} of {file.count} entries, starting at entry {first}"
             report.add(FileProblem(Severity.UNKNOWN, text, file.file_offset(first), first))
+
+
+def repair_tail(file: IndexFile) -> list[str]:
+    """Repair the newest non-empty file as the next start will.
+
+    The file must be open on an `OverlayFileSystem`. Corrupt entries stay, and fail when they are read.
+
+    Returns:
+        A description of each repair.
+    """
+    collector = _Collector([file.path])
+    trim_torn_tail([file], 0, collector)
+    return [each.text for each in collector.reports[file.path].findings if each.severity is Severity.TORN]
 
 
 def _verify_log(
