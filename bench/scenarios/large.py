@@ -209,7 +209,7 @@ def large(directory: Path, keys: int, seconds: float, in_flight: int, rounds: in
 
     A client overwrites random keys, and an observer joins after a third of the time. For comparison, a cluster with
     1,000 keys gets the same load before and after that. Rounds are combined by their median, except that the slowest
-    call, elections, snapshots and memory count at their worst.
+    call, snapshots and memory count at their worst, and elections are summed.
     """
     environment, samples = machine.describe(directory, rounds), []
     for number in range(1, rounds + 1):
@@ -223,8 +223,12 @@ def large(directory: Path, keys: int, seconds: float, in_flight: int, rounds: in
         elif at_least is not None:
             goal, result = f"≥ {template.format(at_least)}", "met" if value >= at_least else "missed"
         lines.append([label, template.format(value), goal, result])
-    header = [f"{keys:,} keys, {seconds:g} s", "zmqraft", *(["goal", "result"] if keys <= _GOAL_KEYS else [])]
-    table = markdown_table(header, [line[: len(header)] for line in lines])
-    print(text := f"{table}\n\n{environment}")
+    header = [f"{keys:,} keys, {seconds:g} s", "zmqraft"]
+    measurements = markdown_table(header, [line[:2] for line in lines])
+    table = markdown_table([*header, "goal", "result"], lines) if keys <= _GOAL_KEYS else measurements
+    if rounds > 1:
+        environment += "\nExceptions: slowest calls, snapshots and memory show the worst round, and elections the sum."
+    print(f"{table}\n\n{environment}")
     if docs:
-        replace_table(DOCS / "sizing.md", text)
+        # The goals guide development. Users only need the measurements.
+        replace_table(DOCS / "sizing.md", f"{measurements}\n\n{environment}")

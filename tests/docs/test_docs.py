@@ -16,7 +16,7 @@ from zmqraft.server.config.settings import DataSettings, Settings
 from zmqraft.server.config.validation import camel_case
 
 ROOT = Path(__file__).parents[2]
-PAGES = [*sorted(ROOT.glob("*.md")), ROOT / "tests/README.md", *sorted((ROOT / "docs").glob("*.md"))]
+PAGES = [page for directory in (".", "tests", "docs") for page in sorted((ROOT / directory).glob("*.md"))]
 #: Base directories for the paths in a page.
 SOURCES = [ROOT, ROOT / "zmqraft", ROOT / "tests", ROOT / "examples/tickets"]
 
@@ -72,7 +72,7 @@ def test_source_references_resolve() -> None:
     sources = [path for path in paths if path.suffix in (".py", ".pyx", ".txt") and path != Path(__file__)]
     for source in sources:
         text = re.sub(r"\s*\n[\s#:]*", " ", source.read_text(encoding="utf-8"))
-        for name, quoted in re.findall(r'\b(docs/[\w-]+\.md|tests/README\.md)((?:,? (?:and )?"[^"]+")*)', text):
+        for name, quoted in re.findall(r'\b((?:docs|tests)/[\w-]+\.md)((?:,? (?:and )?"[^"]+")*)', text):
             assert (ROOT / name).exists(), f"{source}: {name}"
             missing = set(re.findall(r'"([^"]+)"', quoted)) - set(headings(ROOT / name))
             assert not missing, f"{source}: {name} has no heading {missing}"
@@ -88,6 +88,14 @@ def test_files_and_names_exist(page: Path) -> None:
     for owner, name in re.findall(r"^([A-Z]\w+)\.(\w+)$", "\n".join(code), re.MULTILINE):
         assert owner in classes
         assert name in members
+
+
+def test_word_budget() -> None:
+    """To make room, move a rare case to its error message. The protocol is a specification, so it does not count."""
+    pages = [page for page in (ROOT / "docs").iterdir() if page.suffix in (".md", ".rst") and page.stem != "protocol"]
+    words = {page.stem: len(page.read_text(encoding="utf-8").split()) for page in pages}
+    assert sum(words.values()) <= 45_000
+    assert words["objects"] <= 3500
 
 
 def test_all_messages_are_documented() -> None:

@@ -1,4 +1,4 @@
-"""The tests named in docs/faults.md exist, and its tables are complete."""
+"""The tests named in tests/faults.md exist, and its tables are complete."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 TESTS = Path(__file__).parent.parent
-TEXT = (TESTS.parent / "docs/faults.md").read_text(encoding="utf-8")
+TEXT = (TESTS / "faults.md").read_text(encoding="utf-8")
 NAMED = sorted(set(re.findall(r"`([a-z_]+/test_\w+\.py(?:::\w+)*)`", TEXT)))
 
 

@@ -1,4 +1,4 @@
-"""The code blocks in the pages about replicated objects print the documented output."""
+"""The code blocks in docs/objects.md print the documented output."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def blocks(page: str) -> list[tuple[str, str]]:
 
 
 LOCAL_START, QUICK_START, *OBJECTS, WEB_APP, WEB_TESTS = blocks("objects")
-PROGRAMS = {"objects": [LOCAL_START, *OBJECTS], "troubleshooting": blocks("troubleshooting")}
+PROGRAMS = [LOCAL_START, *OBJECTS]
 
 
 def check(source: str, output: str, directory: Path, port: int) -> None:
@@ -48,9 +48,9 @@ def test_quick_start_matches_counter_example() -> None:
     assert (re.sub(r"^#.*\n|  #.*", "", example), "") == QUICK_START
 
 
-@pytest.mark.parametrize(("page", "number"), [(page, n) for page in PROGRAMS for n in range(len(PROGRAMS[page]))])
-def test_code_block(page: str, number: int, tmp_path: Path) -> None:
-    check(*PROGRAMS[page][number], tmp_path, *free_ports(1))
+@pytest.mark.parametrize("number", range(len(PROGRAMS)))
+def test_code_block(number: int, tmp_path: Path) -> None:
+    check(*PROGRAMS[number], tmp_path, *free_ports(1))
 
 
 def test_web_application(tmp_path: Path) -> None:
@@ -59,6 +59,6 @@ def test_web_application(tmp_path: Path) -> None:
 
 
 def test_limits_table_is_complete() -> None:
-    rows = re.findall(r"^\| `(\w+)` \| ([\d,.]+)( s| MiB|) \|", read("objects"), re.MULTILINE)
+    rows = re.findall(r"^\| `(\w+)` \| ([\d,.]+)( s| MiB|) \|", read("limits"), re.MULTILINE)
     table = {name: float(value.replace(",", "")) * (2**20 if unit == " MiB" else 1) for name, value, unit in rows}
     assert table == asdict(ObjectLimits())

@@ -6,14 +6,17 @@ import contextlib
 import os
 import re
 import shlex
+import sqlite3
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from support.command import free_ports, run_command
+from support.command import WAIT_TIMEOUT_S, free_ports, run_command
+from support.local_cluster import wait_for
 from support.process import Process, run_checked
+from zmqraft.client import ZmqRaftPeerClient
 
 ROOT = Path(__file__).parents[2]
 
@@ -112,8 +115,8 @@ def test_ci_runs_readme_test_command() -> None:
 
 @pytest.mark.slow
 def test_operations_commands(pages: Pages) -> None:
-    """Run every documented operator command, and the examples in docs/log-layer.md."""
-    operations, guide = pages.read("docs/operations.md"), pages.read("docs/log-layer.md")
+    """Run every documented operator command."""
+    operations = pages.read("docs/operations.md")
     documented = commands(operations) + commands(pages.read("docs/troubleshooting.md"))
     documented += [command for command in commands(pages.read("docs/backup.md")) if "data recover" in command]
 
@@ -136,12 +139,6 @@ def test_operations_commands(pages: Pages) -> None:
     # On a busy machine, doctor may report a finding and exit with 1.
     assert "Leader: " in pages.run(f"{{ {line('zmqraft doctor')}; }} || [ $? = 1 ]")
 
-    programs = blocks(guide, "python")
-    for program in programs:
-        source = pages.directory / "program.py"
-        source.write_text(program)
-        pages.run(f"{sys.executable} -W error program.py 2>&1")
-
     pages.run(line("zmqraft member transfer -c cluster.yaml --from a"))
     pages.run(line("zmqraft member transfer -c cluster.yaml b"))
     assert pages.start(line("zmqraft run -c cluster.yaml -b")).readline().startswith("tcp://")
@@ -153,13 +150,54 @@ def test_operations_commands(pages: Pages) -> None:
     for tool in ("inspect", "dump", "verify"):
         assert pages.run(line(f"zmqraft data {tool}"))
     pages.close()
-    (pages.directory / "words.py").write_text(programs[0])
+    (pages.directory / "words.py").write_text(pages.read("examples/words.py"))
     pages.run(line("zmqraft data compact"))
     for peer_id in "ab":
         pages.run(line(f"zmqraft data recover -c cluster.yaml {peer_id}"), input="y\n")
     assert pages.start(run_a[:-1] + "b").readline().startswith("tcp://")
     assert pages.run("zmqraft log append -c cluster.yaml more")
     assert set(documented) == pages.commands
+
+
+@pytest.mark.slow
+def test_log_layer_guide(pages: Pages) -> None:
+    """Follow docs/log-layer.md from start to end."""
+    for name in ("words.py", "words_client.py", "words_subscriber.py"):
+        (pages.directory / name).write_text(pages.read(f"examples/{name}"))
+    guide = pages.read("docs/log-layer.md")
+    programs = [f"{sys.executable} -W error {line}" for line in re.findall(r"^    python (.*)", guide, re.MULTILINE)]
+    *run_members, add_tea, subscribe, run_spare = programs
+    append, status, add_member = commands(guide)
+
+    def wait_for_copy(teas: int) -> None:
+        expected = {"tea": teas} | {str(number): 1 for number in range(1, 1501)}
+        with contextlib.closing(sqlite3.connect("words.db", timeout=WAIT_TIMEOUT_S)) as database:
+            wait_for(lambda: dict(database.execute("SELECT * FROM counts")) == expected, "the subscriber")
+
+    def connect(peer: Process) -> ZmqRaftPeerClient:
+        return ZmqRaftPeerClient(peer.readline().split()[-1], secret="words", timeout=WAIT_TIMEOUT_S)
+
+    peers = [pages.start(command) for command in run_members]
+    assert re.sub(r"\d+", "N", pages.run(add_tea)) == re.sub(r"\d+", "N", blocks(guide, "text")[0])
+    pages.run(append)
+    for peer in peers:
+        with connect(peer) as client:
+            wait_for(lambda: client.request_log_info().snapshot_size, "a snapshot")
+    assert "KiB" in pages.run(status)
+
+    with pages.start(subscribe) as subscriber:
+        assert subscriber.readline().startswith("stored SnapshotChunk")
+        wait_for_copy(teas=1)
+    pages.run(add_tea)
+    assert pages.start(subscribe).readline().startswith("stored LogEntry")
+    wait_for_copy(teas=2)
+
+    with connect(pages.start(run_spare)) as client:
+        pages.run(add_member)
+        peers[0].close()
+        assert pages.run(add_tea).startswith("members: a b c d\n")
+        wait_for(lambda: client.request_message(b"count", b"tea") == [b"3"], "the new peer")
+    wait_for_copy(teas=3)
 
 
 def test_zmq_raft_example(pages: Pages) -> None:

@@ -1,4 +1,4 @@
-"""Scenarios of docs/faults.md that need the real storage. The simulator checks the invariants after each event."""
+"""Scenarios of tests/faults.md that need the real storage. The simulator checks the invariants after each event."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Scenario:
 @pytest.mark.parametrize("size", [1, 3])
 @pytest.mark.parametrize("background", [False, True], ids=["inline", "background"])
 def test_acknowledged_updates_survive_cluster_power_cut(size: int, background: bool) -> None:
-    """All machines repeatedly lose power right after an acknowledgement (docs/faults.md, rows 3, 19 and 21)."""
+    """All machines repeatedly lose power right after an acknowledgement (tests/faults.md, rows 3, 19 and 21)."""
     scenario = Scenario(size, syncs_in_background=background)
     for _ in range(10):
         scenario.update(3)
@@ -71,7 +71,7 @@ def test_unsynced_data_directory_survives_power_cut() -> None:
 
 
 def test_failed_sync_stops_peer() -> None:
-    """The sync is not retried, and nothing is acknowledged (docs/faults.md, rows 45 and W13 to W15)."""
+    """The sync is not retried, and nothing is acknowledged (tests/faults.md, rows 45 and W13 to W15)."""
     scenario = Scenario()
     leader = scenario.leader()
     scenario.update()
@@ -117,7 +117,7 @@ def test_slow_disks_do_not_trigger_elections(slow: str, sync_s: float) -> None:
 
 @pytest.mark.parametrize("who", ["leader", "follower"])
 def test_full_disk_stops_only_affected_peer(who: str) -> None:
-    """The peer is not re-elected repeatedly, and recovers once it has space (docs/faults.md, rows 47 and 48)."""
+    """The peer is not re-elected repeatedly, and recovers once it has space (tests/faults.md, rows 47 and 48)."""
     scenario = Scenario()
     leader = scenario.leader()
     victim = leader if who == "leader" else next(p for p in scenario.cluster.peers.values() if p is not leader)
@@ -139,7 +139,7 @@ def test_full_disk_stops_only_affected_peer(who: str) -> None:
 def test_entries_in_new_file_survive_power_cut(seed: int) -> None:
     """The name of a new index file is durable before an entry in it is acknowledged.
 
-    See docs/faults.md, rows 27 and W20.
+    See tests/faults.md, rows 27 and W20.
     """
     scenario = Scenario(1, seed, index_file_capacity=4)
     for _ in range(30):
@@ -150,7 +150,7 @@ def test_entries_in_new_file_survive_power_cut(seed: int) -> None:
 
 
 def test_truncation_survives_power_cut() -> None:
-    """Overwritten entries must not reappear after a crash (docs/faults.md, row 23)."""
+    """Overwritten entries must not reappear after a crash (tests/faults.md, row 23)."""
     for seed in range(20):
         disk = SimulatedDisk()
         log = FileLog.open("/data/log", "/data/snap", capacity=4, allocation_size=4096, fs=disk)
@@ -165,7 +165,7 @@ def test_truncation_survives_power_cut() -> None:
 
 
 def test_power_cut_during_snapshot_installation() -> None:
-    """Power fails at each step of a follower's snapshot installation (docs/faults.md, rows 22 to 25)."""
+    """Power fails at each step of a follower's snapshot installation (tests/faults.md, rows 22 to 25)."""
     for cut_after in range(0, 40, 3):
         scenario = Scenario(3, peer_msg_data_size=64)
         cluster = scenario.cluster
@@ -190,7 +190,7 @@ def test_power_cut_during_snapshot_installation() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("who", ["leader", "follower"])
 def test_power_cut_during_membership_change(who: str) -> None:
-    """The peer always starts, whichever of the log and the state file is ahead (docs/faults.md, row W8)."""
+    """The peer always starts, whichever of the log and the state file is ahead (tests/faults.md, row W8)."""
     cut = 0
     # The seed decides which unsynced writes survive.
     for seed, cut_after in product(range(1, 5), range(12)):
@@ -237,7 +237,7 @@ def test_compaction_preserves_unknown_configuration() -> None:
     """A peer misses a membership change, and installs a snapshot without a configuration.
 
     After compaction and a restart, it must still treat its configuration as possibly stale. Found by seed 2831. See
-    docs/faults.md, rows 25 and W6.
+    tests/faults.md, rows 25 and W6.
     """
     scenario = Scenario()
     cluster = scenario.cluster
@@ -292,7 +292,7 @@ def test_detects_loss_of_durable_entries() -> None:
 
 
 class TestDroppedPages:
-    """After a failed sync, the kernel marks the pages as clean (docs/faults.md, rows 45 and W15).
+    """After a failed sync, the kernel marks the pages as clean (tests/faults.md, rows 45 and W15).
 
     They remain readable, but are never written back. So a starting peer must rewrite everything that it relies on, or a
     power failure could lose acknowledged data.

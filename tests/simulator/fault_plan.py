@@ -14,7 +14,7 @@ class Fault:
     """One planned fault.
 
     Attributes:
-        kind: The type of fault, such as ``"partition"``. See docs/faults.md.
+        kind: The type of fault, such as ``"partition"``. See tests/faults.md.
         at: The start time, in virtual seconds.
         duration: The duration, in virtual seconds.
         value: The intensity. Its meaning depends on ``kind``.

@@ -1,6 +1,6 @@
 """The Raft safety properties and zmqraft's durability guarantees, checked after every event.
 
-They include figure 3 of the Raft paper, and are listed in docs/faults.md, "Invariants". Where possible, the checks use
+They include figure 3 of the Raft paper, and are listed in tests/faults.md, "Invariants". Where possible, the checks use
 the simulated disk and the cluster's history rather than a peer's own state. A failed check raises `Violation`.
 """
 

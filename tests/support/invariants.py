@@ -1,4 +1,4 @@
-"""Checks the simulator's invariants on a virtual cluster after each event (docs/faults.md, "Invariants")."""
+"""Checks the simulator's invariants on a virtual cluster after each event (tests/faults.md, "Invariants")."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Mutants: patches that inject a known bug while a test runs (docs/faults.md, "Mutants").
+"""Mutants: patches that inject a known bug while a test runs (tests/faults.md, "Mutants").
 
 Patching code that no longer exists is an error. Otherwise the mutant would appear to have survived the tests.
 """
@@ -168,7 +168,7 @@ def transcript(name: str) -> tuple[str, Mapping[str, Any]]:
 
 
 class Mutant:
-    """A bug, its rows in docs/faults.md, and the tests that catch it, each optionally with its arguments."""
+    """A bug, its rows in tests/faults.md, and the tests that catch it, each optionally with its arguments."""
 
     def __init__(self, name: str, rows: str, patch: Patch, *tests: str | tuple[str, Mapping[str, Any]]) -> None:
         self.name, self.rows, self.patch = name, rows, patch

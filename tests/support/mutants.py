@@ -1,4 +1,4 @@
-"""All mutants (docs/faults.md, "Mutants").
+"""All mutants (tests/faults.md, "Mutants").
 
 ``python tests/support/mutants.py`` searches for the first simulator seed, up to 2,000, that catches each mutant.
 It skips those that the simulator cannot catch, unless they are selected by name.

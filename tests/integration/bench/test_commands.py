@@ -64,10 +64,13 @@ def test_subscribers(bench: Bench) -> None:
     assert re.search(r"^\| 3 +\| +[\d,]+, ", output, re.M), errors
 
 
-def test_large(bench: Bench) -> None:
-    status, output, errors = bench("large --keys 1500 --seconds 0.2 --in-flight 5")
+def test_large(bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("bench.scenarios.large.DOCS", tmp_path)
+    (page := tmp_path / "sizing.md").write_text("| 1,500 keys, 0.2 s | zmqraft |\n\nOld machine.\n\n")
+    status, output, errors = bench("large --keys 1500 --seconds 0.2 --in-flight 5 --docs")
     assert status == 0, errors
     assert len(re.findall(r"^\| .* \| +[≤≥] .* \| +(met|missed) \|$", output, re.M)) == 7
+    assert [line.count("|") for line in page.read_text().splitlines() if "|" in line] == [3] * 13
 
 
 def test_log(bench: Bench) -> None:

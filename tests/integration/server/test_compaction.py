@@ -485,7 +485,7 @@ def configuration(*ids: str) -> ClusterConfiguration:
 def test_configuration_at_committed_index() -> None:
     """A snapshot contains neither an older configuration nor one that may still be truncated.
 
-    See docs/faults.md, rows 25 and 26.
+    See tests/faults.md, rows 25 and 26.
     """
     log = MemoryLog()
     base = (configuration("1", "2", "3"), 0)
@@ -504,7 +504,7 @@ def test_configuration_at_committed_index() -> None:
 def test_starts_with_snapshot_configuration(settings: Settings) -> None:
     """If a later configuration is truncated, the peer reverts to the snapshot's, regardless of the state file.
 
-    See docs/faults.md, row W7.
+    See tests/faults.md, row W7.
     """
     peers = configuration("1", "2").to_value()
     log = MemoryLog(snapshot=MemorySnapshot(10, 1, b"", SnapshotContext(peers, 7)))

@@ -75,7 +75,7 @@ def settings(tmp_path: Path) -> Settings:
 def test_snapshot_arrives_during_apply(settings: Settings) -> None:
     """The peer applies those entries, restores the snapshot, and then applies the entries after it.
 
-    See docs/faults.md, row 22.
+    See tests/faults.md, row 22.
     """
     machine = Recorder()
     data = b"the state" * 100_000

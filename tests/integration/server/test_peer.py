@@ -322,7 +322,7 @@ def test_state_machine_failure_stops_peer(settings: Settings, inline: bool) -> N
 
 
 def test_failed_sync_stops_peer_without_acknowledging(settings: Settings) -> None:
-    """An embedded peer must stop too (docs/faults.md, rows 45 and W14)."""
+    """An embedded peer must stop too (tests/faults.md, rows 45 and W14)."""
 
     class FailingLog(MemoryLog):
         def sync(self) -> None:
@@ -425,7 +425,7 @@ def test_rejects_data_of_other_cluster(settings: Settings) -> None:
     ("lost", "message"), [("log", "log is missing, although"), ("raft.pers", "raft.pers has no term")]
 )
 def test_rejects_partial_data_loss(settings: Settings, lost: str, message: str) -> None:
-    """A peer with partial data has lost its votes or its acknowledged entries (docs/faults.md, rows 28 and 36)."""
+    """A peer with partial data has lost its votes or its acknowledged entries (tests/faults.md, rows 28 and 36)."""
     with build_peer(settings) as peer:
         wait_for(lambda: peer.state == "leader", "its own election")
     path = settings.data.directory / lost

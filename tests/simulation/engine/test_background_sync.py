@@ -28,7 +28,7 @@ def entries(first: int, last: int) -> EntryBatch:
 def test_replicates_during_sync_and_acknowledges_after(sync_duration: float) -> None:
     """The leader acknowledges only after its own sync, even if both followers have the entry.
 
-    See docs/faults.md, "Invariants", 4.
+    See tests/faults.md, "Invariants", 4.
     """
     cluster, (leader, *_) = settled()
     began = cluster.now
@@ -43,7 +43,7 @@ def test_replicates_during_sync_and_acknowledges_after(sync_duration: float) -> 
 
 
 def test_single_node_acknowledges_only_synced_entries(sync_duration: float) -> None:
-    """See docs/faults.md, row 19."""
+    """See tests/faults.md, row 19."""
     cluster, (leader,) = started(1)
     cluster.run(1.0)
     request_id = cluster.update("1", b"data")
@@ -70,7 +70,7 @@ def test_entries_appended_during_sync_wait_for_next_sync(sync_duration: float) -
 
 
 def test_ignores_sync_completed_after_step_down(sync_duration: float) -> None:
-    """The entries that it covered may have been truncated and overwritten (docs/faults.md, row 15)."""
+    """The entries that it covered may have been truncated and overwritten (tests/faults.md, row 15)."""
     cluster, (leader, other, _) = started()
     cluster.run(1.0)
     raft = leader.running.raft
@@ -90,7 +90,7 @@ def test_ignores_sync_completed_after_step_down(sync_duration: float) -> None:
 
 
 def test_leader_steps_down_when_sync_hangs(sync_duration: float, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Heartbeats alone must not keep it leader (docs/faults.md, row 46)."""
+    """Heartbeats alone must not keep it leader (tests/faults.md, row 46)."""
     cluster, (leader, *_) = started()
     cluster.run(1.0)
     term = leader.term
@@ -104,7 +104,7 @@ def test_leader_steps_down_when_sync_hangs(sync_duration: float, monkeypatch: py
 
 class TestFileLog:
     def test_failed_background_sync_is_fatal(self, tmp_path: Path) -> None:
-        """After a failed sync, no change may succeed (docs/faults.md, rows 45, W13 and W15)."""
+        """After a failed sync, no change may succeed (tests/faults.md, rows 45, W13 and W15)."""
 
         class FailingFileSystem(OsFileSystem):
             fails = False

@@ -113,7 +113,7 @@ class TestEarlyElection:
 
 
 def test_persists_vote_before_reply() -> None:
-    """No reply may be sent before the vote is durable, not even for a duplicate (docs/faults.md, row W1)."""
+    """No reply may be sent before the vote is durable, not even for a duplicate (tests/faults.md, row W1)."""
     cluster = VirtualCluster(3)
     cluster.start("1")
     peer = cluster.peers["1"]
@@ -243,7 +243,7 @@ def test_first_election_timeout_is_longer() -> None:
 
 
 def test_startup_raises_term_to_log_term_and_clears_vote() -> None:
-    """See docs/protocol.md, "Startup", and docs/faults.md, row W27."""
+    """See docs/protocol.md, "Startup", and tests/faults.md, row W27."""
     cluster = VirtualCluster(3)
     cluster.peers["1"].set_log(1, 4, term=4)
     cluster.peers["1"].persistence = type(cluster.peers["1"].persistence)()

@@ -84,7 +84,7 @@ class TestPipelining:
     def test_retransmits_lost_appends(self, lost: tuple[int, ...]) -> None:
         """If the second append is refused, the leader must not go back below the acknowledged entries.
 
-        See docs/faults.md, rows 13 and 16.
+        See tests/faults.md, rows 13 and 16.
         """
         cluster, leader, other = self.cluster(election_timeout_min=2.0, election_timeout_max=3.0)
         deliver, seen = cluster.deliver, 0
@@ -158,7 +158,7 @@ def test_heartbeat_replaces_lost_commit_notice() -> None:
 
 class TestCommitNotice:
     def test_commits_only_matched_entries(self) -> None:
-        """Entries not yet matched with the leader's log must not be committed (docs/faults.md, rows 10 and W2)."""
+        """Entries not yet matched with the leader's log must not be committed (tests/faults.md, rows 10 and W2)."""
         follower = Follower(1, 1, 2, term=5)
         assert notify(follower, 3) == 0
         follower.send(append(5, 1, 1, 0))

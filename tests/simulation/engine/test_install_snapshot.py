@@ -1,4 +1,4 @@
-"""Snapshot transfer to followers that need compacted entries (Raft paper, §7; docs/faults.md, "Snapshots")."""
+"""Snapshot transfer to followers that need compacted entries (Raft paper, §7; tests/faults.md, "Snapshots")."""
 
 from __future__ import annotations
 
@@ -134,7 +134,7 @@ def test_transfer_completes_after_lost_replies(seconds: float) -> None:
 
 
 def test_duplicate_chunk_is_idempotent() -> None:
-    """See docs/faults.md, row 24."""
+    """See tests/faults.md, row 24."""
     cluster = with_small_chunks()
     _, _, behind = fallen_behind(cluster)
     deliver = cluster.deliver
@@ -157,7 +157,7 @@ def test_duplicate_chunk_is_idempotent() -> None:
 
 
 def test_new_leader_restarts_transfer() -> None:
-    """The bytes of its snapshot may differ (docs/faults.md, row W5)."""
+    """The bytes of its snapshot may differ (tests/faults.md, row W5)."""
     cluster = with_small_chunks()
     leader, other, behind = fallen_behind(cluster, 60)
     cluster.start(behind.id)
@@ -184,7 +184,7 @@ def test_new_leader_restarts_transfer() -> None:
 
 
 def test_ignores_stale_snapshot() -> None:
-    """A snapshot at or below the commit index is acknowledged but not installed (docs/faults.md, row W4)."""
+    """A snapshot at or below the commit index is acknowledged but not installed (tests/faults.md, row W4)."""
     cluster = VirtualCluster(3)
     cluster.start()
     advance(cluster, 10)
@@ -212,7 +212,7 @@ def test_ignores_stale_snapshot() -> None:
 
 @pytest.mark.parametrize("term", [1, 2])
 def test_snapshot_replaces_conflicting_log(term: int) -> None:
-    """The log has entries of another leader, also above the snapshot's index (docs/faults.md, row 23)."""
+    """The log has entries of another leader, also above the snapshot's index (tests/faults.md, row 23)."""
     cluster = VirtualCluster(3)
     cluster.peers["1"].set_log(*[1] * 3, *[3] * 30)
     cluster.peers["2"].put_log(cluster.peers["1"].entries(), 3)
@@ -231,7 +231,7 @@ def test_snapshot_replaces_conflicting_log(term: int) -> None:
 def test_snapshot_carries_configuration() -> None:
     """Without the configuration, a peer that missed a change would campaign with its old quorum.
 
-    See docs/faults.md, rows 25 and W6.
+    See tests/faults.md, rows 25 and W6.
     """
     cluster = VirtualCluster(3)
     for peer_id in "45":
@@ -260,7 +260,7 @@ def test_snapshot_carries_configuration() -> None:
 
 
 def test_campaigns_only_with_confirmed_configuration() -> None:
-    """Snapshots from zmq-raft leaders have no configuration (docs/faults.md, row W6)."""
+    """Snapshots from zmq-raft leaders have no configuration (tests/faults.md, row W6)."""
     cluster = VirtualCluster(3)
     cluster.zmq_raft_ids = {"1", "2", "3"}
     leader, other, behind = fallen_behind(cluster)
@@ -321,7 +321,7 @@ def test_joint_configuration_stays_unconfirmed() -> None:
 
 
 def test_snapshot_carries_request_ids() -> None:
-    """A leader that has an update only in its snapshot must still detect a retry (docs/faults.md, row 42)."""
+    """A leader that has an update only in its snapshot must still detect a retry (tests/faults.md, row 42)."""
     cluster = VirtualCluster(3)
     cluster.start()
     leader, other, behind = peers_of(cluster)
@@ -447,7 +447,7 @@ class TestOutgoing:
     def test_resets_partial_transfer_of_other_leader(self) -> None:
         """A zmq-raft peer with 8 bytes from another leader keeps replying with offset 8 to a chunk at offset 0.
 
-        See docs/faults.md, row W5.
+        See tests/faults.md, row W5.
         """
         sent = self.offsets([8, None, None, None, None])
         assert sent == [(0, 10, b"0123"), (0, 11, b"0"), (0, 10, b"0123"), (4, 10, b"4567"), (8, 10, b"89")]

@@ -1,4 +1,4 @@
-"""Membership changes by joint consensus (Raft paper, §6; docs/faults.md, "Membership")."""
+"""Membership changes by joint consensus (Raft paper, §6; tests/faults.md, "Membership")."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ def test_removed_leader_redirects_clients(caplog: pytest.LogCaptureFixture) -> N
 
 
 def test_removed_peer_does_not_disrupt_leader() -> None:
-    """The removed peer still has the old configuration, so it keeps requesting votes (docs/faults.md, row 35)."""
+    """The removed peer still has the old configuration, so it keeps requesting votes (tests/faults.md, row 35)."""
     cluster = with_learners(4)
     cluster.leader()
     removed = next(peer for peer in cluster.peers.values() if peer.role == "follower")
@@ -402,7 +402,7 @@ class TestJoining:
 
 
 class TestUnknownSenders:
-    """A member has missed the configuration that made another peer a member (docs/faults.md, row 33)."""
+    """A member has missed the configuration that made another peer a member (tests/faults.md, row 33)."""
 
     def cut_off(self) -> tuple[VirtualCluster, Peer, Peer, list[Peer]]:
         """Cut off one of peers 1 to 3 while peer 4 replaces another one.
@@ -519,7 +519,7 @@ def test_change_during_snapshot_transfer(ids: str) -> None:
 
 
 def test_snapshot_uses_configuration_at_its_index() -> None:
-    """A later configuration may still be truncated (docs/faults.md, row 26)."""
+    """A later configuration may still be truncated (tests/faults.md, row 26)."""
     cluster = with_learners(3)
     leader = cluster.leader()
     index = cluster.commit(b"before")
@@ -577,7 +577,7 @@ def test_peer_with_committed_removal_does_not_campaign() -> None:
 
 
 class TestRejoining:
-    """A removed id rejoins with an empty disk (docs/faults.md, row 36).
+    """A removed id rejoins with an empty disk (tests/faults.md, row 36).
 
     It counts as a new peer once all other peers have its removal in their logs, and must not start earlier. A lagging
     peer would count its vote as the old member's, and could win without entries that were committed since.

@@ -1,4 +1,4 @@
-"""Linearizable reads (docs/faults.md, rows 38 to 41)."""
+"""Linearizable reads (tests/faults.md, rows 38 to 41)."""
 
 from __future__ import annotations
 
@@ -130,7 +130,7 @@ def test_stale_term_reply_does_not_confirm_read() -> None:
 
 
 def test_rolled_back_follower_does_not_confirm_read() -> None:
-    """The follower may have voted for another leader and lost that vote (docs/faults.md, row 28)."""
+    """The follower may have voted for another leader and lost that vote (tests/faults.md, row 28)."""
     reads = Reads()
     wiped, other = reads.followers
     reads.cluster.crash(wiped.id, other.id)

@@ -186,7 +186,7 @@ class TestFollower:
         follower.peer.log = engine.log  # the same log, still not synced
 
     def test_configuration_applies_on_append_and_reverts_on_truncation(self) -> None:
-        """Truncation reverts two configurations at once, durably (Raft paper, §6; docs/faults.md, rows 30 and W7)."""
+        """Truncation reverts two configurations at once, durably (Raft paper, §6; tests/faults.md, rows 30 and W7)."""
         follower = Follower(1)
         peers = [[peer_id, url] for peer_id, url in follower.peer.running.raft.configuration.urls.items()]
         four, five = (
@@ -373,7 +373,7 @@ class TestLinks:
 def test_rolled_back_follower_gets_only_heartbeats(caplog: pytest.LogCaptureFixture) -> None:
     """The leader cannot repair it in its term. It logs that once, and sends only heartbeats.
 
-    See docs/faults.md, row 28.
+    See tests/faults.md, row 28.
     """
     cluster, (leader, wiped, other) = started()
     cluster.commit(b"before")

@@ -49,7 +49,7 @@ def test_retry_returns_same_index_regardless_of_data(cluster: VirtualCluster) ->
 
 
 def test_deduplicates_across_restarts(cluster: VirtualCluster) -> None:
-    """The leader crashes after the commit, and the client retries the update (docs/faults.md, row 42)."""
+    """The leader crashes after the commit, and the client retries the update (tests/faults.md, row 42)."""
     request_id = cluster.update(cluster.leader().id, b"data")
     cluster.run(0.1)
     cluster.crash(*cluster.ids)
@@ -61,7 +61,7 @@ def test_deduplicates_across_restarts(cluster: VirtualCluster) -> None:
 
 
 def test_retry_before_commit_moves_reply_to_new_route(cluster: VirtualCluster) -> None:
-    """The final reply goes to the connection of the latest retry (docs/faults.md, row W22)."""
+    """The final reply goes to the connection of the latest retry (tests/faults.md, row W22)."""
     leader = cluster.leader()
     routes: list[bytes] = []
     reply = cluster.reply
@@ -245,7 +245,7 @@ def test_accepts_any_id_without_ttl() -> None:
 
 
 def test_evicted_id_stays_rejected_after_clock_rollback(cluster: VirtualCluster) -> None:
-    """Otherwise, a jump of the clock could apply an update twice (docs/faults.md, row W21)."""
+    """Otherwise, a jump of the clock could apply an update twice (tests/faults.md, row W21)."""
     request_id = cluster.update(cluster.leader().id, b"data")
     cluster.run(0.1)
     cluster.wall_step = 9 * HOUR
@@ -283,7 +283,7 @@ def test_step_down_rejects_pending_updates(cluster: VirtualCluster) -> None:
 def test_queued_update_is_not_appended_in_later_term(
     cluster: VirtualCluster,
 ) -> None:
-    """An update that was queued in one term must not be written in another (docs/faults.md, row 14)."""
+    """An update that was queued in one term must not be written in another (tests/faults.md, row 14)."""
     leader = cluster.leader()
     request_id = new_request_id(cluster.wall)
     frames = Protocols.REQUEST_UPDATE.encode_request(b"=", SECRET, b"data")
@@ -298,7 +298,7 @@ def test_queued_update_is_not_appended_in_later_term(
 
 
 def test_uncommitted_updates_are_bounded(cluster: VirtualCluster) -> None:
-    """Further updates are dropped until capacity is available (docs/faults.md, row W23)."""
+    """Further updates are dropped until capacity is available (tests/faults.md, row W23)."""
     cluster.limits.uncommitted_count_max = 5
     leader = cluster.leader()
     cluster.partition()

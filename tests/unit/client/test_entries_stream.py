@@ -296,7 +296,7 @@ class TestSnapshot:
         assert reader.indexes == [-200]
 
     def test_restarts_download_at_other_peer(self) -> None:
-        """Snapshots with the same index, term and size may differ between peers (docs/faults.md, row W5)."""
+        """Snapshots with the same index, term and size may differ between peers (tests/faults.md, row W5)."""
         driver, reader, message = open_stream(3)
         reader.chunk(message, 0, b"AAAA")
         reader.take()

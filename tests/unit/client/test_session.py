@@ -323,7 +323,7 @@ class TestUpdates:
     def test_accepted_replies_do_not_prove_liveness(self) -> None:
         """An isolated leader accepts updates but commits nothing, so the client must leave it.
 
-        See docs/faults.md, row W11.
+        See tests/faults.md, row W11.
         """
         driver = ready("1")
         sink = driver.update(b"lost")

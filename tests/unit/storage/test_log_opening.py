@@ -302,7 +302,7 @@ def test_completes_interrupted_snapshot_install(
 ) -> None:
     """The log ends below the snapshot or conflicts with it, so it was about to be replaced.
 
-    See docs/faults.md, row W18.
+    See tests/faults.md, row W18.
     """
     make_plain_log(tmp_path, 30)
     SnapshotFile.create(tmp_path / "snap", index, term, [b"state"]).close()

@@ -1,8 +1,8 @@
 """Fail-stop writes and I/O error handling, shared by logs, snapshots and state files.
 
-A failed sync must never be retried: the kernel may have dropped the data and would then report success (docs/faults.md,
-row W15). Every write therefore runs inside `FailStop.writing` or reports to `FailStop.write_failed`. Any exception
-there, including KeyboardInterrupt, permanently fails the object.
+A failed sync must never be retried: the kernel may have dropped the data and would then report success
+(tests/faults.md, row W15). Every write therefore runs inside `FailStop.writing` or reports to `FailStop.write_failed`.
+Any exception there, including KeyboardInterrupt, permanently fails the object.
 """
 
 from __future__ import annotations

@@ -116,7 +116,7 @@ class OutgoingSnapshot:
         ``offset`` is where the follower expects the next chunk; None means directly after these chunks.
 
         A zmq-raft follower resumes another leader's transfer if index, term and size are equal, although the bytes may
-        differ (docs/faults.md, row W5). So it is forced to discard its partial data. The same applies to a zmqraft
+        differ (tests/faults.md, row W5). So it is forced to discard its partial data. The same applies to a zmqraft
         follower that has more data than this transfer has sent.
 
         Raises:

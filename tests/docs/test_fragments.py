@@ -1,0 +1,101 @@
+"""The code blocks that are not complete programs work. Each test supplies the names that its page leaves open."""
+
+from __future__ import annotations
+
+import ast
+import asyncio
+import re
+import shutil
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+from prometheus_client import CollectorRegistry
+
+import zmqraft.asyncio
+from support.command import WAIT_TIMEOUT_S, free_ports, run_command
+from zmqraft import JobQueue, KeyValue, Peer
+from zmqraft.testing import MemoryPeer
+
+
+@dataclass
+class Email:
+    to: str
+
+
+@pytest.fixture(autouse=True)
+def working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def blocks(page: str) -> list[str]:
+    text = (Path(__file__).parents[2] / f"docs/{page}.md").read_text(encoding="utf-8")
+    return re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
+
+
+def run(source: str, /, **given: Any) -> dict[str, Any]:
+    """Run a block, and return its names."""
+    names = {**{name: getattr(zmqraft, name) for name in zmqraft.__all__}, "__name__": __name__, **given}
+    if coroutine := eval(compile(source, "page", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True), names):
+        asyncio.run(asyncio.wait_for(coroutine, WAIT_TIMEOUT_S))
+    return names
+
+
+def test_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
+    _, worker, put, retry, nested, test, waiting = blocks("jobs")
+    sent: list[Email] = []
+    run(test, MemoryPeer=MemoryPeer, jobs=JobQueue[Email](), Email=Email, send=sent.append)["test_delayed_email"]()
+    assert sent == [Email("ada")]
+
+    definition, _, take = waiting.rpartition("\n\n")
+    jobs, shop, inbox = JobQueue[Email](), run(nested, Email=Email)["Shop"](), run(definition)["Inbox"]()
+    inbox.normal.append("hello")
+    with Peer.local([jobs, shop, inbox], "data", timeout=WAIT_TIMEOUT_S) as peer:
+        assert run(take, peer=peer, inbox=inbox)["message"] == "hello"
+        peer.apply(shop.order, "tea", "ada")
+        assert shop.emails.counts()["ready"] == 1
+
+        async def send(email: Email) -> None:
+            raise OSError(f"cannot reach {email.to}")
+
+        peer.apply(jobs.put, Email("bob"), attempts=1)
+        monkeypatch.setenv("ZMQRAFT_CONFIG", "data/zmqraft.json")
+        run(worker.replace("(client)", "(client, wait=0)"), zmqraft=zmqraft, Email=Email, send=send)
+        peer.refresh()
+        assert jobs.counts()["dead"] == 1
+        run(retry + put, peer=peer, jobs=jobs, Email=Email)
+        assert jobs.counts() == {"delayed": 1, "ready": 1, "running": 0, "dead": 0}
+
+
+def test_monitoring(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.setattr("prometheus_client.REGISTRY", CollectorRegistry())
+    url = f"127.0.0.1:{free_ports(1)[0]}"
+    *programs, status = (re.sub(r"[\d.]+:8047", url, source) for source in blocks("monitoring"))
+    for program in programs:
+        run(program)
+    assert "leader: a (a is the only member)\n" in capsys.readouterr().out
+    with Peer("a", {"a": url}, [], data_dir="data", secret="demo"):
+        assert run(status.replace("timeout=1", f"timeout={WAIT_TIMEOUT_S}"))["status"]["state"] == "Leader"
+
+
+def test_partitioning() -> None:
+    (source,) = blocks("sizing")
+    with Peer.local(store := KeyValue(), "data") as peer:
+        names = run(re.sub(r"\w+\.yaml", "data/zmqraft.json", source))
+        with names["first"], names["second"]:
+            names["put"]("acme", "color", "red")
+        peer.refresh()
+        assert [*store.items().values()] == ["red"]
+
+
+def test_constructors_with_keys() -> None:
+    assert run_command("init", ".", f"127.0.0.1:{free_ports(1)[0]}").returncode == 0
+    for name in ("web", "worker"):
+        assert run_command("keys", "new", f"keys/{name}").returncode == 0
+    shutil.copytree("keys", "cluster/keys")
+    (url,) = re.findall(r"127\.0\.0\.1:\d+\?key=\w+", Path("cluster.yaml").read_text(encoding="utf-8"))
+    calls = re.findall(r"\b(?:Peer|Observer|Client)[.(].*", "".join(blocks("configuration") + blocks("security")))
+    assert len(calls) == 5
+    for call in calls:
+        run(f"{call}.close()", office=KeyValue(), PEERS={"a": url})
