@@ -17,7 +17,6 @@ from collections.abc import Mapping
 from typing import Any, Protocol
 
 import zmq
-from zmq.utils.monitor import parse_monitor_message
 
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol.endpoints import ENCRYPTED, PLAIN, endpoint_of
@@ -326,9 +325,11 @@ class OutgoingConnection:
 
     def _read_events(self, now: float) -> None:
         while self._monitor is not None and (messages := receive_messages(self._monitor, 1)):
-            event = parse_monitor_message(messages[0])
+            # pyzmq's parser would leak memory: it makes an enum member of each value, even of a random retry interval.
+            header, _endpoint = messages[0]
+            event, value = struct.unpack("=Hi", header)
             if self.state is not ConnectionState.WAITING:
-                self._handle_event(event["event"], event["value"], now)
+                self._handle_event(event, value, now)
 
     def _handle_event(self, event: int, value: int, now: float) -> None:
         if event == zmq.EVENT_CONNECTED:
