@@ -199,7 +199,7 @@ def test_no_response_breaks_the_session(seed: int, fuzz_seconds: float | None) -
     def check(case: Any) -> None:
         session, replies = CallSession([("a", "tcp://10.0.0.1:1"), ("b", "tcp://10.0.0.2:1")], b"", "a"), list[Any]()
         session.post, session.applied = lambda function: function(0), lambda: position
-        session.set_route(Routing("a", "", {}, None, True, lambda _, reply: replies.append(reply)), 0)
+        session.set_routing(Routing("a", "", {}, None, True, lambda _, reply: replies.append(reply)), 0)
         call = Call(case[0], "Shop.put", b"", None, 1)
         call.sink = future = Future[bytes]()
         session.submit(call)

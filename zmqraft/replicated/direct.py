@@ -76,9 +76,9 @@ class DirectPath(ABC):
         # An open path has one of these.
         self._connection: ZmqSocketBase | None = None
         self._submit: Callable[[Commands | Queries, Callable[[bytes], None]], None] | None = None
-        # The session's link and route when the path was opened.
+        # The session's link and routing when the path was opened.
         self._link = 0
-        self._route: Routing | None = None
+        self._routing: Routing | None = None
         self._message_number, self._message_id = 0, b""
         self._streak, self._called_at = 0, -math.inf
         self._idle_timer: Task | None = None
@@ -128,7 +128,7 @@ class DirectPath(ABC):
         """Return whether the path is still open, and the session has seen no sign of another leader."""
         # A slow `_release` can free the path after it was opened again.
         is_ready = self.is_open and (self._connection is not None or self._submit is not None)
-        return is_ready and self._session.link == self._link and self._session.route is self._route
+        return is_ready and self._session.link == self._link and self._session.routing is self._routing
 
     def _claim(self, holder: object) -> bool:
         return self._claims.setdefault(None, holder) is holder
@@ -156,8 +156,8 @@ class DirectPath(ABC):
         if self.is_open or session.closed or not self._claim(self):
             return
         self._free()
-        self._route, self._state = session.route, session.lend_session()
-        self._submit = None if self._route is None else self._route.submit
+        self._routing, self._state = session.routing, session.lend_session()
+        self._submit = None if self._routing is None else self._routing.submit
         # Late replies to the session's requests may still arrive, so continue its sequence of ids.
         self._message_number = decode_uint(session.new_id())
         if self._submit is None:

@@ -45,7 +45,7 @@ class ReplicaChannel(Channel):
         # The store that stepwise objects show until `advance`. While nobody reads them, a change needs no wakeup.
         self._shown: Store | None = None
         self._shown_lock = threading.RLock()
-        self._route: Routing | None = None
+        self._routing: Routing | None = None
         self._members = node.members
         self._is_posted = self._is_open = self._has_failed = False
         self.session.applied = self.advance
@@ -168,14 +168,14 @@ class ReplicaChannel(Channel):
             is_awaited = self._shown is not None or has_waiters
         if (wake_caller or has_waiters) and node.member and node.member.peer:
             node.member.peer.hurry()
-        has_moved = node.route is not self._route or node.members is not self._members
+        has_moved = node.routing is not self._routing or node.members is not self._members
         if not self._is_posted and (is_awaited or has_moved or node.phase is not _RUNNING):
             self._is_posted = True
             self.driver.post(self._update)
 
     def _update(self, now: float) -> None:
         self._is_posted = False
-        self._route = self.node.route
+        self._routing = self.node.routing
         if self._members is not self.node.members:
             self._members = self.node.members
             self.session.learn(self._members)
@@ -183,7 +183,7 @@ class ReplicaChannel(Channel):
         self.session.on_applied()
         if (error := self.node.error) is not None:
             self.session.close(error)
-        self.session.set_route(self._route, now)
+        self.session.set_routing(self._routing, now)
         if self.session.held_by is not None and self.has_caught_up:
             self.session.release()
         for watcher in [*self.watchers]:

@@ -319,7 +319,7 @@ def test_other_threads_continue_during_signal_handler(single: Cluster, closes_pa
         for line in itertools.count():
             wait_for(open_path, "the direct path")
             if closes_path:
-                path._route = None
+                path._routing = None
             if not call_with_handler(open_path, line, lambda: pool.submit(open_path).result(WAIT_TIMEOUT_S)):
                 break
     assert line > 20

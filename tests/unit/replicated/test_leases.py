@@ -141,7 +141,7 @@ class Process:
         self._responses: list[tuple[Callable[[bytes], None], bytes]] = []
         self.session = CallSession([("a", "tcp://127.0.0.1:1")], b"", "a")
         self.session.post = self.post
-        self.session.set_route(Routing("a", "", {}, None, True, lambda *request: self._requests.append(request)), 0.0)
+        self.session.set_routing(Routing("a", "", {}, None, True, lambda *request: self._requests.append(request)), 0.0)
         channel = Channel(self.session)
         channel.driver, channel.random = cast(Any, self), Random(len(cluster.processes))
         self._application: Coroutine[Any, Any, Any] | None = self._acquire(channel, terms)

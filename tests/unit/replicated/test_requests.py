@@ -227,7 +227,7 @@ def test_local_leader_takes_over_without_a_socket(caller: Caller) -> None:
     future, submitted = caller.call("a"), []
     sent = caller.batch()
     caller.session.post = lambda function: function(caller.now)
-    caller.session.set_route(Routing("1", "", {}, None, True, lambda *request: submitted.append(request)), caller.now)
+    caller.session.set_routing(Routing("1", "", {}, None, True, lambda *request: submitted.append(request)), caller.now)
     ((batch, reply),) = submitted
     assert batch == operation(sent)
     reply(Response(Status.OK, [RETURNED]).encode())

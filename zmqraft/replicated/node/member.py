@@ -111,7 +111,7 @@ class Threads(Protocol):
 class Member(HostedMachine):
     """The `HostedMachine` for replicated objects.
 
-    ``on_change`` is called in any thread after the replica or ``route`` has changed.
+    ``on_change`` is called in any thread after the replica or ``routing`` has changed.
     """
 
     apply_delay = 0.008
@@ -124,7 +124,7 @@ class Member(HostedMachine):
         self.replica = Replica(peer_id, self._on_replica_change)
         self.manifest = manifests.encode(catalog)
         #: None until the peer has started.
-        self.route: Routing | None = None
+        self.routing: Routing | None = None
         # The index of the last entry that the local log has delivered. After a repair, the replica can be elsewhere.
         self._delivered_index = 0
         #: The stored names that this code lacks, for the status.
@@ -283,7 +283,7 @@ class Member(HostedMachine):
         )
         self._may_create_cluster = peer.engine.log.last_index == 0 and not settings.local
         self.peer = self._peer = peer
-        self._update_route()
+        self._update_routing()
 
     def replace_code(self, catalog: Catalog) -> None:
         """Let a test peer lead a new term with other code. To its callers, that is a failover. Thread-safe."""
@@ -324,14 +324,16 @@ class Member(HostedMachine):
             self._leader.on_refusal()
 
     def on_changes(self, changes: Changes) -> None:
-        self._update_route()
+        self._update_routing()
 
-    def _update_route(self) -> None:
+    def _update_routing(self) -> None:
         engine, raft = self._peer.engine, self._peer.engine.raft
         urls = {key: url for key, url in self._peer.settings.link_urls(engine.known_urls).items() if key != self._id}
         self._log_new_cluster()
         submit, is_voter = self.submit if raft.is_leader else None, self._id in raft.configuration
-        self.route = Routing(raft.known_leader_id, raft.leader_change_reason, urls, engine.cluster_id, is_voter, submit)
+        self.routing = Routing(
+            raft.known_leader_id, raft.leader_change_reason, urls, engine.cluster_id, is_voter, submit
+        )
         self._on_change()
         self._update()
         if self._leader is not None:

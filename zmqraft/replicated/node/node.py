@@ -155,7 +155,7 @@ class Node:
         self.started.set_running_or_notify_cancel()
         #: Until then, the likely reason for the wait, if known.
         self.problem: str | None = None
-        #: Called in any thread after the state, the route or the phase has changed.
+        #: Called in any thread after the state, the routing or the phase has changed.
         self.on_change: Callable[[], None] = lambda: None
         #: Called in the peer's thread with the id of a new leader, or None, and the reason.
         self.on_leader: Callable[[str | None, str], None] = lambda leader_id, reason: None
@@ -167,13 +167,13 @@ class Node:
         self._error: BaseException | None = None
         self._session = self.new_session()
         self._driver: SessionDriver | None = None
-        # The tasks that a change of the route or a failure of the replica wakes, and what they last reacted to.
+        # The tasks that a change of the routing or a failure of the replica wakes, and what they last reacted to.
         self._reactive: list[Task] = []
         self._seen: tuple[Routing | None, int] = (None, 0)
         self._contact_at = -math.inf
 
     def new_session(self) -> CallSession:
-        """Return a session for requests to the leader. Its owner must pass it each new `route`."""
+        """Return a session for requests to the leader. Its owner must pass it each new `routing`."""
         config = self.config
         peers: list[tuple[str | None, str]] = [*{**config.peers, **config.local_urls}.items()]
         session = CallSession(peers, config.secret, config.id)
@@ -186,18 +186,18 @@ class Node:
         return self._session.members
 
     @property
-    def route(self) -> Routing | None:
+    def routing(self) -> Routing | None:
         """The member's view of the cluster, or None if this process is not the member."""
         member = self.member
-        return None if member is None else member.route
+        return None if member is None else member.routing
 
     @property
     def is_ready(self) -> bool:
         """Whether the node has caught up, has a healthy replica, and is in contact with a leader."""
         if self.phase is not Phase.RUNNING or not self.started.done() or self.replica.failure is not None:
             return False
-        if (route := self.route) is not None:
-            return route.leader_id is not None
+        if (routing := self.routing) is not None:
+            return routing.leader_id is not None
         return self.platform.now() < self._contact_at + _CONTACT_TIMEOUT
 
     @property
@@ -318,7 +318,7 @@ class Node:
     def _on_change(self) -> None:
         self.on_change()
         member = self.member
-        seen = (None, 0) if member is None else (member.route, member.replica.failure_count)
+        seen = (None, 0) if member is None else (member.routing, member.replica.failure_count)
         if self._driver is not None and (seen != self._seen or self.phase is not Phase.RUNNING):
             self._seen = seen
             self._driver.post(self._react)
@@ -326,14 +326,14 @@ class Node:
     # --- background work; in the session's thread ---------------------------------------------------------------------
 
     def _begin(self, now: float) -> None:
-        # Set the route before the first request, or a member would dial itself.
+        # Set the routing before the first request, or a member would dial itself.
         self._react(now)
         self._spawn(self._run())
 
     def _react(self, now: float) -> None:
         if self.phase is not Phase.RUNNING:
             self._session.close()
-        self._session.set_route(self.route, now)
+        self._session.set_routing(self.routing, now)
         for task in self._reactive:
             task.wake()
 
@@ -458,7 +458,7 @@ class Node:
 
     def _announce(self, member: Member) -> Routine[bool]:
         """Report this member's clock and code to the leader. Return False if that should be retried at once."""
-        if member.route is None or not member.route.is_voter:
+        if member.routing is None or not member.routing.is_voter:
             return True
         try:
             yield from self._request(
@@ -471,8 +471,8 @@ class Node:
 
     def _report(self, member: Member) -> Routine[None]:
         while True:
-            route = member.route
-            if (yield from self._announce(member)) and route is member.route:
+            routing = member.routing
+            if (yield from self._announce(member)) and routing is member.routing:
                 yield from self._sleep(REPORT_INTERVAL)
 
     def _repair(self, member: Member, peer: RaftPeer) -> Routine[None]:

@@ -218,7 +218,7 @@ class CallSession(ClientSession):
         super().__init__(
             peers, secret=secret, timeout=_RPC_TIMEOUT, grace_delay_s=_GRACE_DELAY, members_interval_s=_MEMBERS_INTERVAL
         )
-        #: Runs a function in the session's thread, from any thread. Required for `set_route`.
+        #: Runs a function in the session's thread, from any thread. Required for `set_routing`.
         self.post: Callable[[Callable[[float], object]], None]
         #: If set, a call only completes once this returns a position that covers it, so that local reads include it.
         self.applied: Callable[[], Position] | None = None
@@ -233,7 +233,7 @@ class CallSession(ClientSession):
         #: The ids and URLs of the members, as last learned. Replaced when they change, so any thread may read it.
         self.members: tuple[tuple[str, str], ...] = ()
         #: The local member's view of the cluster, if there is one. Any thread may read it.
-        self.route: Routing | None = None
+        self.routing: Routing | None = None
         #: Set while a caller on the direct path waits for the local replica. Call it in any thread after a change.
         self.wake_caller: Callable[[], None] | None = None
         # Completed calls and their results, which wait for the local replica to reach a position.
@@ -283,16 +283,16 @@ class CallSession(ClientSession):
         """Send the calls that `held_by` has held back, and all later ones."""
         self.held_by, self._has_work = None, not self.closed
 
-    def set_route(self, route: Routing | None, now: float) -> None:
+    def set_routing(self, routing: Routing | None, now: float) -> None:
         """Follow the local member's view of the cluster."""
-        if route is self.route or route is None or self.closed:
+        if routing is self.routing or routing is None or self.closed:
             return
-        is_first, self.route = self.route is None, route
+        is_first, self.routing = self.routing is None, routing
         if is_first:
             self.set_seeds([(peer_id, url) for peer_id, url in self._seeds if peer_id != self._member_id], now)
-        self.cluster_id = route.cluster_id
-        if route.submit is None:
-            self.follow(route.leader_id, [*route.urls.items()], now)
+        self.cluster_id = routing.cluster_id
+        if routing.submit is None:
+            self.follow(routing.leader_id, [*routing.urls.items()], now)
             return
         for rpc in [rpc for rpc in self._rpcs if not rpc.is_local]:
             self.remove(rpc)
@@ -348,14 +348,14 @@ class CallSession(ClientSession):
         if peers and (members := tuple(peers)) != self.members:
             self.members = members
         # A peer never dials itself.
-        super().learn([(each, url) for each, url in peers if self.route is None or each != self._member_id])
+        super().learn([(each, url) for each, url in peers if self.routing is None or each != self._member_id])
 
     def is_other_cluster(self, info: ClusterInfo) -> bool:
         """Return whether to ignore a peer. If its cluster has replaced the known one, switch to that instead.
 
         Nothing carries over: the new leader knows neither the sessions nor the positions of watches.
         """
-        is_new = self.route is None and self.cluster_id not in (None, info.cluster_id)
+        is_new = self.routing is None and self.cluster_id not in (None, info.cluster_id)
         # Until its first commit, a peer could belong to any cluster, so neither its role nor its members count.
         if is_new and info.cluster_id is None:
             return True
@@ -392,7 +392,7 @@ class CallSession(ClientSession):
     def next_batch(self, state: SessionState, calls: list[Call], now: float) -> Commands:
         """Return the next batch of a client session. Any thread may call this for a session that it has borrowed."""
         state.number += 1
-        return Commands(state.id, state.number, None if self.route is None else self._member_id, *_batch(calls, now))
+        return Commands(state.id, state.number, None if self.routing is None else self._member_id, *_batch(calls, now))
 
     def _take(self, queue: CallQueue, now: float) -> list[Call]:
         calls, late = queue.take(now)
@@ -422,16 +422,16 @@ class CallSession(ClientSession):
             self.detector.limit_latency(max(calls[0].deadline - now, 0.0) * _URGENT_LATENCY_RATIO)
 
     def _send(self, rpc: _Rpc, now: float) -> None:
-        route = self.route
-        rpc.is_local = route is not None and route.submit is not None
-        if route is not None and route.submit is not None:
+        routing = self.routing
+        rpc.is_local = routing is not None and routing.submit is not None
+        if routing is not None and routing.submit is not None:
             rpc.attempts += 1
-            route.submit(rpc.operation(), lambda frame: self.post(partial(self._on_local_response, rpc, frame)))
+            routing.submit(rpc.operation(), lambda frame: self.post(partial(self._on_local_response, rpc, frame)))
             return
         was_idle = self.url is None
         self.start(rpc, now)
-        if was_idle and route is not None:
-            self.follow(route.leader_id, [*route.urls.items()], now)
+        if was_idle and routing is not None:
+            self.follow(routing.leader_id, [*routing.urls.items()], now)
 
     # --- the direct path ----------------------------------------------------------------------------------------------
 
@@ -611,7 +611,7 @@ class CallSession(ClientSession):
         """Fail the overdue calls. With equal timeouts, this runs about once per timeout."""
         # Remove them all first, because the sinks may submit new ones.
         overdue = self._remove_overdue(now)
-        problem = self.explain() if overdue and (self.route is None or self.route.submit is None) else None
+        problem = self.explain() if overdue and (self.routing is None or self.routing.submit is None) else None
         for call, waiting in overdue:
             call.time_out(waiting, problem if self.held_by is None else self.held_by())
 
