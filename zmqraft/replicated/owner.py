@@ -25,7 +25,7 @@ from zmqraft.errors import ConfigurationError
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.storage.fs.file_system import call_after_fork
 
-if sys.platform != "win32":
+with contextlib.suppress(ImportError):
     import fcntl
 
 logger = get_logger(__name__)

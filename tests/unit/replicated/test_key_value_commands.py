@@ -15,6 +15,7 @@ from zmqraft import DecodeError, KeyValue, LeaseLostError, Replicated, command
 from zmqraft.replicated.recipes import key_value
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.locks import LOCKS
+from zmqraft.replicated.store.objects import steady_time_us
 from zmqraft.testing import MemoryPeer
 
 
@@ -86,10 +87,10 @@ def test_postponed_deadline_leaves_the_index_alone(
     peer.apply(kv.put, "b", 2, ttl=6)
     assert [*kv._due] == index
     # Reads omit expired keys before the timer has run.
-    now = kv._time_us()
+    now = steady_time_us(kv)
     for seconds, keys in ((3, ["a", "b"]), (5, ["b"]), (7, [])):
         with monkeypatch.context() as patch:
-            patch.setattr(KeyValue, "_time_us", lambda _, seconds=seconds: now + seconds * 10**6)
+            patch.setattr(key_value, "steady_time_us", lambda _, seconds=seconds: now + seconds * 10**6)
             assert ([*kv], len(kv)) == (keys, len(keys))
     peer.pass_time(5)
     assert [*kv._items] == ["b"]
