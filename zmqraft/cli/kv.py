@@ -23,9 +23,10 @@ _STATUS_NO_MATCH = 1
 #: The number of keys that ``scan`` reads at once, unless their values do not fit in one result.
 _PAGE_LENGTH = 100
 _DELETE_COUNT = 1000
-#: Where the group leaves its option for the subcommands.
-_PATH = "zmqraft.kv.path"
 
+_object_option = click.option(
+    "--object", "path", default="KeyValue", metavar="PATH", help="Another store, such as Shop.prices."
+)
 _revision_option = click.option(
     "--revision",
     type=click.IntRange(min=0),
@@ -38,13 +39,11 @@ _idempotency_key_option = click.option(
 
 
 @click.group(cls=OrderedGroup)
-@click.option("--object", "path", default="KeyValue", metavar="PATH", help="Another store, such as Shop.prices.")
-def kv(path: str) -> None:
+def kv() -> None:
     """Run and use a replicated key-value store.
 
     Reads are linearizable: they include every write acknowledged before them.
     """
-    click.get_current_context().meta[_PATH] = path
 
 
 @kv.command()
@@ -61,13 +60,14 @@ def run(settings: Settings) -> int:
 @kv.command()
 @json_option
 @click.argument("key")
+@_object_option
 @cluster_options
-def get(cluster: ClusterAddress, key: str, as_json: bool) -> int:
+def get(cluster: ClusterAddress, path: str, key: str, as_json: bool) -> int:
     """Print the value of KEY.
 
     Exits with 1 if KEY does not exist.
     """
-    with _client(cluster) as client:
+    with _client(cluster, path) as client:
         value, revision = client.query(KeyValue.get_with_revision, key)
     if value is None:
         return _STATUS_NO_MATCH
@@ -87,9 +87,11 @@ def get(cluster: ClusterAddress, key: str, as_json: bool) -> int:
 )
 @click.argument("key")
 @click.argument("value", required=False)
+@_object_option
 @cluster_options
 def put(
     cluster: ClusterAddress,
+    path: str,
     key: str,
     value: str | None,
     idempotency_key: str | None,
@@ -101,7 +103,7 @@ def put(
     Prints the new revision. Exits with 1 if --revision does not match.
     """
     data = sys.stdin.buffer.read() if value is None else os.fsencode(value)
-    with _client(cluster, idempotency_key) as client:
+    with _client(cluster, path, idempotency_key) as client:
         changed = client.apply(KeyValue.put, key, _as_text(data), ttl=ttl, revision=revision)
     if not changed:
         return _STATUS_NO_MATCH
@@ -114,35 +116,41 @@ def put(
 @_revision_option
 @click.option("--prefix", is_flag=True, help="Delete all keys that start with KEY, 1,000 per transaction.")
 @click.argument("key")
+@_object_option
 @cluster_options
-def delete(cluster: ClusterAddress, key: str, idempotency_key: str | None, revision: int | None, prefix: bool) -> int:
+def delete(
+    cluster: ClusterAddress, path: str, key: str, idempotency_key: str | None, revision: int | None, prefix: bool
+) -> int:
     """Delete KEY.
 
     Exits with 1 if KEY does not exist or --revision does not match.
     """
     if prefix and (revision is not None or idempotency_key is not None):
         raise click.UsageError("--revision and --idempotency-key cannot be used with --prefix")
-    with _client(cluster, idempotency_key) as client:
+    with _client(cluster, path, idempotency_key) as client:
         if prefix:
-            first = count = client.apply(KeyValue.delete_prefix, key, limit=_DELETE_COUNT)
+            total = count = client.apply(KeyValue.delete_prefix, key, limit=_DELETE_COUNT)
             while count == _DELETE_COUNT:
                 count = client.apply(KeyValue.delete_prefix, key, limit=_DELETE_COUNT)
-            return 0 if first else _STATUS_NO_MATCH
+                total += count
+            Output().line(f"{total:,} key(s) deleted")
+            return 0 if total else _STATUS_NO_MATCH
         return 0 if client.apply(KeyValue.delete, key, revision=revision) else _STATUS_NO_MATCH
 
 
 @kv.command()
 @json_option
 @click.argument("prefix", default="")
+@_object_option
 @cluster_options
-def scan(cluster: ClusterAddress, prefix: str, as_json: bool) -> None:
+def scan(cluster: ClusterAddress, path: str, prefix: str, as_json: bool) -> None:
     """List the keys that start with PREFIX, and their values.
 
     Lines are sorted by key and tab-separated.
     """
     output, limit = Output(), _PAGE_LENGTH
     start: str | None = ""
-    with _client(cluster) as client:
+    with _client(cluster, path) as client:
         while start is not None:
             try:
                 items, start, _ = client.query(KeyValue.scan, prefix, start=start, limit=limit)
@@ -161,15 +169,16 @@ def scan(cluster: ClusterAddress, prefix: str, as_json: bool) -> None:
 @json_option
 @click.option("--count", type=click.IntRange(min=1), metavar="N", help="Stop after N lines.")
 @click.argument("prefix", default="")
+@_object_option
 @cluster_options
-def watch(cluster: ClusterAddress, prefix: str, count: int | None, as_json: bool) -> None:
+def watch(cluster: ClusterAddress, path: str, prefix: str, count: int | None, as_json: bool) -> None:
     """List the keys that start with PREFIX, then stream changes.
 
     Each line has the revision, key and value, separated by tabs. A deletion has no value. No change is skipped: if the
     reader falls behind the retained history, the command fails.
     """
     output = Output()
-    with _client(cluster) as client:
+    with _client(cluster, path) as client:
         client.query(KeyValue.get, "")  # unlike the watch, this times out if the cluster is unreachable
         for number, change in enumerate(KeyValue.watch(client, prefix), 1):
             value = None if change.value is None else _as_bytes(change.value)
@@ -202,11 +211,11 @@ class CliClient(Client):
 
 
 @contextlib.contextmanager
-def _client(cluster: ClusterAddress, idempotency_key: str | None = None) -> Iterator[Client]:
+def _client(cluster: ClusterAddress, path: str, idempotency_key: str | None = None) -> Iterator[Client]:
     """Connect to the store, and translate its exceptions into command errors."""
     try:
         with CliClient.connect(cluster) as client:
-            yield client.at(click.get_current_context().meta[_PATH]).options(idempotency_key=idempotency_key)
+            yield client.at(path).options(idempotency_key=idempotency_key)
     except OutcomeUnknownError as error:
         advice = "retry it with the same" if idempotency_key is not None else "to make retries safe, pass"
         raise RequestTimeoutError(f"the write may still take effect; {advice} --idempotency-key") from error

@@ -793,7 +793,7 @@ def _quotas(cluster: Cluster) -> Iterator[Finding]:
             f"and any growth from 100%. The largest parts are {objects['largest']}.",
             "If the hosts have the memory, raise ObjectLimits.state_size (objectLimits.stateSize) on all members. Or "
             "inspect the data with zmqraft state, and delete some: with the application's commands, zmqraft jobs "
-            "cancel, or for a part named PATH._items, zmqraft kv --object PATH delete --prefix KEY.",
+            "cancel, or for a part named PATH._items, zmqraft kv delete --object PATH --prefix KEY.",
             blocks_writes=usage >= 1,
         )
     if (usage := objects["idempotencySize"] / objects["idempotencySizeMax"]) > _QUOTA_USAGE_MAX:

@@ -62,6 +62,6 @@ def test_list_retry_and_cancel(tmp_path: Path) -> None:
 def test_kv_deletes_any_number_of_keys_from_a_nested_store(tmp_path: Path) -> None:
     with Peer("a", {"a": (url := free_url())}, shop := Shop(), data_dir=tmp_path, secret="s") as peer:
         peer.apply(shop.cache.update, dict.fromkeys(["kept", *(f"old/{number}" for number in range(1500))], 1))
-        printed("kv", "--object", "Shop.cache", "delete", "-u", url, "-k", "s", "--prefix", "old/")
+        printed("kv", "delete", "--object", "Shop.cache", "-u", url, "-k", "s", "--prefix", "old/")
         peer.refresh()
         assert [*shop.cache] == ["kept"]
