@@ -116,7 +116,7 @@ def _select(
                         "ready": render_time(job.ready_us - offset_us),
                         "started": render_time(job.started_us - offset_us) if job.started_us else None,
                         "worker": job.worker or None,
-                        "lease": job.lease if job.state == "running" else None,
+                        "lease": job.lease or None,
                         "payload": render_value(payload),
                         "error": job.error,
                         "traceback": traceback,
@@ -126,7 +126,7 @@ def _select(
 
 
 def _describe(job: dict[str, Any]) -> str:
-    times = {"delayed": "until {ready}", "running": "since {started} on {worker}", "dead": "after {started}"}
+    times = {"delayed": "until {ready}", "running": "since {started} on {worker}"}
     state, payload = f"{job['state']} {times.get(job['state'], 'since {ready}').format(**job)}", to_json(job["payload"])
     payload = payload[:_PAYLOAD_LENGTH] + "..." * (len(payload) > _PAYLOAD_LENGTH)
     line = f"{job['id']}  {job['queue']}  {state}  attempts {job['attempts']}/{job['attemptsMax']}  {payload}"

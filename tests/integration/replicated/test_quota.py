@@ -81,13 +81,13 @@ def test_workers_drain_the_queue(peer: MemoryPeer, shop: Shop, fill: Callable[[]
                     peer.pass_time(5)
         peer.pass_time(1)
     assert runs == ["ok", "fail", "hang", "fail", "hang"]
-    assert [(len(job.error), job.traceback) for job in jobs.dead_letters()] == [(200, None)]
+    assert [(job.error, job.traceback) for job in jobs.dead_letters()] == [("ValueError", None)]
     assert peer.apply(jobs.retry, ids["fail"])
 
 
 def test_backlog_leaves_room_for_the_results_of_its_jobs(peer: MemoryPeer, shop: Shop) -> None:
     ids: list[int] = []
-    with pytest.raises(QuotaExceededError, match="90% of its quota"):
+    with pytest.raises(QuotaExceededError, match=r"uses 9\d% of its quota"):
         ids.extend(peer.apply(shop.jobs.put, bytes(3000)) for _ in range(100))
     for job in shop.jobs.consume(peer, wait=0, ttl=600):
         with job:
@@ -95,17 +95,17 @@ def test_backlog_leaves_room_for_the_results_of_its_jobs(peer: MemoryPeer, shop:
     assert [*map(int, shop.blobs)] == ids
 
 
-def test_lack_of_space_costs_a_job_no_attempt(peer: MemoryPeer, shop: Shop, fill: Callable[[], object]) -> None:
-    peer.apply(shop.jobs.put, "x", attempts=1, backoff=0)
-    fill()
-    attempts = []
-    for _ in range(2):
+def test_failures_of_a_backlog_do_not_fill_the_quota(peer: MemoryPeer, shop: Shop) -> None:
+    ids: list[int] = []
+    with pytest.raises(QuotaExceededError):
+        ids.extend(peer.apply(shop.jobs.put, bytes(100), attempts=2, backoff=60) for _ in range(QUOTA))
+    for state in ("delayed", "dead"):
         for job in shop.jobs.consume(peer, wait=0, ttl=600):
             with job:
-                attempts.append(job.attempts)
-                peer.apply(shop.store, "result", 1)
+                raise ConnectionError("long" * 100)
+        assert shop.jobs.counts()[state] == len(ids)
+        peer.apply(shop.store, state, 1)
         peer.pass_time(60)
-    assert attempts == [1, 1]
 
 
 def test_only_the_latest_tracebacks_are_kept(peer: MemoryPeer, shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:

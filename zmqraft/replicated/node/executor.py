@@ -472,8 +472,8 @@ class Executor:
             )
         if growth > 0 and self._state_size >= quota * usage_max:
             return QuotaExceededError(
-                f"{name} changed nothing, because the state has reached {usage_max:.0%} of its quota of {quota:,} "
-                f"bytes. The largest parts are {describe_largest(self._spaces)}. Delete data, or raise "
+                f"{name} changed nothing, because the state uses {self._state_size / quota:.0%} of its quota of "
+                f"{quota:,} bytes. The largest parts are {describe_largest(self._spaces)}. Delete data, or raise "
                 "ObjectLimits.state_size on all members"
             )
         return None

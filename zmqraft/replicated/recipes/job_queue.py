@@ -56,11 +56,13 @@ logger = get_logger(__name__)
 _BACKOFF_MAX: Final = 3600
 #: The stored characters of a traceback, an error and a label.
 _TRACEBACK_LENGTH, _ERROR_LENGTH, _LABEL_LENGTH = 3000, 200, 100
-#: A queue keeps this many tracebacks, and adds none beyond this fraction of the quota. Otherwise, an outage that fails
-#: a whole backlog would fill the quota.
-_TRACEBACK_COUNT, _TRACEBACK_USAGE_MAX = 1000, 0.8
-#: Seconds before a job that has failed for lack of space is retried.
-_NO_SPACE_DELAY: Final = 60
+#: A queue keeps this many tracebacks.
+_TRACEBACK_COUNT: Final = 1000
+#: Beyond this fraction of the quota, a failure stores only this many characters of its type. Otherwise, an outage that
+#: fails a whole backlog would fill the quota.
+_DETAILS_USAGE_MAX, _ERROR_TYPE_LENGTH = 0.8, 30
+#: The number of delayed jobs that become ready in one transaction.
+_ENQUEUE_COUNT_MAX: Final = 100
 #: Seconds after which an idle worker calls `take` again. A call that has timed out may have given it a job since.
 _TAKE_INTERVAL: Final = 60.0
 #: The errors after which a worker retries a call, and the seconds before it does.
@@ -80,7 +82,7 @@ class Job(Generic[_T]):
         id: The id, which is unique in its queue and the same in every attempt.
         payload: The value that was passed to `JobQueue.put`.
         attempts: The number of attempts so far, including a running one.
-        error: Why the last attempt has failed, or None.
+        error: Why the last attempt has failed, or None. If space is short, it is only the type of the exception.
         traceback: The end of its traceback, or None. A queue keeps the latest 1,000, and adds none if space is short.
     """
 
@@ -115,11 +117,14 @@ class JobQueue(Replicated, Generic[_T]):
         self._dead: Table[int, JobRecord] = Table()
         #: By job id, oldest first.
         self._tracebacks: Table[int, str] = Table()
-        #: The jobs that a worker can take, and those that one could not decode. The keys are ``(ready_us, job id)``.
+        #: The jobs that are not due yet, that a worker can take, and that one could not decode, by ``(ready_us, id)``.
+        self._delayed: Table[tuple[int, int], None] = Table()
         self._ready: Table[tuple[int, int], None] = Table()
         self._undecodable: Table[tuple[int, int], None] = Table()
         #: By lease: the id of its job, and the timer that retries the job if the lease ends.
         self._running: Table[int, tuple[int, Timer]] = Table()
+        #: For the first delayed job. With a timer each, a backlog would grow when its jobs fail.
+        self._timer: Timer | None = None
         self._last_id = 0
 
     if not TYPE_CHECKING:
@@ -242,21 +247,24 @@ class JobQueue(Replicated, Generic[_T]):
             del self._jobs[job_id], self._payloads[job_id]
             return True
         job.error, transaction = str(error)[:_ERROR_LENGTH], source_of(self)
-        if traceback and isinstance(transaction, Transaction) and transaction.context.usage < _TRACEBACK_USAGE_MAX:
+        if isinstance(transaction, Transaction) and transaction.context.usage >= _DETAILS_USAGE_MAX:
+            job.error = job.error.partition(":")[0][:_ERROR_TYPE_LENGTH]
+        elif traceback:
             self._tracebacks[job_id] = str(traceback)[-_TRACEBACK_LENGTH:]
             if len(self._tracebacks) > _TRACEBACK_COUNT:
                 del self._tracebacks[next(iter(self._tracebacks))]
         if job.attempts < job.attempts_max:
             self._schedule(job_id, min(job.backoff * 2 ** min(job.attempts - 1, 64), _BACKOFF_MAX))
         else:
-            job.state, self._dead[job_id] = "dead", self._jobs.pop(job_id)
+            job.state, job.ready_us = "dead", steady_time_us(self)
+            self._dead[job_id] = self._jobs.pop(job_id)
         return True
 
     @query
     def counts(self) -> dict[str, int]:
         """Return the numbers of ``"delayed"``, ``"ready"``, ``"running"`` and ``"dead"`` jobs."""
         ready, running, dead = len(self._ready) + len(self._undecodable), len(self._running), len(self._dead)
-        return {"delayed": len(self._jobs) - ready - running, "ready": ready, "running": running, "dead": dead}
+        return {"delayed": len(self._delayed), "ready": ready, "running": running, "dead": dead}
 
     @query
     def dead_letters(self, *, after: int = 0, limit: int | None = None) -> list[Job[_T]]:
@@ -327,11 +335,14 @@ class JobQueue(Replicated, Generic[_T]):
         if job.state == "running":
             _, on_lease_end = self._running.pop(job.lease)
             on_lease_end.cancel()
-        elif job.state in ("ready", "undecodable"):
+            if job.timer is not None:
+                job.timer.cancel()
+            job.started_us, job.lease, job.worker, job.timer = 0, 0, "", None
+        elif job.state == "delayed":
+            del self._delayed[job.ready_us, job_id]
+            self._reset_timer()
+        elif job.state != "dead":
             del (self._ready if job.state == "ready" else self._undecodable)[job.ready_us, job_id]
-        if job.timer is not None:
-            job.timer.cancel()
-            job.timer = None
         return job
 
     @command
@@ -381,26 +392,28 @@ class JobQueue(Replicated, Generic[_T]):
             else:
                 job.state, self._ready[job.ready_us, job_id] = "ready", None
 
-    @command
-    def _await_space(self, lease: int, job_id: int, error: str, traceback: str) -> bool:
-        """Like `done`, but the attempt does not count. A backlog of dead letters would keep the quota full."""
-        if was_held := self.done(lease, job_id, error, traceback):
-            self._withdraw(job_id).attempts -= 1
-            self._schedule(job_id, _NO_SPACE_DELAY)
-        return was_held
-
     def _schedule(self, job_id: int, delay: float) -> None:
-        job = self._jobs[job_id]
-        job.state, job.ready_us = "delayed", steady_time_us(self) + microseconds("delay", delay)
-        if delay:
-            job.timer = self.call_later(delay, self._enqueue, job_id)
+        job, delay_us = self._jobs[job_id], microseconds("delay", delay)
+        job.ready_us = steady_time_us(self) + delay_us
+        if delay_us:
+            job.state, self._delayed[job.ready_us, job_id] = "delayed", None
+            self._reset_timer()
         else:
-            self._enqueue(job_id)
+            job.state, self._ready[job.ready_us, job_id] = "ready", None
+
+    def _reset_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = None
+        for (ready_us, _), _ in islice(self._delayed.range(), 1):
+            self._timer = self.call_later((ready_us - steady_time_us(self)) / 1e6, self._enqueue)
 
     @command
-    def _enqueue(self, job_id: int) -> None:
-        job = self._withdraw(job_id)
-        job.state, self._ready[job.ready_us, job_id] = "ready", None
+    def _enqueue(self) -> None:
+        for (ready_us, job_id), _ in islice(self._delayed.range(None, (steady_time_us(self) + 1,)), _ENQUEUE_COUNT_MAX):
+            del self._delayed[ready_us, job_id]
+            self._jobs[job_id].state, self._ready[ready_us, job_id] = "ready", None
+        self._reset_timer()
 
 
 def _first_id(*tables: Table[tuple[int, int], None]) -> int | None:
@@ -593,10 +606,8 @@ class Consumer(Generic[_T]):
             reason = "".join(traceback.format_exception_only(failure)).strip()[:_ERROR_LENGTH]
             # A long message must not displace the frames.
             trace = "".join(each[: _TRACEBACK_LENGTH // 3] for each in traceback.format_exception(failure))
-        lacks_space = isinstance(failure, DiskFullError)
-        end = self._queue._await_space if lacks_space else self._queue.done
         was_held = is_reported = False
-        if prefetches and not lacks_space:
+        if prefetches:
             try:
                 was_held, self._prefetched = await self._call_taking(self._queue._advance, job_id, reason, trace)
                 is_reported = True
@@ -607,7 +618,7 @@ class Consumer(Generic[_T]):
         # `done` passes the version gate, needs no payload, and is harmless if the prefetch has taken effect after all.
         while not is_reported:
             try:
-                was_held |= await self._call(end, job_id, reason, trace)
+                was_held |= await self._call(self._queue.done, job_id, reason, trace)
                 is_reported = True
             except (SchemaError, *_OUTAGES) as error:
                 await self._back_off(error, deadline)

@@ -29,7 +29,6 @@ _DRAINING: Final = frozenset(
         "job_queue.JobQueue._advance",
         "job_queue.JobQueue._give_back",
         "job_queue.JobQueue._enqueue",
-        "job_queue.JobQueue._await_space",
         "key_value.KeyValue._release",
         "key_value.KeyValue._delete_expired",
     )

@@ -28,12 +28,11 @@ class JobRecord:
     #: One of `STATES`.
     state: str = "delayed"
     attempts: int = 0
-    #: When the job became ready or is due to, and when its last attempt started, by the steady cluster time.
+    #: When the job became ready, is due to, or became a dead letter, by the steady cluster time.
     ready_us: int = 0
+    #: Only while it is running: since when, the timer for its timeout, and the lease and the label of its worker.
     started_us: int = 0
-    #: Ends the delay of a delayed job, or the attempt of a running one that has a timeout.
     timer: Timer | None = None
-    #: The lease and the label of the worker that made the last attempt.
     lease: int = 0
     worker: str = ""
     #: Of the last failed attempt.
@@ -62,7 +61,6 @@ def summarize(store: Store, path: str, wall_seconds: float) -> dict[str, Any]:
     now_us = max(wall_seconds * 1e6, store.time_us) + timers.set_back_us(store.spaces)
     pending, tables = store.space(f"{path}._jobs"), {state: store.space(f"{path}._{state}") for state in STATES}
     counts = {state: table.length for state, table in tables.items()}
-    counts["delayed"] = pending.length - counts["ready"] - counts["undecodable"] - counts["running"]
     ready_us = started_us = unlimited_us = now_us
     if counts["ready"]:
         key, _ = next(tables["ready"].items())

@@ -36,7 +36,6 @@ UNGATED: Final = frozenset(
     for name in (
         "job_queue.JobQueue.done",
         "job_queue.JobQueue._give_back",
-        "job_queue.JobQueue._await_space",
         "job_queue.JobQueue._enqueue",
         "key_value.KeyValue._release",
     )
