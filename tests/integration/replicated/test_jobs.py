@@ -169,7 +169,7 @@ def test_timeout_ends_only_its_own_attempt() -> None:
         assert jobs.counts() == IDLE | {"running": 1}
         peer.pass_time(1)
         assert not peer.apply(jobs.done, lease.id, job_id)
-        assert jobs.dead_letters()[0].error.startswith("timed out after 10 s; the worker web:17")
+        assert jobs.dead_letters()[0].error.startswith("timed out: the worker web:17 has exceeded 10 s")
 
 
 def test_busy_worker_takes_the_next_job_early_and_gives_it_back(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -76,12 +76,12 @@ def test_workers_drain_the_queue(peer: MemoryPeer, shop: Shop, fill: Callable[[]
             with job:
                 runs.append(job.payload)
                 if job.payload == "fail":
-                    raise ValueError("long" * 1000)
+                    raise QuotaExceededError("long" * 1000)
                 if job.payload == "hang" and job.attempts == 1:
                     peer.pass_time(5)
         peer.pass_time(1)
     assert runs == ["ok", "fail", "hang", "fail", "hang"]
-    assert [(job.error, job.traceback) for job in jobs.dead_letters()] == [("ValueError", None)]
+    assert [(job.error, job.traceback) for job in jobs.dead_letters()] == [("QuotaExceededError", None)]
     assert peer.apply(jobs.retry, ids["fail"])
 
 

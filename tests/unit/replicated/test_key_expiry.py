@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from support.executors import START_US, Leader, reloaded
-from zmqraft import KeyValue, Replicated, command
+from zmqraft import CommandError, JobQueue, KeyValue, Replicated, command
 from zmqraft.replicated.node.messages import RESET_TIME, RETURNED
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.locks import LOCKS
@@ -17,11 +17,6 @@ from zmqraft.replicated.store.locks import LOCKS
 
 def locks_of(leader: Leader) -> Any:
     return leader.view.instance(LOCKS)
-
-
-def cancel_timer(leader: Leader) -> None:
-    ((timer_id, _),) = timers.list_timers(leader.store.spaces, timers.TIMERS)
-    assert leader.apply(locks_of(leader).cancel_timer, timer_id)
 
 
 def is_empty(leader: Leader) -> bool:
@@ -33,7 +28,8 @@ def test_expired_key_is_invisible_before_it_is_deleted() -> None:
     leader = Leader(kv := KeyValue())
     revision = leader.apply(kv.update, dict.fromkeys("abcdez", 7), ttl=1)
     live = leader.apply(kv.put, "live", 1, ttl=3)
-    cancel_timer(leader)
+    leader.executor._scheduler.next_due_us = lambda _: math.inf
+    leader.executor._scheduler.due_queues = lambda *_: []
     leader.pass_time(1)
     assert len(kv._items) == 7
     assert (kv.get("a"), kv.get_with_revision("a"), "a" in kv) == (None, (None, 0), False)
@@ -49,7 +45,7 @@ def test_expired_key_is_invisible_before_it_is_deleted() -> None:
     assert leader.apply(kv.put, "b", 1, revision=0)
     assert (leader.apply(kv.incr, "c"), kv.ttl("c")) == (1, None)
     assert [leader.apply(kv.delete_prefix, "", limit=1) for _ in range(4)] == [1, 1, 1, 0]
-    # This replaces the timer.
+    del leader.executor._scheduler.next_due_us, leader.executor._scheduler.due_queues
     leader.apply(kv.put, "next", 1, ttl=5)
     assert [*kv._items] == ["next"]
 
@@ -144,6 +140,40 @@ def test_key_does_not_expire_during_consistent_read() -> None:
         leader.wall_us += 10**6
         assert kv["a"] == kv.get("a") == 1
     assert "a" not in kv
+
+
+class Busy(Replicated):
+    def __init__(self) -> None:
+        self.keys, self.jobs, self.ticks_before_sweeps = KeyValue(), JobQueue(), 0
+
+    @command
+    def start(self, tick_count: int) -> None:
+        self.keys.put("key", 1, ttl=2)
+        self.jobs.put("job", delay=2)
+        for _ in range(tick_count):
+            self.call_later(1, self.tick)
+
+    @command
+    def tick(self) -> None:
+        self.ticks_before_sweeps += bool(self.keys._items or self.jobs.counts()["delayed"])
+
+
+def test_keys_and_jobs_do_not_wait_for_a_backlog_of_timers() -> None:
+    leader = Leader(busy := Busy())
+    leader.apply(busy.start, 2000)
+    leader.wall_us += 10**7
+    leader.run()
+    assert busy.ticks_before_sweeps < 2000
+
+
+def test_admin_cannot_cancel_the_timer_of_all_keys_or_jobs() -> None:
+    leader = Leader(busy := Busy())
+    leader.apply(busy.start, 0)
+    for timer_id, _ in timers.list_timers(leader.store.spaces, timers.TIMERS):
+        with pytest.raises(CommandError, match="cannot be cancelled"):
+            leader.apply(locks_of(leader).cancel_timer, timer_id)
+    leader.pass_time(2)
+    assert (len(busy.keys._items), busy.jobs.counts()["ready"]) == (0, 1)
 
 
 class Shop(Replicated):

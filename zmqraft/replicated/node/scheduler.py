@@ -1,8 +1,8 @@
 """Decides which timers the leader runs next.
 
 The timers of a top-level object run in the order of their due times. Any backlog that would hold them up has a queue of
-its own: retries, ended leases, waiting timers, and the timers of a command that keeps failing. The queues are in the
-store (`zmqraft.replicated.store.timers`). This module has what only the current leader knows about them.
+its own: retries, ended leases, waiting timers, sweeps, and the timers of a command that keeps failing. The queues are
+in the store (`zmqraft.replicated.store.timers`). This module has what only the current leader knows about them.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class TimerQueue(NamedTuple):
 
     index_name: str
     object_name: str
-    #: A command that keeps failing, if these are only its timers. The queue without a command then omits them.
+    #: A sweep or a failing command, if these are only its timers. The queue without a command then omits them.
     command: str = ""
 
 
@@ -124,7 +124,8 @@ class Scheduler:
 
     def _queue_of(self, index_name: str, item: timers.QueueItem) -> TimerQueue:
         is_failing = self._failures.get(item.name, 0) >= _FAILURES_MAX
-        return TimerQueue(index_name, item.name.partition(".")[0], item.name if is_failing else "")
+        is_sweep = index_name == timers.SCHEDULE and item.name.endswith(timers.SWEEP_SUFFIX)
+        return TimerQueue(index_name, item.name.partition(".")[0], item.name if is_failing or is_sweep else "")
 
 
 def _due_us(index_name: str, item: timers.QueueItem) -> int:

@@ -248,7 +248,7 @@ class JobQueue(Replicated, Generic[_T]):
             return True
         job.error, transaction = str(error)[:_ERROR_LENGTH], source_of(self)
         if isinstance(transaction, Transaction) and transaction.context.usage >= _DETAILS_USAGE_MAX:
-            job.error = job.error.partition(":")[0][:_ERROR_TYPE_LENGTH]
+            job.error = job.error.partition(":")[0].rpartition(".")[2][:_ERROR_TYPE_LENGTH]
         elif traceback:
             self._tracebacks[job_id] = str(traceback)[-_TRACEBACK_LENGTH:]
             if len(self._tracebacks) > _TRACEBACK_COUNT:
@@ -356,10 +356,10 @@ class JobQueue(Replicated, Generic[_T]):
         job = self._withdraw(job_id)
         job.state, job.attempts, job.started_us = "running", job.attempts + 1, steady_time_us(self)
         job.lease, job.worker = lease, str(label)[:_LABEL_LENGTH]
-        error = "the worker has died, lost its lease, or left its loop during the job"
+        error = "worker lost: it has died, lost its lease, or left its loop during the job"
         self._running[lease] = (job_id, self.call_on_lease_end(lease, self.done, lease, job_id, error))
         if job.timeout is not None:
-            error = f"timed out after {job.timeout:g} s; the worker {job.worker} may still be running it"
+            error = f"timed out: the worker {job.worker} has exceeded {job.timeout:g} s, and may still be running it"
             job.timer = self.call_later(job.timeout, self.done, lease, job_id, error)
         return job_id
 
@@ -406,10 +406,11 @@ class JobQueue(Replicated, Generic[_T]):
             self._timer.cancel()
         self._timer = None
         for (ready_us, _), _ in islice(self._delayed.range(), 1):
-            self._timer = self.call_later((ready_us - steady_time_us(self)) / 1e6, self._enqueue)
+            self._timer = self.call_later((ready_us - steady_time_us(self)) / 1e6, self._zmqraft_sweep)
 
     @command
-    def _enqueue(self) -> None:
+    def _zmqraft_sweep(self) -> None:
+        """Make the delayed jobs ready that are due."""
         for (ready_us, job_id), _ in islice(self._delayed.range(None, (steady_time_us(self) + 1,)), _ENQUEUE_COUNT_MAX):
             del self._delayed[ready_us, job_id]
             self._jobs[job_id].state, self._ready[ready_us, job_id] = "ready", None

@@ -431,7 +431,7 @@ class KeyValue(Replicated):
         if old is not None:
             self._unschedule(key, old)
         self._expiry[key], self._due[deadline, key] = (deadline,), None
-        # An overdue timer is replaced too, because an admin may have cancelled it.
+        # An overdue timer is replaced too, because it may have failed.
         if self._timer is None or not now < self._timer[0] <= deadline:
             self._reset_timer()
         return deadline
@@ -447,14 +447,15 @@ class KeyValue(Replicated):
             self._timer[1].cancel()
         self._timer = None
         for (deadline, _), _ in islice(self._due.range(), 1):
-            self._timer = (deadline, self.call_later((deadline - steady_time_us(self)) / 1e6, self._delete_expired))
+            self._timer = (deadline, self.call_later((deadline - steady_time_us(self)) / 1e6, self._zmqraft_sweep))
 
     @command
     def _release(self, key: str) -> None:
         self.delete(key)
 
     @command
-    def _delete_expired(self) -> None:
+    def _zmqraft_sweep(self) -> None:
+        """Delete the keys that have expired."""
         now = steady_time_us(self)
         for (indexed, key), _ in islice(self._due.range(None, (now + 1,)), _EXPIRE_COUNT_MAX):
             del self._due[indexed, key]

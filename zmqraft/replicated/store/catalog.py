@@ -28,9 +28,9 @@ _DRAINING: Final = frozenset(
         "job_queue.JobQueue._claim",
         "job_queue.JobQueue._advance",
         "job_queue.JobQueue._give_back",
-        "job_queue.JobQueue._enqueue",
+        "job_queue.JobQueue._zmqraft_sweep",
         "key_value.KeyValue._release",
-        "key_value.KeyValue._delete_expired",
+        "key_value.KeyValue._zmqraft_sweep",
     )
 )
 

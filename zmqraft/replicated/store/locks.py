@@ -187,6 +187,12 @@ class Locks(Replicated):
         timer = timers.remove_timer(self._transaction(), timer_id)
         if timer is not None and within(timer.name, LOCKS):
             raise CommandError(f"timer {timer_id} releases a lock, so it cannot be cancelled; use zmqraft locks break")
+        # A sweep waits if its recipe was removed from the code.
+        if timer is not None and timer.name.endswith(timers.SWEEP_SUFFIX) and not timer.is_waiting:
+            raise CommandError(
+                f"timer {timer_id} serves all delayed jobs or expiring keys of its object, so it cannot be cancelled; "
+                "use zmqraft jobs cancel, or zmqraft kv"
+            )
         return timer is not None
 
     @query

@@ -36,7 +36,7 @@ UNGATED: Final = frozenset(
     for name in (
         "job_queue.JobQueue.done",
         "job_queue.JobQueue._give_back",
-        "job_queue.JobQueue._enqueue",
+        "job_queue.JobQueue._zmqraft_sweep",
         "key_value.KeyValue._release",
     )
 )

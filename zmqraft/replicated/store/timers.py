@@ -49,6 +49,8 @@ BINDINGS: Final = "#leases.timers"
 
 #: The spaces of the timers that did not run when they were due, by the state that operators see.
 PROBLEMS: Final = {"retrying": RETRYING, "waiting": WAITING, "failed": FAILED}
+#: Ends the name of a *sweep*: the command with which a recipe handles all of its due keys or jobs, under one timer.
+SWEEP_SUFFIX: Final = "._zmqraft_sweep"
 #: With the backoff, this many attempts take about three minutes.
 ATTEMPTS_MAX: Final = 11
 #: The limits of `FAILED`, in timers and in bytes.
