@@ -454,7 +454,7 @@ class Applications:
         announce = transfer._announce
 
         def on_announce(actions: Any, peer_ids: Any, target: str, reason: str) -> None:
-            if reason.startswith("the code of"):
+            if "cannot run a call" in reason:
                 self.counts["handovers"] += 1
                 if self._handovers[-1:] != [code := self._members[target].code]:
                     self._handovers.append(code)

@@ -151,7 +151,7 @@ def test_peer_dropped_and_added_in_same_iteration(monkeypatch: pytest.MonkeyPatc
     cluster.crash(removed.id)
     cluster.change([leader.id, rest.id])
     cluster.run_until(lambda: leader.running.outbound.peers[removed.id].outstanding)
-    leader.running.raft._leaving_until = cluster.now
+    leader.running.raft.progress[removed.id].leaves_at = cluster.now
     monkeypatch.setattr("zmqraft.server.engine.promotion._GRACE_PERIOD", 0.0)
     cluster.request_change(leader.id, "123", new_request_id(cluster.wall))
     cluster.run(1.0)
@@ -436,7 +436,7 @@ class TestUnknownSenders:
             patch.setattr(
                 Raft,
                 "_randomize_timeout",
-                lambda raft: setattr(raft, "_timeout", 0.2 if raft.id == isolated.id else 0.3),
+                lambda raft: setattr(raft, "election_timeout", 0.2 if raft.id == isolated.id else 0.3),
             )
             cluster.run_until(lambda: new.role == "leader", 6.0)
         cluster.run_until(lambda: isolated.members == f"{isolated.id}45")
