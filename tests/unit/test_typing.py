@@ -35,8 +35,6 @@ def test_examples_pass_strict_mypy(tmp_path: Path) -> None:
     for number, source in enumerate(sorted(shown)):
         paths.append(tmp_path / f"example_{number}.py")
         paths[-1].write_text(source, encoding="utf-8")
-    # Another example on the same page imports this one.
-    (tmp_path / "words.py").write_text(next(source for source in shown if "class Words" in source), encoding="utf-8")
     # Without "silent", mypy would report errors in a checkout too, but not in an installed package.
     options = ["--strict", "--follow-imports=silent", "--config-file=", f"--cache-dir={tmp_path / 'cache'}"]
     # APScheduler has no types.

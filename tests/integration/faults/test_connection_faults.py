@@ -314,11 +314,11 @@ def test_socket_exhaustion_fails_the_attempt(tmp_path: Path, sockets_max: int) -
     """A connection takes three sockets. A monitor without a receiver would deadlock libzmq, hence the subprocess."""
     code = f"""
 import faulthandler, time, zmq
-from zmqraft.protocol.outgoing import Connection
+from zmqraft.protocol.outgoing import OutgoingConnection
 faulthandler.dump_traceback_later({WAIT_TIMEOUT_S / 2}, exit=True)
 context = zmq.Context()
 context.set(zmq.MAX_SOCKETS, {sockets_max})
-connection = Connection(zmq.DEALER, context, "tcp://127.0.0.1:1")
+connection = OutgoingConnection(zmq.DEALER, context, "tcp://127.0.0.1:1")
 connection.advance(time.monotonic())
 print(connection.failure.name)
 """
