@@ -460,10 +460,14 @@ cdef EntryBatch joined_frames(long long first_index, list frames):
     memory.allocate_offsets(len(frames))
     size = 0
     for frame in frames:
-        PyObject_GetBuffer(frame, &view, PyBUF_SIMPLE)
-        memcpy(memory.data + size, view.buf, view.len)
-        size += view.len
-        PyBuffer_Release(&view)
+        if type(frame) is bytes:  # The buffer protocol is measurably slower.
+            memcpy(memory.data + size, PyBytes_AS_STRING(<bytes> frame), PyBytes_GET_SIZE(<bytes> frame))
+            size += PyBytes_GET_SIZE(<bytes> frame)
+        else:
+            PyObject_GetBuffer(frame, &view, PyBUF_SIMPLE)
+            memcpy(memory.data + size, view.buf, view.len)
+            size += view.len
+            PyBuffer_Release(&view)
         position += 1
         memory.offsets[position] = size
     return new_batch(first_index, memory.data, memory.offsets, position, memory)
