@@ -108,6 +108,14 @@ def test_failures_of_a_backlog_do_not_fill_the_quota(peer: MemoryPeer, shop: Sho
         peer.pass_time(60)
 
 
+def test_shortened_error_keeps_a_plain_sentence(peer: MemoryPeer, shop: Shop, fill: Callable[[], object]) -> None:
+    peer.apply(shop.jobs.put, "x", attempts=1)
+    fill()
+    with peer.lease(ttl=600) as lease:
+        peer.apply(shop.jobs.done, lease.id, peer.apply(shop.jobs.take, lease.id).id, "No such user.")
+    assert shop.jobs.dead_letters()[0].error == "No such user."
+
+
 def test_only_the_latest_tracebacks_are_kept(peer: MemoryPeer, shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zmqraft.replicated.recipes.job_queue._TRACEBACK_COUNT", 2)
     ids = [peer.apply(shop.jobs.put, "x", attempts=1) for _ in range(3)]

@@ -248,7 +248,9 @@ class JobQueue(Replicated, Generic[_T]):
             return True
         job.error, transaction = str(error)[:_ERROR_LENGTH], source_of(self)
         if isinstance(transaction, Transaction) and transaction.context.usage >= _DETAILS_USAGE_MAX:
-            job.error = job.error.partition(":")[0].rpartition(".")[2][:_ERROR_TYPE_LENGTH]
+            summary = job.error.partition(":")[0]
+            class_name = summary.rpartition(".")[2]
+            job.error = (class_name if class_name.isidentifier() else summary)[:_ERROR_TYPE_LENGTH]
         elif traceback:
             self._tracebacks[job_id] = str(traceback)[-_TRACEBACK_LENGTH:]
             if len(self._tracebacks) > _TRACEBACK_COUNT:
@@ -410,7 +412,7 @@ class JobQueue(Replicated, Generic[_T]):
 
     @command
     def _zmqraft_sweep(self) -> None:
-        """Make the delayed jobs ready that are due."""
+        """Move the jobs that are due from `_delayed` to `_ready`."""
         for (ready_us, job_id), _ in islice(self._delayed.range(None, (steady_time_us(self) + 1,)), _ENQUEUE_COUNT_MAX):
             del self._delayed[ready_us, job_id]
             self._jobs[job_id].state, self._ready[ready_us, job_id] = "ready", None
