@@ -473,8 +473,8 @@ class Executor:
         if growth > 0 and self._state_size >= quota * usage_max:
             return QuotaExceededError(
                 f"{name} changed nothing, because the state uses {self._state_size / quota:.0%} of its quota of "
-                f"{quota:,} bytes. The largest parts are {describe_largest(self._spaces)}. Delete data, or raise "
-                "ObjectLimits.state_size on all members"
+                f"{quota:,} bytes. The largest parts are {describe_largest(self._spaces)}. Delete data until it is "
+                f"below {usage_max:.0%}, or raise ObjectLimits.state_size on all members"
             )
         return None
 

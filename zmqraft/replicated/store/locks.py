@@ -191,7 +191,7 @@ class Locks(Replicated):
         if timer is not None and timer.name.endswith(timers.SWEEP_SUFFIX) and not timer.is_waiting:
             raise CommandError(
                 f"timer {timer_id} serves all delayed jobs or expiring keys of its object, so it cannot be cancelled; "
-                "use zmqraft jobs cancel, or zmqraft kv"
+                "if it has failed, use zmqraft timers retry"
             )
         return timer is not None
 
