@@ -30,6 +30,7 @@ from zmqraft.replicated.node.replica import State
 from zmqraft.replicated.store import entries, gaps
 from zmqraft.replicated.store.keys import encode_key
 from zmqraft.replicated.store.records import SNAPSHOT_MAGIC, TABLE, Store, WriteSet
+from zmqraft.replicated.store.schema import NO_SCHEMA, SCHEMAS
 from zmqraft.replicated.watch import Selection, key_bounds, open_watch
 from zmqraft.server.engine.clients.read_budget import ReadBudget
 from zmqraft.storage import MemoryLog, MemorySnapshot
@@ -338,6 +339,17 @@ def test_compaction_fails_only_watchers_that_lack_changes(cluster: Cluster) -> N
     for _ in range(2):
         with pytest.raises(HistoryLostError, match=rf"{SPACE} after revision {behind}: the log no longer reaches"):
             next(watch)
+
+
+def test_upgrade_fails_only_watchers_that_lack_older_changes(cluster: Cluster) -> None:
+    behind, current = cluster.watch("a", timeout=0.001), cluster.watch("b", timeout=0.001)
+    assert drain(behind) == drain(current) == []
+    schema = NO_SCHEMA._replace(upgraded_at=cluster.write({"a": 1}) + 1)
+    cluster.commit([(SCHEMAS, b"App", msgpack.packb(schema))])
+    revision = cluster.write({"b": 2})
+    assert summary(drain(current)) == [(revision, "b", 2)]
+    with pytest.raises(HistoryLostError, match="predate the upgrade"):
+        next(behind)
 
 
 def test_snapshot_within_fragments_fails_watcher() -> None:

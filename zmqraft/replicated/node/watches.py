@@ -365,11 +365,14 @@ class Watches:
             if rest:
                 # They stay at the old position, and continue in the next round.
                 self._inbox.append(replace(group, watchers=rest))
-            if any(revision < schema.upgraded_at for selected in changes.values() for revision, _, _ in selected[:1]):
-                self._refuse(group, f"its next changes predate the upgrade at revision {schema.upgraded_at}")
-            else:
-                group.advance(page.end, page.revision)
-                self._send(group, changes, schema, may_continue=True)
+            for keys in [*changes]:
+                first_revision, _, _ = changes[keys][0]
+                if first_revision < schema.upgraded_at:
+                    del changes[keys]
+                    stale = replace(group, watchers={keys: group.watchers.pop(keys)})
+                    self._refuse(stale, f"its next changes predate the upgrade at revision {schema.upgraded_at}")
+            group.advance(page.end, page.revision)
+            self._send(group, changes, schema, may_continue=True)
 
     def _pass_gate(self, group: _Group, store: Store) -> Schema | None:
         """Return the schema of a group's object, or end its watches if their code must not read that."""
