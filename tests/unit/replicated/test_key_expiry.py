@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import math
+from dataclasses import make_dataclass
 from random import Random
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -12,6 +14,7 @@ from support.executors import START_US, Leader, reloaded
 from zmqraft import CommandError, JobQueue, KeyValue, Replicated, command
 from zmqraft.replicated.node.messages import RESET_TIME, RETURNED
 from zmqraft.replicated.store import timers
+from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.locks import LOCKS
 
 
@@ -145,6 +148,7 @@ def test_key_does_not_expire_during_consistent_read() -> None:
 class Busy(Replicated):
     def __init__(self) -> None:
         self.keys, self.jobs, self.ticks_before_sweeps = KeyValue(), JobQueue(), 0
+        self.padding = b""
 
     @command
     def start(self, tick_count: int) -> None:
@@ -155,25 +159,52 @@ class Busy(Replicated):
 
     @command
     def tick(self) -> None:
+        self.padding = bytes(1000)  # So the first tick needs space.
         self.ticks_before_sweeps += bool(self.keys._items or self.jobs.counts()["delayed"])
 
 
-def test_keys_and_jobs_do_not_wait_for_a_backlog_of_timers() -> None:
+@pytest.mark.parametrize("was_disk_full", [False, True])
+def test_keys_and_jobs_do_not_wait_for_a_backlog_of_timers(was_disk_full: bool) -> None:
     leader = Leader(busy := Busy())
     leader.apply(busy.start, 2000)
+    if was_disk_full:
+        with patch.object(leader.executor, "shortage", lambda: "the disk is full"):
+            leader.pass_time(1.5)
+        assert busy.ticks_before_sweeps == 0
     leader.wall_us += 10**7
     leader.run()
     assert busy.ticks_before_sweeps < 2000
 
 
-def test_admin_cannot_cancel_the_timer_of_all_keys_or_jobs() -> None:
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+def test_admin_cannot_cancel_the_timer_of_all_keys_or_jobs(is_rolled_back: bool) -> None:
+    class WithoutRecipes(Replicated):
+        pass
+
     leader = Leader(busy := Busy())
     leader.apply(busy.start, 0)
+    if is_rolled_back:
+        leader = Leader({"Busy": WithoutRecipes()}, leader.store)
+        leader.pass_time(100)
     for timer_id, _ in timers.list_timers(leader.store.spaces, timers.TIMERS):
         with pytest.raises(CommandError, match="cannot be cancelled"):
             leader.apply(locks_of(leader).cancel_timer, timer_id)
-    leader.pass_time(2)
+    Leader(busy := Busy(), leader.store).pass_time(200)
     assert (len(busy.keys._items), busy.jobs.counts()["ready"]) == (0, 1)
+
+
+def test_expired_values_of_older_code_are_deleted_without_decoding() -> None:
+    # Decoding a batch of large values could exceed the time limit of a command, in every attempt.
+    old, new = make_dataclass("Row", ["id"]), make_dataclass("Row", ["id", ("note", str, "")])
+    leader = Leader(kv := KeyValue(), types=[old])
+    leader.apply(kv.put, "first", [old(1)], ttl=1)
+    leader.apply(kv.put, "second", [old(2)], ttl=5)
+    leader = Leader(KeyValue(), leader.store, types=[new])
+    with patch.object(Codec, "rebuild", autospec=True, side_effect=Codec.rebuild) as rebuild:
+        leader.pass_time(2)
+        leader.pass_time(4)
+    assert is_empty(leader)
+    rebuild.assert_not_called()
 
 
 class Shop(Replicated):

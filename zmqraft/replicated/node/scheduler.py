@@ -119,7 +119,8 @@ class Scheduler:
                 self._heads[index_name] = (index, heads)
             for item in heads:
                 queue = self._queue_of(index_name, item)
-                if queue.object_name not in self._paused and queue.object_name not in self._catching_up:
+                must_wait = queue.object_name in self._catching_up and not queue.command.endswith(timers.SWEEP_SUFFIX)
+                if queue.object_name not in self._paused and not must_wait:
                     yield _due_us(index_name, item), queue
 
     def _queue_of(self, index_name: str, item: timers.QueueItem) -> TimerQueue:

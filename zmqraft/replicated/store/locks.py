@@ -187,11 +187,11 @@ class Locks(Replicated):
         timer = timers.remove_timer(self._transaction(), timer_id)
         if timer is not None and within(timer.name, LOCKS):
             raise CommandError(f"timer {timer_id} releases a lock, so it cannot be cancelled; use zmqraft locks break")
-        # A sweep waits if its recipe was removed from the code.
-        if timer is not None and timer.name.endswith(timers.SWEEP_SUFFIX) and not timer.is_waiting:
+        if timer is not None and timer.name.endswith(timers.SWEEP_SUFFIX):
             raise CommandError(
                 f"timer {timer_id} serves all delayed jobs or expiring keys of its object, so it cannot be cancelled; "
-                "if it has failed, use zmqraft timers retry"
+                "if it has failed, use zmqraft timers retry; if it waits for an object that you no longer need, "
+                "delete that object in upgrade() or with peer.drop()"
             )
         return timer is not None
 

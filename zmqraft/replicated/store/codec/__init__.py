@@ -329,8 +329,11 @@ class Scope(ScopeBase):
             SchemaError: A field would be lost, as after `dataclasses.replace`.
         """
         # Records that were overwritten without being read may have unknown fields, too.
-        for record in self.unread if self._changed else ():
-            if self._filled or self._codec.other_layouts.search(record):
+        unread = self.unread if self._changed else []
+        if unread and not self._filled:
+            unread = [*filter(self._codec.other_layouts.search, unread)]
+        if unread and self._may_lack_fields([*self._changed, result]):
+            for record in unread:
                 with suppress(DecodeError):  # Such a record must not block its own repair.
                     self.decode(record)
         if not self._has_adapted and not self._versioning.is_mixed:
@@ -392,6 +395,12 @@ class Scope(ScopeBase):
         self._has_adapted = False
         self._filled.clear()
         self.unread.clear()
+
+    def _may_lack_fields(self, roots: list[object]) -> bool:
+        """Return whether ``roots`` contain an instance whose class may have other fields in another version."""
+        # The sweep of expired keys stores its next `Timer`, and has no time to decode all the values that it deletes.
+        shapes = (shape for name, shape in self._codec.shapes.items() if name != "zmqraft.Timer")
+        return any(self._instances(roots, shapes))
 
     def _blank_fields(self, roots: list[object], unknown: dict[Shape, set[str]]) -> dict[_Field, str]:
         """Return the unknown or filled fields that a new instance has no real value for, and whose code lacks each."""
