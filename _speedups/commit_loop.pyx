@@ -11,9 +11,9 @@ The rules:
 
 1. `_load` copies the engine's state. From then until `leave`, the loop owns that state and the end of the log. One
    thread runs both, so there are no locks, except inside the queues to other threads.
-2. Each step first decides whether it can do all of its work. If not, it returns False *before any effect*, and the
-   engine runs the rest of the iteration. So the loop never rejects, drops or retries anything.
-3. `publish` is the only place that changes the engine's state.
+2. A step that cannot do all of its work returns False, at a point where the engine can finish the iteration without
+   repeating or losing an effect. So the loop never rejects, drops or retries anything.
+3. `publish` writes the copied state back, and `leave` also hands over unfinished work. The queues are shared.
 4. A follower acknowledges an entry, and a leader counts its own copy, only after the sync. A failed write or sync
    stops the peer.
 5. The loop leaves at every deadline of the engine, at least twice per second. So a leader whose Python threads are
@@ -459,7 +459,7 @@ cdef class CommitLoop:
         self._serve_index_reads()
         if not self._submit():
             return False
-        self._send_acknowledgments()
+        self._send_acknowledgments()  # An inline state machine has just applied more updates.
         cdef bint is_maintenance_due = now >= self._maintenance_at and self._progress() != self._maintained_progress
         if is_maintenance_due or self._needs_preallocation():
             return False
@@ -1007,7 +1007,10 @@ cdef class CommitLoop:
     # --- the leader: quorums ------------------------------------------------------------------------------------------
 
     cdef void _maybe_commit(self) noexcept nogil:
-        """Commit what is durable on a majority. An entry of this term is committed, so later ones have this term."""
+        """Commit what is durable on a majority.
+
+        The loop starts only after an entry of this term is committed, so it needs no term check (Raft, §5.4.2).
+        """
         cdef double matches[LINKS_MAX + 1]
         cdef int position
         for position in range(self._follower_count):
@@ -1112,7 +1115,10 @@ cdef class CommitLoop:
         return True
 
     cdef bint _persist(self, double now) except -1 nogil:
-        """Make the entries durable. A large batch is synced in the background, which the engine starts."""
+        """Write the entries, and sync them unless a background sync is running.
+
+        The engine takes over for a full file or a large batch, which it syncs in the background, or after a slow sync.
+        """
         if not self._write():
             return False
         if self._sync_index or not self._file.is_dirty:

@@ -178,8 +178,8 @@ class Codec:
     def fingerprint(self, name: str, arguments: bytes, parameter_defaults: Mapping[str, object]) -> bytes:
         """Return two digests of a call, of which a retry with equal arguments shares at least one after a deploy.
 
-        The first has all fields and parameters, so it survives new and edited defaults. The second omits those that
-        have their defaults, so it survives added and removed ones.
+        The first has all fields and parameters, so it still matches if the default of a given value changes. The second
+        omits those that have their defaults, so it still matches if an optional field or parameter is added or removed.
         """
         encoded_defaults = {}
         for parameter, default in parameter_defaults.items():

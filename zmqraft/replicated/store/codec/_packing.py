@@ -106,7 +106,7 @@ class ScopeBase:
     def encode(self, value: object, old: bytes | None = None) -> bytes:
         """Return the record for a value, which is ``old`` itself if the value is unchanged.
 
-        The default of a new field is a change only in an upgrade.
+        Filling in a missing field does not count as a change, except in an upgrade.
 
         Raises:
             TypeError: As for `Codec.encode`.

@@ -40,8 +40,8 @@ def name_clash(name: str, classes: Iterable[type]) -> str:
 def find_classes(owners: Iterable[type], types: Iterable[type]) -> dict[str, list[type]]:
     """Return the value and exception classes by stored name.
 
-    No class takes precedence, because it would take over the stored values of another. Classes may only share a name if
-    they are exceptions, or merely in an owner's module. None of those can be stored.
+    No class takes precedence, because it would take over the stored values of another. A name clash raises if one of
+    the value classes is in an annotation or in ``types``. Otherwise, the clashing classes just cannot be stored.
 
     Raises:
         TypeError: One of ``types`` is not such a class, or a name is ambiguous.
