@@ -7,8 +7,10 @@ import subprocess
 import sys
 import zlib
 from collections.abc import Iterable
+from contextlib import nullcontext
 from pathlib import Path
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
@@ -21,11 +23,11 @@ from simulator.fault_plan import APPLICATION_KINDS, KINDS, Fault, draw_faults
 from simulator.faults import Faults
 from simulator.machine import KeyValueMachine, encode_command
 from simulator.network import Network
-from simulator.protocol_invariants import ResponseTracker
+from simulator.protocol_invariants import ProtocolInvariants, ResponseTracker
 from simulator.run import OBJECTS, Workload, run_seed, shrink
 from support.mutants import MUTANTS, first_seed
 from zmqraft import constants
-from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols
+from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, encode_uint
 from zmqraft.storage import MemorySnapshot
 
 ROOT = Path(__file__).parent.parent.parent
@@ -384,3 +386,19 @@ def test_liveness_check_fails_without_quorum() -> None:
     cluster.start("1")
     with pytest.raises(Violation, match="liveness"):
         cluster.run_until(cluster.leader, 5.0)
+
+
+@pytest.mark.parametrize("iteration_starts", [(1.0, 1.0), (1.0, 1.01)], ids=["one iteration", "two iterations"])
+def test_transfer_notice_suspends_stickiness_for_two_iterations(iteration_starts: tuple[float, float]) -> None:
+    """In seed 9313220, the end of one iteration was counted twice, while the notice was still in the inbox."""
+    invariants = ProtocolInvariants()
+    peer = Mock(id="a", incarnation=1, iteration_term=1, in_iteration=False)
+    peer.settings = Mock(election_timeout_min=0.2, election_timeout_max=0.3)
+    invariants.on_leader_message("a", constants.TRANSFER_NOTICE)
+    for peer.iteration_start in iteration_starts:
+        invariants.after_iteration(peer)
+    request = [constants.APPEND_ENTRIES, b"secret", b"leader", encode_uint(1)]
+    invariants.on_append_reply(peer, request, Protocols.APPEND_ENTRIES.encode_response(1, True), is_repeated=False)
+    peer.iteration_start += 0.1
+    with pytest.raises(Violation, match="stickiness") if len({*iteration_starts}) == 2 else nullcontext():
+        invariants.on_vote_reply(peer, 2, granted=True, is_pre_vote=False)

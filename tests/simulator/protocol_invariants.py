@@ -44,6 +44,8 @@ class ProtocolInvariants:
         self._pre_vote_at: dict[str, float] = {}
         # The start time of each peer's latest iteration.
         self._last_iteration_at: dict[str, float] = {}
+        # The start time of each peer's latest finished iteration. The checks also run after events between iterations.
+        self._last_finished_at: dict[str, float] = {}
 
     def on_leader_message(self, peer_id: str, message_type: bytes) -> None:
         """Record a leader message other than AppendEntries, whose effect on the peer is unknown."""
@@ -61,7 +63,8 @@ class ProtocolInvariants:
         """Check that a follower campaigns in time unless it has leader contact or grants a vote (Raft, §5.2)."""
         raft, in_iteration = peer.running.raft, peer.in_iteration
         has_grace = self._message_grace[peer.id] > 0
-        if not in_iteration:
+        if not in_iteration and self._last_finished_at.get(peer.id) != peer.iteration_start:
+            self._last_finished_at[peer.id] = peer.iteration_start
             for remaining in (self._message_grace, self._stickiness_grace):
                 if remaining[peer.id]:
                     remaining[peer.id] -= 1
