@@ -740,7 +740,8 @@ cdef class CommitLoop:
     cdef int _release_reads(self) except -1 nogil:
         """Reply to confirmed reads, like `Engine.take_confirmed_reads`. Large and local replies need the GIL."""
         cdef Span identity, message_id, reply
-        cdef Read *item = self._reads.release_reads(self._confirmed_read())
+        cdef Read *item
+        self._reads.release_reads(self._confirmed_read(), &item)
         try:
             while item is not NULL:
                 identity, message_id = item.call.frames.spans[CALL_IDENTITY], item.call.frames.spans[CALL_MESSAGE_ID]

@@ -832,12 +832,14 @@ cdef class ReadQueue:
 
     def release(self, int64_t confirmed):
         """Remove the answered reads up to a read number that a quorum has confirmed, and return their replies."""
-        return replies_of(self.release_reads(confirmed))
+        cdef Read *released
+        self.release_reads(confirmed, &released)
+        return replies_of(released)
 
-    cdef Read *release_reads(self, int64_t confirmed) except? NULL nogil:
-        cdef Read *released = NULL
-        cdef Read **end = &released
+    cdef int release_reads(self, int64_t confirmed, Read **released) except -1 nogil:
+        cdef Read **end = released
         cdef Read *previous = NULL
+        released[0] = NULL
         lock(self._lock)
         cdef bint was_full = self._unsent_size >= self._unsent_size_max
         cdef Py_ssize_t remaining = self._answered_count
@@ -850,9 +852,9 @@ cdef class ReadQueue:
             else:
                 previous, item = item, item.next
         unlock(self._lock)
-        if was_full and released is not NULL and self.worker is not None:
+        if was_full and released[0] is not NULL and self.worker is not None:
             self.worker.notify()
-        return released
+        return 0
 
     def withdraw(self):
         """Remove all reads without replying, and return their identities and message ids."""

@@ -63,8 +63,8 @@ MUTANTS = (
     ),
     LoopMutant(
         "a read is released without a quorum",
-        "release_reads(self._confirmed_read())",
-        "release_reads(INTEGER_MAX if MUTATED else self._confirmed_read())",
+        "release_reads(self._confirmed_read(),",
+        "release_reads(INTEGER_MAX if MUTATED else self._confirmed_read(),",
         has_applications=True,
     ),
     LoopMutant(

@@ -15,6 +15,7 @@ from simulator.machine import KeyValueMachine, encode_command
 from support.builds import BUILDS, COMPILED
 from support.command import WAIT_TIMEOUT_S, free_url
 from support.local_cluster import SECRET, RawClient, admitted, wait_for
+from zmqraft import KeyValue, Peer
 from zmqraft.constants import REQUEST_UPDATE
 from zmqraft.protocol import decode_json
 from zmqraft.protocol.outgoing import ConnectionState
@@ -52,6 +53,25 @@ for line in sys.stdin:
     os.write(1, b"%d\n" % count)
 context.destroy(linger=0)
 """
+#: Likewise, a client that sends ReadIndex requests.
+_READER = r"""
+import os, sys, zmq
+
+url, secret = sys.argv[1:]
+dealer = zmq.Context.instance().socket(zmq.DEALER)
+dealer.connect(url)
+for line in sys.stdin:
+    while dealer.poll(0):  # Late replies from the previous attempt.
+        dealer.recv_multipart()
+    count = 0
+    while count < int(line):
+        dealer.send_multipart([b"\1", b"zmqraft.read", secret.encode()])
+        if not dealer.poll(1000) or not dealer.recv_multipart()[1]:
+            break
+        count += 1
+    os.write(1, b"%d\n" % count)
+dealer.close(linger=0)
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -81,6 +101,23 @@ def new_machine(settings: Settings) -> KeyValueMachine:
     return KeyValueMachine(inline=False)
 
 
+def run_holding_the_gil(process: subprocess.Popen[bytes], count: int) -> int:
+    """Let a process send ``count`` requests while no other thread here can run Python. Return how many succeeded."""
+    assert process.stdin is not None
+    assert process.stdout is not None
+    # Unlike those of a CDLL, these functions keep the GIL.
+    libc, line = ctypes.PyDLL(None), b"%d\n" % count
+    result, interval = ctypes.create_string_buffer(16), sys.getswitchinterval()
+    # No other thread may take the GIL between the two calls.
+    sys.setswitchinterval(_NEVER)
+    try:
+        libc.write(process.stdin.fileno(), line, ctypes.c_size_t(len(line)))
+        libc.read(process.stdout.fileno(), result, ctypes.c_size_t(15))
+    finally:
+        sys.setswitchinterval(interval)
+    return int(result.value)
+
+
 def test_follower_acknowledges_entries_while_another_thread_holds_the_gil(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -90,8 +127,6 @@ def test_follower_acknowledges_entries_while_another_thread_holds_the_gil(
     identity = routing_id(bytes(NONCE_SIZE), settings.id, "").hex()
     urls = [peer.url for peer in settings.peers]
     command = [sys.executable, "-c", _LEADER, *urls, identity, SECRET.decode(), str(WAIT_TIMEOUT_S)]
-    # Unlike those of a CDLL, these functions keep the GIL.
-    libc = ctypes.PyDLL(None)
     with (
         subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as leader,
         build_peer(settings, state_machine=new_machine) as follower,
@@ -112,15 +147,17 @@ def test_follower_acknowledges_entries_while_another_thread_holds_the_gil(
 
         wait_for(lambda: follower._host.loop, "the commit loop")
         wait_for(is_steady, "a steady follower")
-        result, interval = ctypes.create_string_buffer(16), sys.getswitchinterval()
-        # No other thread may take the GIL between the two calls.
-        sys.setswitchinterval(_NEVER)
-        try:
-            libc.write(requests.fileno(), b"100\n", ctypes.c_size_t(4))
-            libc.read(results.fileno(), result, ctypes.c_size_t(15))
-        finally:
-            sys.setswitchinterval(interval)
-        assert result.value == b"100\n"
+        assert run_holding_the_gil(leader, 100) == 100
+
+
+def test_leader_of_objects_replies_while_another_thread_holds_the_gil(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", _READER, url := free_url(), SECRET.decode()]
+    with (
+        Peer("a", {"a": url}, KeyValue(), data_dir=tmp_path, secret=SECRET),
+        subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as reader,
+    ):
+        # An attempt fails if a timer of the objects ends the loop.
+        wait_for(lambda: run_holding_the_gil(reader, 10) == 10, "replies without the GIL")
 
 
 def test_leader_deduplicates_updates_that_the_log_has_not_indexed(tmp_path: Path) -> None:

@@ -151,8 +151,9 @@ cdef class ReadQueue:
     ) except -1 nogil
     cdef bint needs_stamp(self) noexcept nogil
     cdef int stamp_reads(self, int64_t number, int64_t index) except -1 nogil
-    # Like `release`, but returns a list. Pass each item to `free_read`, which returns the next one.
-    cdef Read *release_reads(self, int64_t confirmed) except? NULL nogil
+    # Like `release`, but stores a list in ``released``. Pass each item to `free_read`, which returns the next one.
+    # Returning the list would need ``except? NULL``, which takes the GIL whenever it is empty.
+    cdef int release_reads(self, int64_t confirmed, Read **released) except -1 nogil
     cdef Read *_unlink(self, Read *previous, Read *item) noexcept nogil
 
 cdef Read *free_read(Read *item) noexcept nogil
