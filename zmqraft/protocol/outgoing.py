@@ -356,6 +356,9 @@ class OutgoingConnection:
     def _diagnose_disconnect(self) -> Failure:
         assert self.address is not None
         mechanism = "" if zmq.SOCKS_PROXY in self._options else self.endpoint.mechanism(self.address)
+        if not mechanism and self.failure in (Failure.KEYS_NEEDED, Failure.NO_KEYS):
+            # libzmq reports a mismatch only if it reads the server's greeting before the server disconnects.
+            return self.failure
         if mechanism == ENCRYPTED:
             return Failure.OTHER_KEY if self._keys else Failure.KEYS_NEEDED
         return Failure.NO_KEYS if mechanism == PLAIN and self._keys else Failure.HUNG_UP

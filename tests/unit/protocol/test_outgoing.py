@@ -3,11 +3,13 @@
 import itertools
 import tracemalloc
 
+import pytest
 import zmq
 
 from support.command import free_url
 from support.local_cluster import wait_for
-from zmqraft.protocol.outgoing import OutgoingConnection
+from zmqraft.protocol.endpoints import PLAIN
+from zmqraft.protocol.outgoing import Failure, OutgoingConnection
 
 
 def test_refused_attempts_leave_no_enum_members() -> None:
@@ -26,3 +28,15 @@ def test_refused_attempts_leave_no_enum_members() -> None:
             tracemalloc.stop()
             connection.close()
     assert len(kept.traces) < 20
+
+
+@pytest.mark.parametrize(("probed", "expected"), [("", Failure.KEYS_NEEDED), (PLAIN, Failure.HUNG_UP)])
+def test_only_a_probe_overrules_a_mechanism_mismatch(
+    probed: str, expected: Failure, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with zmq.Context() as context:
+        connection = OutgoingConnection(zmq.DEALER, context, free_url())
+        connection.address, connection.failure = "127.0.0.1", Failure.KEYS_NEEDED
+        monkeypatch.setattr(connection.endpoint, "mechanism", lambda _: probed)
+        connection._handle_event(zmq.EVENT_DISCONNECTED, 0, 0.0)
+        assert connection.diagnose() is expected
