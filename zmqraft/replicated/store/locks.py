@@ -190,8 +190,7 @@ class Locks(Replicated):
         if timer is not None and timer.name.endswith(timers.SWEEP_SUFFIX):
             raise CommandError(
                 f"timer {timer_id} serves all delayed jobs or expiring keys of its object, so it cannot be cancelled; "
-                "if it has failed, use zmqraft timers retry; if it waits for an object that you no longer need, "
-                "delete that object in upgrade() or with peer.drop()"
+                "if it has failed, use zmqraft timers retry; if it waits, it runs once the code has that object again"
             )
         return timer is not None
 
