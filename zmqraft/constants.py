@@ -64,6 +64,9 @@ COMMIT_NOTICE: Final = b"zmqraft.commit"
 READ_INDEX: Final = b"zmqraft.read"
 #: Extension: fetches the request ids that a snapshot covers, for peers that catch up with RequestEntries.
 SNAPSHOT_REQUESTS: Final = b"zmqraft.requests"
+#: Extension: a peer with corrupt entries asks any member for copies of them, or for a snapshot that covers them.
+COPY_ENTRIES: Final = b"zmqraft.copy"
+COPY_SNAPSHOT: Final = b"zmqraft.copy-snapshot"
 #: Extension, after CAPABILITIES: InstallSnapshot with the snapshot's metadata.
 EXTENDED_INSTALL_SNAPSHOT: Final = b"zmqraft.snapshot"
 #: Extension, after CAPABILITIES: a heartbeat while a response is overdue.

@@ -145,7 +145,8 @@ def check_both_read(
         for entry in entries[-20:]:
             if ids and not entry.is_checkpoint:
                 assert node.call("find", id=entry.request_id.hex()) == entry.index
-    bad = [report for report in verify(data) if report.severity is Severity.BAD]
+    # These directories have no state file, which `verify` reports.
+    bad = [report for report in verify(data) if report.severity is Severity.BAD and Path(report.path).exists()]
     assert bad == []
     with python_log(data) as log:
         assert (log.first_index, log.last_index, log.last_term) == (index + 1, *last)

@@ -95,9 +95,13 @@ class Crashes:
     def torn(
         self, disk: SimulatedDisk, probe: ProbeFileSystem, event: tuple[Any, ...], quota: int
     ) -> Iterator[SimulatedDisk]:
-        """Yield the disks left by killing the process after a prefix of the current write."""
+        """Yield the disks left by killing the process after a prefix of the current write.
+
+        Linux interrupts a write only between pages. This tries every multiple of 4 bytes, which splits no offset or
+        checksum.
+        """
         _, _, data, offset = event
-        sizes = range(1, len(data))
+        sizes = range(4 - offset % 4, len(data), 4)
         if len(sizes) > quota:
             edge = min(quota // 4, 8)
             sizes = sorted({*sizes[:edge], *sizes[-edge:], *self.random.sample(sizes, quota - 2 * edge)})

@@ -80,7 +80,7 @@ STORAGE = (
     Mutant(
         "an incomplete last file prevents startup",
         "W17",
-        changed(log_opening, "_open_files", "if position != len(files) - 1:", "if True:"),
+        changed(log_opening, "_open_files", "if position != len(files) - 1 or", "if True or"),
         (f"{_OPENING}::test_removes_newest_file_with_truncated_header", {"last": 7}),
     ),
     RareMutant(
@@ -97,7 +97,7 @@ STORAGE = (
     Mutant(
         "zeros at the end of the log are read as entries",
         "49",
-        changed(torn_tail, "_count_untorn", "while kept and not any(file.entry_bytes(kept - 1)):", "while False:"),
+        changed(torn_tail, "_count_written", "while kept and not any(file.entry_bytes(kept - 1)):", "while False:"),
         (f"{_OPENING}::test_removes_all_zero_tail_entries", {"zeroed": 3}),
     ),
     Mutant(

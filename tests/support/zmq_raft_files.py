@@ -16,7 +16,6 @@ from support.logs import entries, make_entry, read_all
 from zmqraft.errors import RESYNC_REMEDY, CorruptionError
 from zmqraft.protocol import EntryBatch, LogEntry
 from zmqraft.storage import OS_FILE_SYSTEM, FileLog, IndexFile
-from zmqraft.storage.log.checksum_segment import FileState
 
 #: Where the offsets begin in an index file.
 TABLE = 24
@@ -71,9 +70,8 @@ def assert_opens(path: Path, expected: list[LogEntry], capacity: int = 8) -> Non
     before = _contents(path / "log")
     for name in [name for name, content in before.items() if b"CRCS" in content]:
         index_file = IndexFile.open(str(name), writable=False)
-        assert index_file.record is not None
-        assert index_file.record.state is FileState.CLOSED
-        assert not index_file.modified_by_zmq_raft
+        assert index_file.is_as_closed
+        assert index_file.is_continued == (name != max(before))
         assert 0 not in index_file.checksums(0, index_file.count)
         assert not any(index_file.checksums(index_file.count, index_file.capacity))
         index_file.close()

@@ -56,6 +56,11 @@ class PersistenceBase(ABC):
         """Whether the stored data identifies this peer and its cluster, which requires a non-empty secret."""
         return False
 
+    @property
+    def is_term_from_zmq_raft(self) -> bool:
+        """Whether zmq-raft has stored the current term. Unlike ours, its terms may be behind those in the log."""
+        return False
+
     @abstractmethod
     def update_vote(self, current_term: int, voted_for: str | None) -> None:
         """Store the term and the vote atomically.

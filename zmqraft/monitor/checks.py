@@ -21,6 +21,7 @@ from zmqraft.protocol.url import split_key, with_key
 from zmqraft.server.engine.peers.identities import STATE_MACHINE_REMEDY, Rejection
 from zmqraft.server.engine.status import is_planned
 from zmqraft.utils import PeerResponse
+from zmqraft.utils.monitor import REPAIRING
 
 _CLOCK_SKEW_MAX_S: Final = 5.0
 _TIME_OFFSET_MAX_S: Final = 60.0
@@ -174,7 +175,8 @@ def _out_of_reach(cluster: Cluster) -> set[str]:
 
 
 def _quorum(cluster: Cluster) -> Iterator[Finding]:
-    if not cluster.reachable and any(
+    repairing = {peer.id for peer in cluster.peers if peer.error == REPAIRING}
+    if not (cluster.reachable or repairing) and any(
         peer.failure not in _CONNECTION_FAILURES or peer.failure.is_key_error for peer in cluster.peers
     ):
         return  # The cluster may be healthy and only reject this client.
@@ -193,6 +195,15 @@ def _quorum(cluster: Cluster) -> Iterator[Finding]:
             f"The cluster has a leader and a quorum, but this host cannot reach {names(missing)}.",
             "Run this command on a host that can reach all members, or forward the port of each member.",
             transient=True,
+        )
+    elif repairing and up <= cluster.quorum:
+        down = set(missing) - repairing
+        yield Finding(
+            "no quorum" if up < cluster.quorum else "quorum at risk",
+            tuple(missing),
+            f"{up} of {count} members are available, and writes need {cluster.quorum}.",
+            f"Restart {names(down)} with the existing data." if down else f"Wait for the repair of {names(repairing)}.",
+            blocks_writes=up < cluster.quorum,
         )
     elif missing and up < cluster.quorum:
         yield Finding(
@@ -370,7 +381,14 @@ def _unresponsive(cluster: Cluster) -> Iterator[Finding]:
     for peer in cluster.peers:
         if peer.config is not None or peer.id not in expected:
             continue
-        if peer.failure in _CONNECTION_FAILURES:
+        if peer.error == REPAIRING:
+            yield Finding(
+                "repairing",
+                (peer.id,),
+                f"{peer.id} has corrupt entries, and cannot vote until it has repaired them: it is {peer.problem}.",
+                f"Start the members that are down, and leave the data of {peer.id} in place. Then check its disk.",
+            )
+        elif peer.failure in _CONNECTION_FAILURES:
             kind, *texts = _CONNECTION_FAILURES[peer.failure]
             message, remedy = (text.format(id=peer.id, url=split_key(peer.url)[0]) for text in texts)
             yield Finding(kind, (peer.id,), message, remedy)

@@ -287,6 +287,21 @@ class Protocols:
         "",
         "snapshot_index:uint requests_expired_until:uint request_ids:bytes removed:string*",
     )
+    #: Extension: any member's entries from ``first_index`` on, packed, whether or not they are committed. There are
+    #: none if it lacks that entry.
+    COPY_ENTRIES: Final = FramesProtocol(
+        "CopyEntries",
+        constants.COPY_ENTRIES,
+        "first_index:uint last_index:uint",
+        "snapshot_index:uint first_index:uint table:bytes data:bytes",
+    )
+    #: Extension: a chunk of any member's snapshot. Only the chunk at offset 0 comes with the context.
+    COPY_SNAPSHOT: Final = FramesProtocol(
+        "CopySnapshot",
+        constants.COPY_SNAPSHOT,
+        "offset:uint",
+        "index:uint term:uint size:uint offset:uint context:bytes chunk:bytes removed:string*",
+    )
     #: Extension: the leader's commit index, for a follower that has all entries up to it. No response.
     COMMIT_NOTICE: Final = FramesProtocol(
         "CommitNotice",

@@ -17,10 +17,12 @@ from zmqraft.protocol import Protocols
 from zmqraft.protocol.outgoing import Failure, Problem
 from zmqraft.protocol.url import split_key
 
-__all__ = ["NO_RESPONSE", "PeerResponse", "query_peers"]
+__all__ = ["NO_RESPONSE", "REPAIRING", "PeerResponse", "query_peers"]
 
 #: `PeerResponse.error` after a timeout or a failure of the connection.
 NO_RESPONSE = "no response"
+#: `PeerResponse.error` of a peer that takes no part in the cluster until it has repaired corrupt entries.
+REPAIRING = "repairing its log"
 #: The failures that a busy peer cannot cause, so that there is no point in waiting for it.
 _CONCLUSIVE = (Failure.UNRESOLVED, Failure.REFUSED, Failure.TIMED_OUT, Failure.KEYS_NEEDED, Failure.NO_KEYS)
 #: Seconds between checks of a connection.
@@ -37,7 +39,7 @@ class PeerResponse:
         config: Its members and its leader. None after an error.
         log: Its log indexes. None after an error.
         error: Why the query failed, or "".
-        problem: The diagnosis of the connection, if there was no response.
+        problem: The diagnosis of the connection, if there was no response, or what a repair waits for.
         status: See docs/monitoring.md, "Status". Empty after an error, and for a zmq-raft peer.
         ahead_s: Offset of its wall clock from the local one, in seconds. 0 if within the round-trip time.
     """
@@ -104,14 +106,16 @@ def query_peer(url: str, timeout: float, *, fail_fast: bool = False, **options: 
     with (_FailFastClient if fail_fast else ZmqRaftPeerClient)(url, idle_timeout=timeout, **options) as client:
         try:
             config = client.request_config()
-            log = client.request_log_info()
             # zmq-raft peers report no cluster id, and would ignore the status request.
             _, _, _, cluster_id, *_ = client.request(Protocols.REQUEST_CONFIGURATION, False)
             if cluster_id is None:
-                return PeerResponse(address, url, config, log)
+                return PeerResponse(address, url, config, client.request_log_info())
             sent_at = time.time()
             (status,) = client.request(Protocols.PEER_STATUS)
             ahead_s = max(status["clock"] - time.time(), 0.0) + min(status["clock"] - sent_at, 0.0)
+            if "repair" in status:
+                return PeerResponse(address, url, error=REPAIRING, problem=status["repair"])
+            log = client.request_log_info()
             return PeerResponse(status["id"], url, config, log, status=status, ahead_s=ahead_s)
         except RequestTimeoutError as error:
             return PeerResponse(address, url, error=NO_RESPONSE, problem=error.problem)

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import shutil
+import struct
 from pathlib import Path
 from random import Random
 
 import pytest
 
+from simulator.disk import SimulatedDisk
 from support.logs import entries, make_entry, random_entry, read_all
 from support.zmq_raft_files import (
     TABLE,
@@ -25,7 +28,8 @@ from support.zmq_raft_files import (
 )
 from zmqraft.errors import CorruptionError
 from zmqraft.protocol import EntryBatch, LogEntry
-from zmqraft.storage import SnapshotFile
+from zmqraft.storage import FileLog, IndexFile, SnapshotFile
+from zmqraft.storage.checksums import crc32c
 
 
 def flip(path: Path, offset: int) -> None:
@@ -59,10 +63,10 @@ def test_detects_corrupt_entry(tmp_path: Path, closed: bool, index: int, first: 
     )
 
 
-def test_rejects_offset_near_maximum(tmp_path: Path) -> None:
+def test_restores_offset_near_maximum(tmp_path: Path) -> None:
     make_log(tmp_path, entries(1, 12))
     patch(file(tmp_path, 8), TABLE + 4 * 2, b"\xff" * 4)
-    assert_corrupt(tmp_path, "00000000000008.rlog")
+    assert_opens(tmp_path, entries(1, 12))
 
 
 def test_read_detects_corruption_after_open(tmp_path: Path) -> None:
@@ -79,19 +83,36 @@ def test_read_detects_corruption_after_open(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("closed", [True, False])
-@pytest.mark.parametrize("position", range(3))
-def test_detects_zeroed_offset(tmp_path: Path, closed: bool, position: int) -> None:
+@pytest.mark.parametrize("position", range(5))
+def test_restores_zeroed_offset(tmp_path: Path, closed: bool, position: int, caplog: pytest.LogCaptureFixture) -> None:
     path = tmp_path / "log"
     make_log(path, entries(1, 8), *([make_entry(index)] for index in range(9, 13)), closed=closed)
     patch(file(path, 8), TABLE + 4 * position, bytes(4))
-    assert_corrupt(path, f"the offset of entry {8 + position}, stored at {TABLE + 4 * position}, is 0")
+    assert_opens(path, entries(1, 8) + [make_entry(index) for index in range(9, 13)])
+    assert f"restoring the offsets of entries {8 + position} to " in caplog.text
 
 
-def test_restores_last_offset_of_closed_file(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_closed_file_without_offset_and_data_is_corrupt(tmp_path: Path) -> None:
+    """A short table is no evidence that zmq-raft has truncated the file."""
     make_log(tmp_path, entries(1, 12))
-    patch(file(tmp_path, 8), TABLE + 4 * 4, bytes(4))
-    assert_opens(tmp_path, entries(1, 12))
-    assert "correcting the offset of entry 12" in caplog.text
+    path = file(tmp_path, 8)
+    flip(path, entry_offset(path, 3) + 20)
+    patch(path, TABLE + 4 * 3, bytes(8))
+    assert_corrupt(tmp_path, "entry 11 is missing, although the entries up to 12 were durable")
+
+
+def test_status_record_is_in_one_sector_with_its_token() -> None:
+    """Otherwise a zeroed sector could turn a closed file into an open one without marks."""
+    for capacity in range(1, 140):
+        file = IndexFile.create("/file", 1, capacity, fs=SimulatedDisk())
+        assert (file.checksums_offset - 28) // SECTOR == (file.checksums_offset - 1) // SECTOR
+
+
+def test_refuses_status_record_of_another_version(tmp_path: Path) -> None:
+    make_log(tmp_path, entries(1, 3))
+    record = struct.pack("<IIII", 2, 2, 3, 72)
+    patch(file(tmp_path, 1), checksum_offset(file(tmp_path, 1), 0) - 20, record + struct.pack("<I", crc32c(record)))
+    assert_corrupt(tmp_path, "the checksums have version 2")
 
 
 @pytest.mark.parametrize("bit", range(8))
@@ -115,8 +136,9 @@ def test_detects_loss_of_entries_durable_at_open(tmp_path: Path) -> None:
     shutil.copytree(tmp_path, tmp_path / "crashed")
     log.close()
     path = file(tmp_path / "crashed", 8)
+    patch(path, entry_offset(path, 3), bytes(48))
     patch(path, TABLE + 4 * 3, bytes(8))
-    assert_corrupt(tmp_path / "crashed", "the offset of entry 11")
+    assert_corrupt(tmp_path / "crashed", "entry 11 is missing")
 
 
 # --- torn writes ------------------------------------------------------------------------------------------------------
@@ -164,29 +186,21 @@ def test_backfills_lost_checksums(tmp_path: Path, count: int, caplog: pytest.Log
     assert (f"adding the checksums of {count} entries, from {7 - count} on" in caplog.text) == bool(count)
 
 
-@pytest.mark.parametrize("written", [1, 2, 3])
-def test_completes_partially_written_checksum(tmp_path: Path, written: int) -> None:
-    """The process was killed while backfilling checksums."""
+@pytest.mark.parametrize("is_only_member", [True, False])
+@pytest.mark.parametrize("lost_size", [1, 100])
+def test_lost_sector_with_one_set_bit(tmp_path: Path, is_only_member: bool, lost_size: int) -> None:
+    """A bit flip explains that, too. If there are few candidates, the checksum restores the bit."""
+    make_log(tmp_path / "probe", entries(1, 1))
+    padding = -(entry_offset(file(tmp_path / "probe", 1), 1) + 20) % SECTOR + SECTOR
+    last = make_entry(2, 1, b"x" * padding + bytes(lost_size - 1) + b"\1")
     path = tmp_path / "log"
-    make_log(path, entries(1, 2), entries(3, 6), closed=False)
-    patch(file(path, 1), checksum_offset(file(path, 1), 3) + written, bytes(8 - written))
-    assert_opens(path, entries(1, 6))
-
-
-@pytest.mark.parametrize("last", [1, 2, 6])
-@pytest.mark.parametrize("written", [1, 2, 3])
-def test_corrects_partially_written_offset(tmp_path: Path, last: int, written: int) -> None:
-    path = tmp_path / "log"
-    group = [make_entry(index, 1, b"x" * 40_000 * index) for index in range(1, last + 1)]
-    make_log(path, group, closed=False)
-    newest = file(path, 1)
-    slot = TABLE + 4 * (last - 1)
-    if not any(newest.read_bytes()[slot + written : slot + 4]):
+    make_log(path, entries(1, 1), [last], closed=False)
+    patch(file(path, 1), entry_offset(file(path, 1), 2) - 1, b"\0")
+    if lost_size > 1 and not is_only_member:
+        assert_corrupt(path, "entry 2 at offset", "is torn, or has a flipped bit")
         return
-    patch(newest, slot + written, bytes(4 - written))
-    if not any(newest.read_bytes()[slot : slot + 4]):
-        return
-    assert_opens(path, group)
+    with contextlib.closing(FileLog.open(path / "log", path / "snap", is_only_member=is_only_member)) as log:
+        assert read_all(log) == entries(1, 1) + ([last] if lost_size == 1 else [])
 
 
 def test_trims_file_truncated_in_last_group(tmp_path: Path) -> None:
@@ -237,10 +251,11 @@ def test_zmq_raft_replaces_entries(tmp_path: Path, kept: int, written: int) -> N
 
 
 @pytest.mark.parametrize("kept", range(3))
-def test_zmq_raft_removes_entries(tmp_path: Path, kept: int) -> None:
+def test_entries_return_unless_zmq_raft_has_replaced_them(tmp_path: Path, kept: int) -> None:
+    """Its truncation looks like lost offsets, and undoing it is safe."""
     make_log(tmp_path, entries(1, 11))
     truncate_as_zmq_raft(file(tmp_path, 8), kept)
-    assert_opens(tmp_path, entries(1, 7 + kept))
+    assert_opens(tmp_path, entries(1, 11))
 
 
 def test_zmq_raft_appends_after_zmqraft_crash(tmp_path: Path) -> None:
@@ -282,6 +297,7 @@ def test_alternating_writers_lose_nothing(tmp_path: Path, draw: int, seed: int) 
     random = Random(1000 * seed + draw)
     term = 1
     expected: list[LogEntry] = []
+    closed_with = expected
 
     def next_entries() -> list[LogEntry]:
         return [random_entry(random, len(expected) + 1 + number, term) for number in range(random.randint(1, 4))]
@@ -289,8 +305,9 @@ def test_alternating_writers_lose_nothing(tmp_path: Path, draw: int, seed: int) 
     for _ in range(25):
         log = open_log(tmp_path, 128)
         found = read_all(log)
-        # If zmq-raft has removed only the last entry, it may reappear.
-        assert found in (expected, expected + found[len(expected) : len(expected) + 1])
+        # Entries that zmq-raft has removed, but not overwritten, may reappear.
+        assert found[: len(expected)] == expected
+        assert found == expected or found == closed_with[: len(found)]
         expected = found
         for _ in range(random.randrange(3)):
             if expected and random.random() < 0.4:
@@ -303,6 +320,7 @@ def test_alternating_writers_lose_nothing(tmp_path: Path, draw: int, seed: int) 
                 expected = expected + more
             log.sync()
         log.close()
+        closed_with = expected
         for _ in range(random.randrange(3)):
             if expected and random.random() < 0.5:
                 expected = expected[: random.randint(max(len(expected) - 5, 0), len(expected))]

@@ -302,15 +302,15 @@ def test_file_is_durable_before_rollover() -> None:
     assert disk.calls() == [
         *[("pwrite", NEW)] * 3,
         ("fdatasync", NEW),
-        # The record now marks the file as closed.
-        ("truncate", NEW),
-        ("pwrite", NEW),
-        ("fdatasync", NEW),
         ("create", NEW),
         ("pwrite", NEW),
         ("fdatasync", NEW),
         ("rename", NEW),
         ("sync_directory", DIRECTORY),
+        # The record of the full file now says that another one follows.
+        ("truncate", NEW),
+        ("pwrite", NEW),
+        ("fdatasync", NEW),
         ("allocate", NEW),
         *[("pwrite", NEW)] * 3,
         ("fdatasync", NEW),
@@ -501,8 +501,8 @@ def test_rollover_uses_spare_file() -> None:
     probe.events.clear()
     log.append(batch(8, 8))
     assert [call for call, _ in probe.calls()] == [
-        *("truncate", "pwrite", "fdatasync"),
         *("rename", "sync_directory"),
+        *("truncate", "pwrite", "fdatasync"),
         *("pwrite", "pwrite", "pwrite"),
     ]
     assert (probe.inner.kind(SPARE), probe.inner.kind(file(8))) == (None, "file")

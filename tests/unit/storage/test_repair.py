@@ -15,7 +15,7 @@ from zmqraft.errors import CorruptionError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
 from zmqraft.protocol.request_id import request_id_seconds
 from zmqraft.storage import IndexFile
-from zmqraft.storage.recovery.repair import find_corrupt_entries, repair_entries, term_on_disk
+from zmqraft.storage.recovery.repair import find_corrupt_entries, read_intact, repair_entries, restore_entries
 
 DIRECTORY = "/data/log/00000/00/00"
 PATHS = [f"{DIRECTORY}/{first:014x}.rlog" for first in (1, 32)]
@@ -161,14 +161,29 @@ def test_skips_corruption_below_snapshot(closed: bool, caplog: pytest.LogCapture
             open_log(disk, 32)
 
 
-def test_term_on_disk() -> None:
+def test_corrupt_log_serves_only_intact_entries() -> None:
     disk, entries = make_log(closed=True)
     file = IndexFile.open(PATHS[0], fs=disk, writable=False)
     disk.put(PATHS[0], file.file_offset(9) + 14, b"\xff")
-    terms = {index: term_on_disk("/data/log", index, fs=disk) for index in range(52)}
-    assert terms == {0: None, **{entry.index: entry.term for entry in entries}, 9: None, 51: None}
+    found = {first: list(read_intact("/data/log", first, 99, 1 << 20, fs=disk) or ()) for first in (0, 5, 9, 10, 51)}
+    assert found == {0: [], 5: entries[4:8], 9: [], 10: entries[9:31], 51: []}
     disk.put(PATHS[1], 0, b"XXXX")
-    assert term_on_disk("/data/log", 40, fs=disk) is None
+    assert read_intact("/data/log", 40, 40, 0, fs=disk) is None
+
+
+def test_stale_copy_changes_nothing() -> None:
+    """Not even if a flip in the term has made the stored entry equal to it."""
+    log = open_log(disk := SimulatedDisk(), 32)
+    log.append(EntryBatch.from_entries([LogEntry.checkpoint(1, 5), make_entry(2, 5)]))
+    log.sync()
+    log.close()
+    disk.flip(PATHS[0], IndexFile.open(PATHS[0], fs=disk, writable=False).file_offset(1) + 13, 0)
+    before = disk.content(PATHS[0])
+    for stale in (LogEntry.checkpoint(1, 4), make_entry(1, 3)):
+        assert restore_entries(PATHS[0], EntryBatch.from_entries([stale]), fs=disk) == 0
+        assert disk.content(PATHS[0]) == before
+    assert restore_entries(PATHS[0], EntryBatch.from_entries([LogEntry.checkpoint(1, 5)]), fs=disk) == 1
+    assert open_log(disk, 32).last_index == 2
 
 
 @pytest.mark.parametrize("kind", [EntryType.CHECKPOINT, EntryType.STATE])

@@ -16,7 +16,7 @@ from support.logs import batch_of, make_entry, random_entry, read_all
 from support.zmq_raft_files import append_as_zmq_raft, truncate_as_zmq_raft, without_checksums
 from zmqraft.errors import RESYNC_REMEDY, ConfigurationError, CorruptionError, StorageError
 from zmqraft.protocol import EntryBatch, LogEntry
-from zmqraft.storage import FileLog, IndexFile, RaftPersistence, SnapshotFile
+from zmqraft.storage import OS_FILE_SYSTEM, FileLog, FileSystem, IndexFile, RaftPersistence, SnapshotFile
 from zmqraft.storage.recovery.verification import FileReport, Severity, verify
 
 COMPAT = Path(__file__).parents[2] / "compat" / "data"
@@ -35,6 +35,12 @@ def open_log(disk: SimulatedDisk) -> FileLog:
     return FileLog.open("/data/log", "/data/snap", capacity=8, allocation_size=256, fs=disk)
 
 
+def store_term(path: str | Path, fs: FileSystem = OS_FILE_SYSTEM) -> None:
+    """Write a state file whose term is above those of all entries."""
+    with contextlib.closing(RaftPersistence.open(path, peer_id="1", cluster=b"", fs=fs)) as state:
+        state.update_vote(99, None)
+
+
 def log_disk(*, closed: bool) -> SimulatedDisk:
     """Return a disk with 12 entries in two files, written in sync groups of 3."""
     random = Random(3)
@@ -42,6 +48,7 @@ def log_disk(*, closed: bool) -> SimulatedDisk:
     disk.mkdir("/data")
     disk.sync_directory("/")
     log = open_log(disk)
+    store_term("/data/raft.pers", disk)
     for first in range(1, 13, 3):
         log.append(EntryBatch.from_entries([random_entry(random, first + n, 1 + first // 6, 20) for n in range(3)]))
         log.sync()
@@ -278,7 +285,8 @@ def test_unreadable_file() -> None:
 @pytest.mark.parametrize("name", ["compacted", "installed", "multifile", "truncated", "raft.pers", "raft-torn.pers"])
 def test_zmq_raft_files_are_unknown(name: str) -> None:
     before = {file: file.read_bytes() for file in COMPAT.rglob("*") if file.is_file()}
-    reports = verify(COMPAT / name)
+    # The recorded directories have no state file.
+    reports = [report for report in verify(COMPAT / name) if Path(report.path).exists()]
     assert {report.severity for report in reports} <= {Severity.UNKNOWN, Severity.TORN}
     assert any(found(reports, Severity.UNKNOWN))
     assert bool(found(reports, Severity.TORN)) == (name == "raft-torn.pers")
@@ -292,16 +300,18 @@ def test_log_written_by_both_implementations(tmp_path: Path) -> None:
     log.close()
     newest = tmp_path / "log/00000/00/00/00000000000008.rlog"
     append_as_zmq_raft(newest, make_entry(11), make_entry(12))
+    store_term(tmp_path / "raft.pers")
     reports = verify(tmp_path)
     assert [(report.severity, [f.index for f in report.findings]) for report in reports] == [
         (None, []),
         (None, []),
         (Severity.UNKNOWN, [11]),
+        (None, []),
     ]
     truncate_as_zmq_raft(newest, 1)
-    assert [report.severity for report in verify(tmp_path)] == [None, None, None]
+    assert [report.severity for report in verify(tmp_path)] == [None, None, Severity.TORN, None]
     without_checksums(tmp_path)
-    assert [report.severity for report in verify(tmp_path)] == [None, Severity.UNKNOWN, Severity.UNKNOWN]
+    assert [report.severity for report in verify(tmp_path)] == [None, Severity.UNKNOWN, Severity.UNKNOWN, None]
 
 
 def test_incomplete_newest_file_is_torn() -> None:
@@ -376,6 +386,7 @@ def test_crash_states_are_never_bad(number: int, seed: int, caplog: pytest.LogCa
     disk.mkdir("/data")
     disk.sync_directory("/")
     log = open_log(disk)
+    store_term("/data/raft.pers", disk)
     for _ in range(15):
         if random.random() < 0.75 or not log.last_index:
             first = log.last_index + 1

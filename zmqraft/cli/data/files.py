@@ -16,10 +16,10 @@ from zmqraft.cli.options import json_option
 from zmqraft.cli.output import Output, notice, to_json_value
 from zmqraft.errors import RESYNC_REMEDY
 from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM
+from zmqraft.storage.fs.token_file import corruption_detail
 from zmqraft.storage.recovery.data_files import (
     FileInfo,
     PathKind,
-    corruption_detail,
     data_files,
     detect_kind,
     inspect_file,

@@ -401,6 +401,8 @@ class Settings(Section):
         prevent_spiral_elections: Enables pre-vote: an election starts only if a majority would grant its vote.
         moved_urls: Internal. Maps the stored URLs of members that have moved to their new URLs, until the cluster
             configuration has been updated.
+        has_state: Internal. Whether the persistence shows that this peer has had a log.
+        is_only_member: Internal. Whether the stored configuration has no other member.
 
     Raises:
         ConfigurationError: A setting is invalid. The message gives its key path and value.
@@ -441,6 +443,8 @@ class Settings(Section):
     )
     prevent_spiral_elections: bool = setting(True, flag)
     moved_urls: dict[str, str] = field(default_factory=dict, repr=False, compare=False, metadata={"internal": True})
+    has_state: bool = field(default=False, repr=False, compare=False, metadata={"internal": True})
+    is_only_member: bool = field(default=False, repr=False, compare=False, metadata={"internal": True})
 
     def __post_init__(self) -> None:
         super().__post_init__()

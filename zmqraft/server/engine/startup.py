@@ -15,6 +15,7 @@ from zmqraft.core.raft import Raft, Timing
 from zmqraft.errors import ConfigurationError, CorruptionError, RemoteProtocolError
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.peers.inbound import configurations_of
+from zmqraft.storage.state.raft_persistence import lost_term_error
 
 
 def open_raft(
@@ -31,7 +32,7 @@ def open_raft(
 
     Raises:
         ConfigurationError: The state machine is ahead of the log.
-        CorruptionError: The log contains an invalid configuration.
+        CorruptionError: The log contains an invalid configuration, or the state file has lost its end.
     """
     if last_applied > log.last_index:
         raise ConfigurationError(
@@ -40,6 +41,8 @@ def open_raft(
         )
     current_term, voted_for = persistence.current_term, persistence.voted_for
     if current_term < log.last_term:
+        if not persistence.is_term_from_zmq_raft:
+            raise lost_term_error(str(settings.data.raft_path), current_term, log.last_term)
         # A vote is valid only in the term in which it was cast.
         current_term, voted_for = log.last_term, None
     return Raft(

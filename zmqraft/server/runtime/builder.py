@@ -55,8 +55,6 @@ def open_persistence(settings: Settings, *, fs: FileSystem = OS_FILE_SYSTEM) -> 
 
 def open_log(settings: Settings, **options: Any) -> FileLog:
     """Open the log and the snapshot in the data directory. ``options`` are passed to `FileLog.open`."""
-    # A peer writes its state file only after creating the log, so a non-empty state file implies that a log must exist.
-    state_path = settings.data.raft_path
     return FileLog.open(
         settings.data.log_path,
         settings.data.snapshot_path,
@@ -64,7 +62,8 @@ def open_log(settings: Settings, **options: Any) -> FileLog:
         old_snapshots_max=settings.data.compact.keep_snapshots,
         request_id_ttl=settings.request_id_ttl,
         request_id_cache_max=settings.request_id_cache_max,
-        must_exist=state_path.is_file() and state_path.stat().st_size > 0,
+        must_exist=settings.has_state,
+        is_only_member=settings.is_only_member,
         **options,
     )
 
@@ -136,11 +135,7 @@ def open_parts(
         settings = _check_cluster(settings, state)
         entries = open_repaired(settings, log, state, stopped)
         stack.callback(entries.close)
-        if entries.last_index > 0 and state.current_term == 0:
-            raise ConfigurationError(
-                f"{settings.data.raft_path} has no term, although the log has entries up to {entries.last_index}; "
-                f"check that its disk is mounted, and never use an older copy. If it is lost: {RESYNC_REMEDY}"
-            )
+        _check_log(settings, entries, state)
         machine = state_machine(settings)
         if not isinstance(machine, (StateMachineBase, HostedMachine)):
             raise ConfigurationError(
@@ -149,6 +144,22 @@ def open_parts(
             )
         stack.callback(machine.close)
         return Parts(settings, entries, state, machine, stack.pop_all())
+
+
+def _check_log(settings: Settings, log: LogBase, state: PersistenceBase) -> None:
+    """Check that neither the log nor the persistence has lost its data, whichever classes store them.
+
+    Raises:
+        ConfigurationError: One of them is empty, although the other one shows that it had data.
+    """
+    remedy = f"check that its disk is mounted, and never use an older copy. If it is lost: {RESYNC_REMEDY}"
+    if log.last_index > 0 and state.current_term == 0:
+        raise ConfigurationError(
+            f"{settings.data.raft_path} has no term, although the log has entries up to {log.last_index}; {remedy}"
+        )
+    # A peer stores the cluster id only after it has synced a committed entry.
+    if log.last_index == 0 and state.cluster_id is not None:
+        raise ConfigurationError(f"the log of peer {settings.id!r} is empty, although it has had entries; {remedy}")
 
 
 def _check_cluster(settings: Settings, state: PersistenceBase) -> Settings:

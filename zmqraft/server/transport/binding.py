@@ -17,6 +17,7 @@ from zmqraft._logging import get_logger
 from zmqraft.errors import ClosedError, ConfigurationError
 from zmqraft.protocol.endpoints import Endpoint, endpoint_of
 from zmqraft.protocol.url import is_loopback, tcp_url
+from zmqraft.server.config.settings import Settings
 
 logger = get_logger(__name__)
 
@@ -59,6 +60,37 @@ def new_router(context: zmq.Context[zmq.Socket[bytes]]) -> zmq.Socket[bytes]:
             stack.callback(libc.srand, libc.rand())
         libc.srand(ctypes.c_uint(secrets.randbits(32)))
         return context.socket(zmq.ROUTER)
+
+
+def bind_router(
+    router: zmq.Socket[bytes], settings: Settings, is_closing: Callable[[], bool], *, on_bound: Callable[[], None]
+) -> str | None:
+    """Bind a peer's ROUTER, with encryption if it has keys. ``on_bound`` is called after each address; see `bind`.
+
+    Returns:
+        An address without encryption, preferring a non-loopback one, or None if there is none.
+    """
+    peer_urls = [] if settings.router_bind else [peer.url for peer in settings.peers if peer.id != settings.id]
+
+    def listen(url: str, fallback: str | None = None) -> str:
+        bound = []
+        for address in bind(router, url, peer_urls, is_closing, fallback):
+            bound.append(address)
+            on_bound()
+        return min(bound, key=is_loopback)
+
+    if settings.keys is None:
+        return listen(settings.bind_url)
+    plain_url = settings.plain_url
+    if plain_url is not None:
+        fallback_url = None
+        if settings.router_bind is not None:
+            fallback_url = settings.router_bind.rpartition(":")[0] + ":" + plain_url.rpartition(":")[2]
+        plain_url = listen(plain_url, fallback_url)
+    # CURVE applies only to endpoints that are bound afterwards.
+    settings.keys.secure_server(router)
+    listen(settings.bind_url)
+    return plain_url
 
 
 def bind(

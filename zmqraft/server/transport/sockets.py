@@ -28,7 +28,7 @@ from zmqraft.server.engine.peers.remote_peer import Message
 from zmqraft.server.engine.queues import Wakeup
 from zmqraft.server.transport import connection_limits as limits
 from zmqraft.server.transport.auth import Access, ZapAuthenticator
-from zmqraft.server.transport.binding import bind, new_router
+from zmqraft.server.transport.binding import bind_router, new_router
 from zmqraft.server.transport.read_scheduler import ReadScheduler
 from zmqraft.server.transport.rpc_socket import ZmqRpcSocket
 
@@ -161,26 +161,11 @@ class PeerSockets:
         router.setsockopt(zmq.MAXMSGSIZE, self._message_size_max)
         router.sndhwm = _ROUTER_SNDHWM
         set_options(router, DEAD_CONNECTION_TIMEOUTS)
-        peer_urls = [] if settings.router_bind else [peer.url for peer in settings.peers if peer.id != settings.id]
 
-        def listen(url: str, fallback: str | None = None) -> str:
-            """Bind a URL, and return a bound address, preferring a non-loopback one."""
-            bound = []
-            for address in bind(router, url, peer_urls, is_closing, fallback):
-                bound.append(address)
-                stack.enter_context(limits.track_listener(router, self._engine.dropped, self._on_memory_growth))
-            return min(bound, key=is_loopback)
+        def track_listener() -> None:
+            stack.enter_context(limits.track_listener(router, self._engine.dropped, self._on_memory_growth))
 
-        plain_url = settings.bind_url if settings.keys is None else settings.plain_url
-        if plain_url is not None:
-            fallback_url = None
-            if settings.keys is not None and settings.router_bind is not None:
-                fallback_url = settings.router_bind.rpartition(":")[0] + ":" + plain_url.rpartition(":")[2]
-            plain_url = listen(plain_url, fallback_url)
-        if settings.keys is not None:
-            # CURVE applies only to endpoints that are bound afterwards.
-            settings.keys.secure_server(router)
-            listen(settings.bind_url)
+        plain_url = bind_router(router, settings, is_closing, on_bound=track_listener)
         if plain_url is not None and not is_loopback(plain_url):
             logger.warning(
                 "%s: listening on %s without encryption or authentication; anyone who can reach it can read client "

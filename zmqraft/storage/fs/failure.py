@@ -85,15 +85,16 @@ def wrap_os_errors(action: str) -> Iterator[None]:
         raise StorageError(f"cannot {action}: {describe(error)}") from error
 
 
-def has_lost_sector(data: bytes, offset: int) -> bool:
-    """Return whether ``data``, written at ``offset``, is all zeros within any one sector."""
+def lost_sectors(data: bytes, offset: int) -> list[range]:
+    """Split ``data``, written at ``offset``, at the sector boundaries, and return the parts that are all zeros."""
+    parts = []
     start = 0
     while start < len(data):
         stop = start + SECTOR_SIZE - (offset + start) % SECTOR_SIZE
         if not any(data[start:stop]):
-            return True
+            parts.append(range(start, stop))
         start = stop
-    return False
+    return parts
 
 
 def is_disk_full(error: BaseException | None) -> bool:

@@ -40,6 +40,11 @@ def corruption_error(
     return kind(f"{path}: {problem}; {RESYNC_REMEDY}", path=path, offset=offset, index=index)
 
 
+def corruption_detail(error: CorruptionError) -> str:
+    """Return an error's message without the path and the advice."""
+    return str(error).removeprefix(f"{error.path}: ").removesuffix(f"; {RESYNC_REMEDY}")
+
+
 class Segment(NamedTuple):
     """Offset and length of a segment's data, in bytes from the start of the file."""
 

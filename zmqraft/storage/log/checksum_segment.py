@@ -19,26 +19,20 @@ their end offset from the start of the data.
 
 - ``OPEN``: zmqraft opened the file for writing, and the prefix was durable at that point.
 - ``CLOSED``: zmqraft finished the file. It held exactly this prefix, all of it durable.
-- ``TRUNCATING``: zmqraft is removing the entries after the prefix. Earlier records no longer apply.
-- A record that fails its own CRC was torn by a crash. Like ``TRUNCATING``, it guarantees nothing.
+- ``CONTINUED``: like CLOSED, and the next file existed. Without this, the loss of the newest file would go unnoticed.
+- ``TRUNCATING``: zmqraft is removing the entries after the prefix, which is durable.
 
-Sync ordering makes the record reliable. OPEN is durable before the first append, and TRUNCATING is durable before the
-first offset is zeroed. CLOSED is written only after all entries are durable.
+A record is written only once its claims are durable, and is itself durable before the next append or truncation. It
+shares one sector with the head of its segment. So it is never torn, and if that sector is lost, the file does not open.
 
-zmq-raft never modifies this segment, so a reader can determine who wrote an entry and whether it is intact:
+zmq-raft never modifies this segment. The entries that it appends have the checksum 0, and those that it overwrites keep
+a stale one. If the offsets of a closed file disagree with its record, mismatching entries at the end are attributed to
+zmq-raft; see ``torn_tail``.
 
-- A matching checksum verifies the entry. With the mark ``DURABLE``, it also proves that all earlier entries were
-  durable. With ``SYNCING``, it proves that all entries before the previous sync group were durable.
-- A checksum of 0 proves nothing: zmq-raft wrote the entry, or a crash lost the checksum's sector.
-- If the record is CLOSED but the table has a different count or end, zmq-raft wrote last, and mismatching entries at
-  the end are attributed to zmq-raft.
-- If the record is OPEN, or CLOSED with the same count and end, a mismatching entry is torn (see ``torn_tail``) or
-  corrupt.
-
-Some cases are ambiguous. Two legitimate zmq-raft actions are reported as corruption and prevent startup: replacing
-zmqraft's entries after zmqraft crashed, and replacing the last entries of a closed file with the same number of entries
-of the same total size. Conversely, corruption in the last entries of a file goes undetected if zmq-raft appends before
-zmqraft reopens it, because those entries are then attributed to zmq-raft.
+Some cases are ambiguous. These actions of zmq-raft are reported as corruption: replacing zmqraft's entries after
+zmqraft crashed, replacing the last entries of a closed file with the same number of entries of the same total size, and
+deleting a file without appending again. Conversely, corruption in the last entries of a file goes undetected if
+zmq-raft appends before zmqraft reopens it.
 """
 
 from __future__ import annotations
@@ -48,7 +42,7 @@ from enum import IntEnum
 from typing import Final, NamedTuple
 
 from zmqraft.storage._checksums import MARK_MASKS, POSITION
-from zmqraft.storage.checksums import crc32c
+from zmqraft.storage.checksums import crc32c, find_end
 
 CRCS: Final = b"CRCS"
 MARK_NONE: Final = 0
@@ -56,8 +50,6 @@ MARK_DURABLE: Final = 1
 MARK_SYNCING: Final = 2
 
 _VERSION: Final = 1
-#: The count of an unreadable record. No entry has this position.
-_NO_POSITION: Final = 2**32 - 1
 #: Version, state, count, end.
 _RECORD: Final = struct.Struct("<IIII")
 _CRC: Final = struct.Struct("<I")
@@ -77,6 +69,7 @@ class FileState(IntEnum):
     OPEN = 1
     CLOSED = 2
     TRUNCATING = 3
+    CONTINUED = 4
 
 
 class Record(NamedTuple):
@@ -93,35 +86,45 @@ class Record(NamedTuple):
 
 
 def decode_record(data: bytes) -> Record:
-    """Decode a record. A torn record becomes a TRUNCATING record that matches no entry."""
-    record = data[: _RECORD.size]
-    if len(data) == RECORD_SIZE and _CRC.unpack_from(data, _RECORD.size)[0] == crc32c(record):
-        version, state, count, end = _RECORD.unpack(record)
-        if version == _VERSION and state in iter(FileState):
-            return Record(FileState(state), count, end)
-    return Record(FileState.TRUNCATING, _NO_POSITION)
-
-
-def is_partial_checksum(data: bytes | memoryview, index: int, end: int, checksum: int) -> bool:
-    """Return whether ``checksum`` is only a prefix of the correct value, left by an interrupted backfill."""
-    expected = crc32c(POSITION.pack(index, end), crc32c(data)) & ~_MARK_BITS
-    return any(checksum == expected & (1 << size) - 1 for size in (8, 16, 24))
-
-
-def is_one_bit_off(data: bytes, index: int, end: int, checksum: int) -> bool:
-    """Check whether a single bit flip, in the entry or in its ``checksum``, explains their mismatch.
+    """Decode a record. One that fails its CRC claims nothing, like that of a new file.
 
     Returns:
-        True if so. With a 30-bit checksum, a torn write of n bits is a false positive with probability n / 2**30.
+        The record.
+
+    Raises:
+        ValueError: The record is intact, but has another format.
     """
+    record = data[: _RECORD.size]
+    if _CRC.unpack_from(data, _RECORD.size)[0] != crc32c(record):
+        return Record(FileState.OPEN)
+    version, state, count, end = _RECORD.unpack(record)
+    if version != _VERSION or state not in iter(FileState):
+        raise ValueError(f"the checksums have version {version} and state {state} (known: version {_VERSION})")
+    return Record(FileState(state), count, end)
+
+
+def matches(data: bytes | bytearray | memoryview, index: int, end: int, checksum: int) -> bool:
+    """Return whether ``data`` is the entry for which ``checksum`` was stored, at ``index`` and with this end offset."""
+    return find_end(index, data, end - len(data), end, end + 1, 1, checksum) is not None
+
+
+def is_checksum_flipped(data: bytes, index: int, end: int, checksum: int) -> bool:
+    """Return whether an entry would match its ``checksum`` if one bit of the checksum were flipped."""
     crc = crc32c(POSITION.pack(index, end), crc32c(data))
-    for mark, mask in enumerate(MARK_MASKS):
-        expected = (crc ^ mask) & ~_MARK_BITS | mark
-        if (expected ^ checksum).bit_count() == 1:
-            return True
-    if checksum & _MARK_BITS >= len(MARK_MASKS):
+    expected = [(crc ^ mask) & ~_MARK_BITS | mark for mark, mask in enumerate(MARK_MASKS)]
+    return any((value ^ checksum).bit_count() == 1 for value in expected)
+
+
+def is_data_flipped(data: bytes, index: int, end: int, checksum: int) -> bool:
+    """Check whether an entry would match its ``checksum`` if one bit of the entry were flipped.
+
+    Returns:
+        True if so. With a 30-bit checksum, any other mismatch of n bits is a false positive with probability n / 2**30.
+    """
+    if mark_of(checksum) >= len(MARK_MASKS):
         return False
-    difference = (crc ^ MARK_MASKS[checksum & _MARK_BITS] ^ checksum) & ~_MARK_BITS
+    crc = crc32c(POSITION.pack(index, end), crc32c(data))
+    difference = (crc ^ MARK_MASKS[mark_of(checksum)] ^ checksum) & ~_MARK_BITS
     # The mark has replaced the two lowest bits, so try all their values.
     return any(_is_single_bit_error(difference | low, 8 * (len(data) + POSITION.size)) for low in range(4))
 

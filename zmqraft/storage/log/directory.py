@@ -49,11 +49,15 @@ class LogDirectory:
 
     def check_exists(self) -> None:
         """Raise ConfigurationError if no index file exists, unless a snapshot was replacing the log."""
-        if not self.index_files() and self.fs.kind(self._replaced_path) is None:
+        if not self.index_files() and not self.is_being_replaced():
             raise ConfigurationError(
                 f"the log {self.path} is missing, although this peer has been a cluster member; check that its "
                 f"disk is mounted, and never use an older copy. If it is lost: {RESYNC_REMEDY}"
             )
+
+    def is_being_replaced(self) -> bool:
+        """Return whether a snapshot was replacing the log, which may therefore be missing."""
+        return self.fs.kind(self._replaced_path) is not None
 
     def archive(self) -> None:
         """Durably rename the log to a timestamped name. Until `finish_replacement`, the log may be missing."""
@@ -63,7 +67,7 @@ class LogDirectory:
 
     def finish_replacement(self) -> None:
         """Durably record that the log exists again."""
-        if self.fs.kind(self._replaced_path) is not None:
+        if self.is_being_replaced():
             self.remove_files([self._replaced_path])
 
     def _subdirectories(self, path: str, pattern: re.Pattern[str]) -> Iterator[str]:

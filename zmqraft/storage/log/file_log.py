@@ -4,8 +4,9 @@ The log recovers from a crash at any point, because every operation orders its w
 
 - **Append.** `FileLog.append` writes the entries, then their checksums, then their offsets. `FileLog.sync` makes them
   durable with one fdatasync. If a crash comes first, the checksums show what was lost (see ``torn_tail``).
-- **Rollover.** Only the newest file can have unsynced entries. It is synced and marked closed before the next file is
-  added. The next file's header, name and directories are durable before its first entry is written.
+- **Rollover.** Only the newest file can have unsynced entries. It is synced before the next file is added, and
+  marked as continued afterward. That mark, and the next file's header, name and directories, are durable before the
+  next file receives an entry.
 - **Preallocation.** The newest file is allocated ahead of the entries, so a sync need not update the file size.
   `FileLog.preallocate` extends that allocation and creates a spare next file, possibly in another thread. The spare is
   renamed into place when needed.
@@ -47,7 +48,7 @@ from zmqraft.storage.fs.data_directory import DiskSpace
 from zmqraft.storage.fs.failure import wrap_os_errors
 from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM, FileSystem, OsFileSystem
 from zmqraft.storage.fs.rotation import rotated_paths, try_remove
-from zmqraft.storage.log.checksum_segment import MARK_DURABLE, MARK_NONE, MARK_SYNCING
+from zmqraft.storage.log.checksum_segment import MARK_DURABLE, MARK_NONE, MARK_SYNCING, FileState
 from zmqraft.storage.log.directory import LogDirectory
 from zmqraft.storage.log.index_file import TABLE_OFFSET, IndexFile
 from zmqraft.storage.log.indexed_log import IndexedLog
@@ -164,6 +165,7 @@ class FileLog(IndexedLog):
         allocation_size: int = _ALLOCATION_SIZE,
         old_snapshots_max: int = ROTATED_FILES_MAX,
         must_exist: bool = False,
+        is_only_member: bool = False,
         fs: FileSystem = OS_FILE_SYSTEM,
     ) -> FileLog:
         """Open or create a log and its snapshot, recovering from a crash if necessary.
@@ -182,6 +184,8 @@ class FileLog(IndexedLog):
             allocation_size: Preallocation step in bytes. 0 disables preallocation.
             old_snapshots_max: Number of replaced snapshots to keep. The same limit applies to replaced logs.
             must_exist: Fail instead of creating a new log.
+            is_only_member: Whether no other peer has a copy of this log. An entry that either a crash or a bit flip
+                may have damaged then counts as torn, so that the peer starts after any power failure.
             fs: The file system to use.
 
         Returns:
@@ -207,9 +211,13 @@ class FileLog(IndexedLog):
             snapshot = snapshots.open()
             stack.callback(snapshot.close)
             requests = RequestIndex(request_id_ttl, request_id_cache_max, fs.now_seconds)
-            contents = open_log(directory, directory.index_files(), snapshot, capacity, requests, Findings())
+            findings = Findings(is_only_member=is_only_member)
+            contents = open_log(directory, directory.index_files(), snapshot, capacity, requests, findings)
             stack.callback(contents.close)
             if not contents.files:
+                if must_exist:
+                    # The only file may have had no header.
+                    directory.check_exists()
                 first_index = snapshot.index + 1
                 contents.files.append(directory.create_file(first_index, capacity_at(first_index, capacity)))
             directory.finish_replacement()
@@ -356,7 +364,6 @@ class FileLog(IndexedLog):
         self._sync_newest()
         full = self._files[-1]
         with self._locked_files():
-            full.finish()
             if self._spare is not None and self._spare.first_index == first_index:
                 file, self._spare = self._spare, None
                 # Add it first, so that it is closed with the other files if anything fails.
@@ -365,6 +372,7 @@ class FileLog(IndexedLog):
             else:
                 capacity = capacity_at(first_index, self._limits.capacity)
                 self._files.append(self._directory.create_file(first_index, capacity))
+            full.finish(FileState.CONTINUED)
         self._check_in_place()
 
     @contextlib.contextmanager
@@ -423,6 +431,7 @@ class FileLog(IndexedLog):
             return
         self._wait_for_sync()
         with self.writing(f"truncate after entry {index}"):
+            self._sync_newest()
             with self._locked_files():
                 self._truncate_files(index)
             self._indexes.truncate_after(index)
@@ -435,7 +444,6 @@ class FileLog(IndexedLog):
         newest = max(self._position_of(index), 0)
         for file in reversed(files[newest:]):
             file.truncate(max(index + 1 - file.first_index, 0))
-        self._dirty = False
         emptied = files[newest + 1 :]
         del files[newest + 1 :]
         for file in emptied:

@@ -5,6 +5,7 @@ On disk (docs/protocol.md, "Index files"; integers are little-endian)::
     RLOG  16 + 4 x capacity bytes: version 1, capacity, first index (8 bytes), then 4 bytes for each entry:
           its end offset from the start of the data, or 0 if there is no entry
     META  MessagePack map: created, hostname
+    FILL  zeros, only if they are needed to keep the beginning of CRCS within one sector
     CRCS  entry checksums, see checksum_segment.py; absent in files from zmq-raft
     ...   unknown segments
     ITMZ  length 0; the entries follow back to back. In an open file, preallocated zeros follow the last entry.
@@ -23,7 +24,7 @@ import errno
 import struct
 from array import array
 from bisect import bisect_right
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import groupby
 from operator import lt
 from typing import Final, NamedTuple
@@ -34,6 +35,7 @@ from zmqraft.protocol import EntryBatch
 from zmqraft.protocol.log_index import table_bytes
 from zmqraft.protocol.packing import table_of
 from zmqraft.storage.checksums import checksum_bytes, count_matching
+from zmqraft.storage.fs.failure import SECTOR_SIZE
 from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM, FileSystem
 from zmqraft.storage.fs.token_file import (
     IncompleteHeaderError,
@@ -50,13 +52,13 @@ from zmqraft.storage.log.checksum_segment import (
     FileState,
     Record,
     decode_record,
-    is_partial_checksum,
 )
 
 INDEX_FILE_SUFFIX: Final = ".rlog"
 
 _RLOG: Final = b"RLOG"
 _ITMZ: Final = b"ITMZ"
+_FILL: Final = b"FILL"
 _VERSION: Final = 1
 #: Token, length, version, capacity, first index.
 _HEAD: Final = struct.Struct("<4sIIIQ")
@@ -108,8 +110,7 @@ class IndexFile:
         meta: The META map, with the keys ``created`` and ``hostname``.
         record: The status record that zmqraft wrote last, or None if the file has no checksums.
         leftover_count: Number of nonzero offsets after the last entry, left by an interrupted truncation.
-        unordered_end: The first out-of-order end offset in the table (perhaps partially written), or None.
-        table_error: The error for ``unordered_end``, unless a crash explains it.
+        table_error: The error for an out-of-order offset after the last entry, or None.
     """
 
     def __init__(self, fs: FileSystem, path: str, handle: int, writable: bool = True) -> None:
@@ -142,12 +143,14 @@ class IndexFile:
         checksums = segments.get(CRCS)
         if checksums is not None and checksums.length == RECORD_SIZE + _FIELD_SIZE * capacity:
             self.checksums_offset = checksums.offset + RECORD_SIZE
-            self.record = decode_record(fs.pread(handle, RECORD_SIZE, checksums.offset))
+            try:
+                self.record = decode_record(fs.pread(handle, RECORD_SIZE, checksums.offset))
+            except ValueError as error:
+                raise corruption_error(path, str(error), checksums.offset) from None
         self.allocated = _UNBOUNDED
         self.count = 0
         self.data_size = 0
         self.leftover_count = 0
-        self.unordered_end: int | None = None
         self.table_error: CorruptionError | None = None
         self._ends: array[int] | None = None
         self._read_table()
@@ -174,11 +177,15 @@ class IndexFile:
         if not (1 <= capacity <= INDEX_FILE_CAPACITY_MAX and 1 <= first_index <= INTEGER_MAX):
             raise ValueError(f"{path}: an index file cannot have first index {first_index} and capacity {capacity}")
         head = _HEAD.pack(_RLOG, 16 + _FIELD_SIZE * capacity, _VERSION, capacity, first_index)
-        checksums = Record(FileState.OPEN).encode() + bytes(_FIELD_SIZE * capacity)
-        segments = encode_meta(fs), encode_segment(CRCS, checksums), encode_segment(_ITMZ)
+        header = head + bytes(_FIELD_SIZE * capacity) + encode_meta(fs)
+        filler = encode_segment(_FILL, bytes(RECORD_SIZE))
+        if len(header) % SECTOR_SIZE + len(filler) > SECTOR_SIZE:
+            # The status record and the head of its segment, which are just as long, would span two sectors.
+            header += filler
+        header += encode_segment(CRCS, Record(FileState.OPEN).encode() + bytes(_FIELD_SIZE * capacity))
         handle = fs.open(path, write=True, create=True)
         try:
-            fs.pwrite(handle, b"".join((head, bytes(_FIELD_SIZE * capacity), *segments)), 0)
+            fs.pwrite(handle, header + encode_segment(_ITMZ), 0)
             fs.fdatasync(handle)
             file = cls(fs, path, handle)
         except BaseException:
@@ -223,28 +230,17 @@ class IndexFile:
         table = self.read_table()
         count = table.index(0) if 0 in table else len(table)
         ends = table[:count]
+        self.table_error = None
         if not all(map(lt, ends, ends[1:])):
             position = next(p for p in range(1, count) if ends[p - 1] >= ends[p])
-            if not (self.may_be_torn and (position == count - 1 or self.was_truncating_at(position))):
-                self.table_error = self.unordered_error(position, ends[position], ends[position - 1])
-            self.unordered_end = ends[position]
+            self.table_error = self._unordered_error(position, ends[position], ends[position - 1])
             del ends[position:]
         self._ends = ends
         self.count = len(ends)
         self.data_size = ends[-1] if ends else 0
         self.leftover_count = len(table) - self.count - table[self.count :].count(0)
 
-    def unordered_error(self, position: int, end: int, previous: int) -> CorruptionError:
-        """Build the error for an offset that does not exceed the previous offset.
-
-        Args:
-            position: The entry's position.
-            end: The entry's stored end offset.
-            previous: The previous entry's end offset.
-
-        Returns:
-            The error, with the location of the stored offset.
-        """
+    def _unordered_error(self, position: int, end: int, previous: int) -> CorruptionError:
         index, offset = self.first_index + position, TABLE_OFFSET + _FIELD_SIZE * position
         problem = f"offset {end} of entry {index}, stored at {offset}, does not exceed the previous offset, {previous}"
         return corruption_error(self.path, problem, offset, index)
@@ -269,20 +265,25 @@ class IndexFile:
     @property
     def may_be_torn(self) -> bool:
         """Whether the file has checksums and was not closed cleanly."""
-        return self.record is not None and self.record.state is not FileState.CLOSED
+        return self.record is not None and self.record.state in (FileState.OPEN, FileState.TRUNCATING)
 
-    def was_truncating_at(self, position: int) -> bool:
-        """Return whether a truncation starting at ``position`` was interrupted."""
+    @property
+    def is_as_closed(self) -> bool:
+        """Whether zmqraft has closed the file, and the offsets still agree with its status record."""
         record = self.record
-        return record is not None and record.state is FileState.TRUNCATING and record.entry_count == position
+        if record is None or self.may_be_torn:
+            return False
+        return (record.entry_count, record.end) == (self.count, self.data_size)
 
     @property
     def modified_by_zmq_raft(self) -> bool:
-        """Whether zmq-raft wrote to the file after zmqraft closed it, so the table no longer matches the record."""
-        record = self.record
-        if record is None or record.state is not FileState.CLOSED:
-            return False
-        return (record.entry_count, record.end) != (self.count, self.data_size)
+        """Whether the offsets of a closed file have changed. ``torn_tail`` rules out damage as the cause."""
+        return self.has_checksums and not self.may_be_torn and not self.is_as_closed
+
+    @property
+    def is_continued(self) -> bool:
+        """Whether another file must follow this one."""
+        return self.is_as_closed and self.record is not None and self.record.state is FileState.CONTINUED
 
     @property
     def handle(self) -> int:
@@ -325,6 +326,9 @@ class IndexFile:
 
     def read_bytes(self, start: int, stop: int) -> bytes:
         """Read the data from ``start`` to ``stop`` (exclusive), or to the end of the file."""
+        if stop - start > _READ_SIZE:
+            # A corrupt offset must not cause a huge allocation.
+            stop = min(stop, self.file_size() - self.data_offset)
         return self._fs.pread(self.handle, max(stop - start, 0), self.data_offset + start)
 
     def entry_bytes(self, position: int) -> bytes:
@@ -437,9 +441,6 @@ class IndexFile:
             if position == high:
                 return mismatches
             stored = checksums[position - low]
-            entry = view[self.start_of(position) - base : ends[position] - base]
-            if stored >> 24 == 0 and is_partial_checksum(entry, self.first_index + position, ends[position], stored):
-                stored = 0
             mismatches.append((position, stored))
             position += 1
             while not stored and position < high and not checksums[position - low]:
@@ -538,13 +539,14 @@ class IndexFile:
 
     def begin(self) -> None:
         """Prepare an existing file for appending: clear everything after the last entry, and sync."""
-        if self.leftover_count or self.unordered_end is not None:
+        if self.leftover_count:
             self._zero_table(self.count, self.capacity)
         if self.checksums_offset:
             self._clear_tail()
         self._rewrite()
         self._fs.fdatasync(self.handle)
-        self.leftover_count, self.unordered_end = 0, None
+        self.leftover_count = 0
+        self.table_error = None
         if self.checksums_offset:
             # Written after the sync, because the record asserts that the entries are durable.
             self._write_record(Record(FileState.OPEN, self.count, self.data_size))
@@ -560,42 +562,62 @@ class IndexFile:
         for offset in range(0, end, _FILL_SIZE):
             self._fs.pwrite(self.handle, self._fs.pread(self.handle, min(_FILL_SIZE, end - offset), offset), offset)
 
-    def finish(self) -> None:
-        """Durably mark the file as closed and release its preallocated space. All entries must be synced."""
-        if self.checksums_offset and (self.may_be_torn or self.modified_by_zmq_raft):
-            self._clear_tail()
-            self._write_record(Record(FileState.CLOSED, self.count, self.data_size))
-            self._fs.fdatasync(self.handle)
+    def finish(self, state: FileState = FileState.CLOSED) -> None:
+        """Durably mark the file as CLOSED or CONTINUED, and release its preallocated space.
+
+        All entries must be synced.
+        """
+        record = Record(state, self.count, self.data_size)
+        if not self.has_checksums or (record == self.record and not self.leftover_count):
+            return
+        if self.leftover_count:
+            self._zero_table(self.count, self.capacity)
+            self.leftover_count = 0
+        self._clear_tail()
+        self._write_record(record)
+        self._fs.fdatasync(self.handle)
 
     def truncate(self, count: int) -> None:
-        """Durably remove all but the first ``count`` entries.
+        """Durably remove all but the first ``count`` entries, which must be synced, and reopen the file for appending.
 
         Offsets are zeroed first. An entry without an offset does not exist, whatever a crash leaves of its bytes.
         """
+        # Entries from zmq-raft do not match the stored checksums, so the record must not claim them.
+        has_record = self.has_checksums and not self.modified_by_zmq_raft
+        ends = self.ends
+        end = self.start_of(count)
         if count < self.count:
-            # Entries from zmq-raft do not match the stored checksums, so the record must not claim them.
-            has_record = self.checksums_offset > 0 and not self.modified_by_zmq_raft
             if has_record:
-                self._write_record(Record(FileState.TRUNCATING, count, self.ends[count - 1] if count else 0))
+                self._write_record(Record(FileState.TRUNCATING, count, end))
                 self._fs.fdatasync(self.handle)
-            ends = self.ends
-            self._zero_table(count, self.count)
+            self._zero_table(count, self.capacity if self.leftover_count else self.count)
             self._fs.fdatasync(self.handle)
-            removed = self.count
             del ends[count:]
             self.count = count
-            self.data_size = ends[-1] if count else 0
-            if has_record:
-                self._zero_checksums(count, removed)
-                self._trim()
-                self._write_record(Record(FileState.OPEN, self.count, self.data_size))
-                self._fs.fdatasync(self.handle)
+            self.data_size = end
+            self.leftover_count = 0
+            self.table_error = None
+        elif self.may_be_torn:
+            return
+        if has_record:
+            self._clear_tail()
+            self._write_record(Record(FileState.OPEN, count, end))
+            self._fs.fdatasync(self.handle)
+
+    def adopt_foreign_entries(self, first: int) -> None:
+        """Durably accept that zmq-raft has written the entries from the position ``first`` on.
+
+        Their stale checksums go first. With the new record, they would be taken for corruption.
+        """
+        self._zero_checksums(first, self.capacity)
+        self._fs.fdatasync(self.handle)
+        self._write_record(Record(FileState.CLOSED, self.count, self.data_size))
+        self._fs.fdatasync(self.handle)
 
     def store_checksums(self, checksums: Mapping[int, bytes]) -> None:
-        """Durably store ``checksums``, which are runs keyed by the position of each run's first entry."""
+        """Store ``checksums``, which are runs keyed by the position of each run's first entry, without syncing."""
         for position, data in checksums.items():
             self._fs.pwrite(self.handle, data, self.checksums_offset + _FIELD_SIZE * position)
-        self._fs.fdatasync(self.handle)
 
     def restore(self, position: int, end: int, data: bytes | memoryview) -> None:
         """Overwrite an entry and its end offset, without syncing.
@@ -610,27 +632,12 @@ class IndexFile:
         self._fs.pwrite(self.handle, data, self.data_offset + end - len(data))
         self._fs.pwrite(self.handle, end.to_bytes(4, "little"), TABLE_OFFSET + _FIELD_SIZE * position)
 
-    def store_header(self, position: int, header: bytes) -> None:
-        """Durably overwrite the first bytes of the entry at ``position``."""
-        self._fs.pwrite(self.handle, header, self.data_offset + self.start_of(position))
+    def store_ends(self, position: int, ends: Sequence[int]) -> None:
+        """Durably store the end offsets of the entries from ``position`` on, and reload the table."""
+        table = struct.pack(f"<{len(ends)}I", *ends)
+        self._fs.pwrite(self.handle, table, TABLE_OFFSET + _FIELD_SIZE * position)
         self._fs.fdatasync(self.handle)
-
-    def store_end(self, position: int, end: int) -> None:
-        """Durably store an end offset and reload the table.
-
-        Args:
-            position: The entry's position.
-            end: The entry's end offset, in bytes from the start of the data.
-
-        Raises:
-            CorruptionError: The table is still out of order.
-        """
-        self._fs.pwrite(self.handle, end.to_bytes(4, "little"), TABLE_OFFSET + _FIELD_SIZE * position)
-        self._fs.fdatasync(self.handle)
-        self.unordered_end = self.table_error = None
         self._read_table()
-        if self.table_error is not None:
-            raise self.table_error
 
     def _write_record(self, record: Record) -> None:
         self._fs.pwrite(self.handle, record.encode(), self.checksums_offset - RECORD_SIZE)

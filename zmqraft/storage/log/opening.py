@@ -21,11 +21,11 @@ from zmqraft.errors import RESYNC_REMEDY, CorruptionError
 from zmqraft.protocol.request_id import request_id_seconds
 from zmqraft.storage.checksums import checksum_bytes
 from zmqraft.storage.fs.token_file import IncompleteHeaderError, corruption_error
-from zmqraft.storage.log.checksum_segment import MARK_NONE
+from zmqraft.storage.log.checksum_segment import MARK_NONE, FileState
 from zmqraft.storage.log.directory import LogDirectory
 from zmqraft.storage.log.index_file import TABLE_OFFSET, IndexFile, Part
 from zmqraft.storage.log.indexed_log import LogIndexes
-from zmqraft.storage.log.torn_tail import Findings, check_table, correct_end, trim_torn_tail
+from zmqraft.storage.log.torn_tail import Findings, check_end, newest_with_entries, rebuild_offsets
 from zmqraft.storage.request_index import RequestIndex
 from zmqraft.storage.snapshot.snapshot_file import SnapshotFile
 
@@ -99,14 +99,14 @@ def open_log(
     contents = LogContents(requests=requests)
     try:
         _open_files(directory, files, contents, capacity, findings)
-        trim_torn_tail(contents.files, snapshot.index, findings)
-        _remove_empty_files(directory, contents, findings)
+        newest = newest_with_entries(contents.files)
+        for file in contents.files:
+            with findings.file_context(file.path):
+                check_end(file, snapshot.index, findings, is_newest=file is newest)
         # Other corruption can look like a gap.
-        for previous, file in pairwise(() if findings.is_corrupt else contents.files):
-            if previous.last_index + 1 != file.first_index:
-                message = f"begins with entry {file.first_index}, but {previous.path} ends with entry"
-                message += f" {previous.last_index}: entries are missing or duplicated"
-                findings.on_corruption(corruption_error(file.path, message, 16, file.first_index))
+        if not findings.is_corrupt and not findings.is_partial:
+            _remove_empty_files(directory, contents, findings)
+            _check_gaps(contents.files, findings)
         first_index = contents.files[0].first_index if contents.files else snapshot.index + 1
         _add_requests(contents, snapshot, min(first_index - 1, snapshot.index))
         corrupt = _scan(contents, snapshot, findings)
@@ -119,6 +119,9 @@ def open_log(
             _report_leftovers(file, findings)
             file.begin()
             directory.sync_path_of(file.path)
+        for file in matching.files[:-1]:
+            file.finish(FileState.CONTINUED)
+            file.release()
         return matching
     except BaseException:
         contents.close()
@@ -133,7 +136,7 @@ def _open_files(
             try:
                 file = IndexFile.open(path, fs=directory.fs, tolerant=True)
             except IncompleteHeaderError as error:
-                if position != len(files) - 1:
+                if position != len(files) - 1 or (contents.files and contents.files[-1].is_continued):
                     raise
                 if contents.files:
                     first = contents.files[0]
@@ -144,15 +147,12 @@ def _open_files(
                 directory.remove_files([path])
                 return
             contents.files.append(file)
-            if file.table_error is not None:
-                correct_end(file, findings)
-            if file.table_error is not None:
-                raise file.table_error
             if file.first_index != first_index:
                 raise corruption_error(
                     path, f"first index {file.first_index} at offset 16 contradicts the file name, {first_index}", 16
                 )
-            check_table(file, findings)
+            if not file.is_as_closed:
+                rebuild_offsets(file, findings)
             if position < len(files) - 2:
                 file.release()
 
@@ -187,6 +187,18 @@ def _remove_empty_files(directory: LogDirectory, contents: LogContents, findings
         directory.remove_files([file.path])
 
 
+def _check_gaps(files: list[IndexFile], findings: Findings) -> None:
+    """Report the files that are missing between the others, or after them."""
+    for previous, file in pairwise(files):
+        if previous.last_index + 1 != file.first_index:
+            message = f"begins with entry {file.first_index}, but {previous.path} ends with entry"
+            message += f" {previous.last_index}: entries are missing or duplicated"
+            findings.on_corruption(corruption_error(file.path, message, 16))
+    if files and files[-1].is_continued:
+        message = f"the next file of the log, which begins with entry {files[-1].last_index + 1}, is missing"
+        findings.on_corruption(corruption_error(files[-1].path, message))
+
+
 def _report_leftovers(file: IndexFile, findings: Findings) -> None:
     """Report what `IndexFile.begin` is about to clear after the last entry."""
     message = ""
@@ -210,8 +222,6 @@ def _scan(contents: LogContents, snapshot: SnapshotBase, findings: Findings) -> 
     for file in contents.files:
         with findings.file_context(file.path):
             _scan_file(file, contents, snapshot, corrupt, findings)
-            if file is not contents.files[-1]:
-                file.finish()
         if file is not contents.files[-1]:
             file.release()
     return corrupt
@@ -251,16 +261,18 @@ def _scan_file(
             findings.on_corruption(file.checksum_error(first_stale))
         contents.add(result, _check_terms(file, contents, result.term_runs()))
     findings.on_checked(file, unverified)
+    if findings.is_corrupt:
+        return
+    if file.modified_by_zmq_raft:
+        file.adopt_foreign_entries(file.count if first_stale is None else first_stale)
     if checksums:
         # Backfill, so that these entries are verified from now on.
         file.store_checksums(checksums)
+        file.sync()
 
 
 def _corrected_parts(file: IndexFile, findings: Findings) -> Iterator[Part]:
-    """Read all entries, correcting the first corrupt entry if only its end offset is wrong.
-
-    A wrong offset also corrupts the next entry. Other peers could not repair that if they have already compacted the
-    entry before it.
+    """Read all entries. At the first corrupt one, check whether only offsets are wrong.
 
     Yields:
         The same as `IndexFile.parts`.
@@ -269,7 +281,7 @@ def _corrected_parts(file: IndexFile, findings: Findings) -> Iterator[Part]:
     for part in parts:
         if isinstance(part.result, CorruptionError):
             index = part.result.index or 0
-            if correct_end(file, findings, [(index - file.first_index, part.checksum or 0)]):
+            if rebuild_offsets(file, findings):
                 parts = file.parts(index, file.last_index)
             else:
                 yield part

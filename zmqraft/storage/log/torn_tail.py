@@ -1,89 +1,78 @@
-"""Classify what a crash left at the end of a log: torn entries, corrupt entries and wrong offsets.
+"""Decide where the entries of an index file end, after a crash or damage. Dropping an entry needs proof.
 
-A torn entry provably was never acknowledged, so it is removed. A corrupt entry may have been acknowledged, so the log
-does not open. The reasoning assumes a single fault: one crash, or corruption in one location.
+An entry is acknowledged only after a sync, and a crash can lose any sector that was written since the last one. Files
+are zero-filled, so a lost sector reads as zeros, or lies beyond the end of the file. The proofs below assume a single
+fault: one crash, or damage to one sector or file.
 
-An entry is acknowledged only after an fdatasync covers it. The writes between two syncs form a *sync group*, and a
-crash may lose any of its 512-byte sectors. Each file is synced before the next file receives an entry, so only the
-newest non-empty file can be torn. Within it, only the last group can be torn, plus the previous group if it was still
-being synced.
+1. **Checksums restore offsets** (`rebuild_offsets`). A checksum covers the entry's end, so a lost offset can be found
+   again. Keeping a complete entry is always safe, even if zmq-raft had removed it: the log is as it was before.
+2. **Durable entries are never dropped** (`_count_durable`). The status record and the sync marks say which entries were
+   synced; see ``checksum_segment``. If one of them is missing, the log is corrupt.
+3. **Any other entry is torn if a lost sector explains it** (`_count_before_torn`). It was never acknowledged, and
+   neither were the entries after it, so they are dropped. If a single bit flip explains it, too, only other peers can
+   tell: see `SuspectEntryError`. An entry that lacks only its checksum is kept.
+4. **Only entries show that zmq-raft has written to a closed file** (`_ends_with_foreign_entry`). It replaces what it
+   truncates, and stores no checksums. For its entries, the evidence is the size of the file (`_count_written`).
 
-**Files with checksums that zmqraft had open for writing** (see ``checksum_segment``):
-
-- *Lost sector.* Before the write, the group's sectors held at most the end of the previous group. A lost sector
-  therefore reads as zeros, possibly after that end. A torn entry fails its checksum, and either the file ends inside
-  it, or it is zero from its own start or a sector's start to the end of that sector. It is removed along with all later
-  entries, which belong to the same group.
-- *Bit flip.* An intact entry can contain such zeros too. If a single bit flip in the entry or its checksum explains the
-  mismatch (`is_one_bit_off`), the entry is corrupt. It may have been acknowledged, so the peer fetches it from other
-  peers before it rejoins.
-- *Lost term.* If an entry has no request id and its term is a power of two, a lost sector with only its header is also
-  one bit off, and a cluster of one could not repair that. No term is 0, so the checksum restores it.
-- *Proof of durability.* A verified entry that is marked as the first of a group proves that everything before it, or
-  before the previous group, was durable. The entry count in the file's status record proves the same for the entries
-  that it counts. A durable entry that fails its checksum is always corrupt.
-- *No lost sector.* An entry that fails its checksum without a lost sector is corrupt.
-- *No checksum.* An entry with neither a checksum nor a lost sector is complete: the checksum's sector was lost, or
-  zmq-raft appended the entry. It is kept and its checksum is backfilled. The same applies to a checksum that a killed
-  process backfilled only partially, and to trailing entries that zmq-raft overwrote. One exception: if zmqraft crashed
-  with the file open, and an entry that zmq-raft appended later contains such zeros, it is indistinguishable from a torn
-  write and is removed.
-- *Wrong offset.* If an entry's checksum matches for a different end than the stored offset, the offset is corrected.
-  Either a bit flipped, or a killed process wrote it partially. The entry is complete, and keeping a complete entry is
-  always safe.
-- *Partially zeroed offset.* A process may be killed while zeroing the first offset of a truncation. The record
-  identifies that offset, and its entry is removed.
-- *Zero offset.* An offset of 0 is corrupt if later checksums prove that the entry existed. The record of a closed file
-  holds the last offset, which can therefore be restored.
-
-**Files without checksums, and files that zmq-raft wrote last.** Here the evidence is the file size, which a completed
-fdatasync makes durable:
-
-- An entry beyond the end of its file was never acknowledged. This is common after a power failure: the offset table is
-  in an existing block, which is written back before the data.
-- But a corrupt offset of the *last* entry can also point beyond the end of the file, although the entry is intact. So
-  entries are removed only if the file ends exactly at an entry boundary, or if more than one entry is incomplete
-  (offsets increase, so one corrupt offset cannot cause that). If only the last entry is incomplete, a torn write is
-  indistinguishable from a corrupt offset, and the log does not open.
-- Trailing all-zero entries were never written: the file system persisted the new size but not the data. No real entry
-  is all zeros, because terms start at 1.
-- A lost data block between intact blocks is undetectable.
+Rule 3 has a price: after a crash, a zeroed sector with data or checksums of the last sync groups looks exactly like a
+torn write.
 """
 
 from __future__ import annotations
 
 import contextlib
-from array import array
+from collections.abc import Iterator
+from itertools import groupby
+from typing import Final
 
 from zmqraft._logging import get_logger
 from zmqraft.constants import ENTRY_HEADER_SIZE, INTEGER_MAX, REQUEST_ID_SIZE
 from zmqraft.errors import CorruptionError
 from zmqraft.protocol import EntryType
-from zmqraft.protocol.frames import encode_entry
-from zmqraft.storage.checksums import count_matching, find_end
-from zmqraft.storage.fs.failure import SECTOR_SIZE, has_lost_sector
-from zmqraft.storage.fs.token_file import corruption_error
+from zmqraft.storage.checksums import find_end
+from zmqraft.storage.fs.failure import SECTOR_SIZE, lost_sectors
+from zmqraft.storage.fs.token_file import corruption_detail, corruption_error
 from zmqraft.storage.log.checksum_segment import (
     MARK_DURABLE,
-    MARK_NONE,
     MARK_SYNCING,
     FileState,
-    is_one_bit_off,
+    is_checksum_flipped,
+    is_data_flipped,
     mark_of,
+    matches,
 )
 from zmqraft.storage.log.index_file import TABLE_OFFSET, IndexFile
 
 _log = get_logger(__name__)
+
+#: The most bytes in which `_restore_lost_bit` searches, and the most trailing zeros that `_find_ends` tries for the
+#: last entry. Each candidate matches by chance with probability 2**-30, so there must be few.
+_LOST_SIZE_MAX: Final = 32
+_TRAILING_ZEROS_MAX: Final = 64
+
+
+class SuspectEntryError(CorruptionError):
+    """Either a crash tore an entry before it was acknowledged, or a bit has flipped since.
+
+    A peer treats the entry as corrupt, and asks the others. The only member of a cluster takes it as torn.
+    """
 
 
 class Findings:
     """Receives the problems found while opening a log. By default, repairs are logged and corruption is raised.
 
     `zmqraft.storage.recovery.verification` subclasses it to collect all findings and continue past corruption.
+
+    Args:
+        is_only_member: Whether no other peer has a copy of the log; see `SuspectEntryError`.
     """
 
-    #: Whether any corruption has been found.
-    is_corrupt = False
+    def __init__(self, *, is_only_member: bool = False) -> None:
+        self.is_only_member = is_only_member
+        #: Whether any corruption has been found.
+        self.is_corrupt = False
+        #: Whether only some files of the log are opened, so that gaps between them mean nothing.
+        self.is_partial = False
 
     def on_repair(self, path: str, repair: str, offset: int | None = None, index: int | None = None) -> None:
         """Report a repair, described like "removing ...", and its location."""
@@ -96,7 +85,9 @@ class Findings:
 
     def on_ignored(self, error: CorruptionError) -> None:
         """Report a corrupt entry below the snapshot."""
-        _log.warning("%s; ignored, because the entry is below the snapshot", error, extra={"index": error.index})
+        detail = corruption_detail(error)
+        message = "%s: %s; ignored, because the entry is below the snapshot"
+        _log.warning(message, error.path, detail, extra={"index": error.index})
 
     def file_context(self, path: str) -> contextlib.AbstractContextManager[None]:
         """Return a context manager that attributes errors to the file at ``path``."""
@@ -105,262 +96,260 @@ class Findings:
     def on_checked(self, file: IndexFile, unverified: list[range]) -> None:
         """Report that a file was read completely. ``unverified`` are the indexes without a valid checksum."""
         if unverified and file.has_checksums:
-            first, count = unverified[0].start, sum(map(len, unverified))
+            count = sum(map(len, unverified))
+            first = unverified[0].start
             message = f"adding the checksums of {count} entries, from {first} on, which had none"
             self.on_repair(file.path, message, index=first)
 
 
-def check_table(file: IndexFile, findings: Findings) -> None:
-    """Restore a corrupt offset that ends the table early, or raise CorruptionError if that is impossible."""
-    record = file.record
-    if record is None or record.state is FileState.TRUNCATING:
-        return
-    if record.state is FileState.CLOSED and not file.modified_by_zmq_raft:
-        return
-    if record.state is FileState.CLOSED and record.entry_count:
-        _restore_last_end(file, record.entry_count - 1, record.end, findings)
-    if file.count >= file.capacity:
-        return
-    table = file.read_table()
-    next_position = file.count + 1
-    if record.state is FileState.CLOSED:
-        # A truncation never zeroes one offset while leaving later offsets intact.
-        corrupt = file.count < record.entry_count - 1 and 0 not in table[next_position : record.entry_count]
-        corrupt = corrupt and table[record.entry_count - 1] == record.end
-    else:
-        corrupt = file.count < record.entry_count or _is_next_entry_durable(file, table, next_position)
-    if corrupt and not correct_end(file, findings):
-        index, offset = file.last_index + 1, TABLE_OFFSET + 4 * file.count
-        message = f"the offset of entry {index}, stored at {offset}, is 0, but the entry was durable"
-        raise corruption_error(file.path, message, offset, index)
+# --- rule 1: lost offsets ---------------------------------------------------------------------------------------------
 
 
-def _restore_last_end(file: IndexFile, position: int, end: int, findings: Findings) -> None:
-    """Restore the offset of the last entry of a closed file, if the entry is still intact.
-
-    If zmq-raft had removed that entry, it reappears. This is safe: the log is as it was before the truncation.
-    """
-    table = file.read_table()
-    stored, start = table[position], table[position - 1] if position else 0
-    if stored == end or file.count < position or not start < end:
-        return
-    (checksum,) = file.checksums(position, position + 1)
-    data = file.read_bytes(start, end)
-    if find_end(file.first_index + position, data, start, end, end + 1, 1, checksum) is not None:
-        _store_end(file, position, stored, end, findings)
+def rebuild_offsets(file: IndexFile, findings: Findings) -> bool:
+    """Restore the offsets of intact entries, and return whether any was wrong."""
+    has_changed = False
+    while file.has_checksums and _rebuild_next_run(file, findings):
+        has_changed = True
+    return has_changed
 
 
-def _store_end(file: IndexFile, position: int, stored: int, end: int, findings: Findings) -> None:
-    index = file.first_index + position
-    message = f"correcting the offset of entry {index}, which is complete, from {stored} to {end}"
-    findings.on_repair(file.path, message, TABLE_OFFSET + 4 * position, index)
-    file.store_end(position, end)
-
-
-def _is_next_entry_durable(file: IndexFile, table: array[int], next_position: int) -> bool:
-    """Return whether the first entry without an offset exists, and later entries prove that it was durable."""
-    if next_position >= file.capacity or not table[next_position] > file.data_size:
-        return False
-    position = next_position - 1
-    stop = next((i for i in range(next_position, file.capacity) if not table[i]), file.capacity)
-    checksums = file.checksums(position, stop)
-    data = memoryview(file.read_bytes(file.data_size, max(table[next_position:stop])))
-    index = file.first_index + position
-    end = find_end(index, data, file.data_size, file.data_size + 1, table[next_position], 1, checksums[0])
-    if end is None:
-        return False
-    table[position] = end
-    in_flight = False
-    for i in range(next_position, stop):
-        mark = mark_of(checksums[i - position])
-        if mark == MARK_NONE or not table[i - 1] < table[i]:
-            continue
-        checksum = checksums[i - position : i - position + 1]
-        if count_matching(file.first_index, data[table[i - 1] - file.data_size :], table, checksum, i, i + 1):
-            if mark == MARK_DURABLE or in_flight:
-                return True
-            in_flight = True
+def _rebuild_next_run(file: IndexFile, findings: Findings) -> bool:
+    for run in _unverified_runs(file):
+        if ends := _find_ends(file, run):
+            first = file.first_index + run.start
+            message = f"restoring the offsets of entries {first} to {first + len(ends) - 1}, which are complete"
+            findings.on_repair(file.path, message, TABLE_OFFSET + 4 * run.start, first)
+            file.store_ends(run.start, ends)
+            return True
     return False
 
 
-def newest_with_entries(files: list[IndexFile]) -> IndexFile | None:
-    """Return the only file that a crash can have torn, or None. ``files`` must be in index order."""
-    return next((file for file in reversed(files) if file.count or file.unordered_end is not None), None)
+def _unverified_runs(file: IndexFile) -> Iterator[range]:
+    """Yield the runs of positions that fail their checksums. The last one includes all positions without an offset."""
+    assert file.record is not None
+    # The offsets that a truncation has zeroed must stay zero.
+    stop = file.record.entry_count if file.record.state is FileState.TRUNCATING else file.capacity
+    positions = [position for position, _ in file.all_unmatched()]
+    positions.append(file.count)
+    for _, numbered in groupby(enumerate(positions), key=lambda pair: pair[1] - pair[0]):
+        run = [position for _, position in numbered]
+        if run[0] < stop:
+            yield range(run[0], stop if run[-1] == file.count else run[-1] + 1)
 
 
-def trim_torn_tail(files: list[IndexFile], snapshot_index: int, findings: Findings) -> None:
-    """Remove torn entries from the end of the log, as described in the module docstring.
+def _find_ends(file: IndexFile, run: range) -> list[int]:
+    """Return the true end offsets of the leading entries of a run, as far as they match their checksums.
 
-    Corrupt entries up to ``snapshot_index`` are ignored, because they are no longer read.
-
-    Raises:
-        CorruptionError: An entry or offset is corrupt rather than torn.
+    A long search can find a match by chance. So an end counts only if the next entry matches, too, or if there is
+    independent evidence for it.
     """
-    file = newest_with_entries(files)
-    for other in files:
-        if other.unordered_end is not None and other is not file:
-            findings.on_corruption(other.unordered_error(other.count, other.unordered_end, other.data_size))
-    if file is None:
-        return
-    with findings.file_context(file.path):
-        unmatched = None
-        if file.may_be_torn:
-            # Not in a closed file: zmq-raft may have removed its last entries since.
-            unmatched = file.all_unmatched()
-            if _restore_terms(file, findings, unmatched):
-                unmatched = file.all_unmatched()
-            if correct_end(file, findings, unmatched):
-                unmatched = None
-        kept = _count_untorn(file, snapshot_index, unmatched)
-        first = file.first_index + kept
-        if file.unordered_end is not None and kept == file.count:
-            message = f"removing entry {first}, which was not written or removed completely"
-            findings.on_repair(file.path, f"{message}, and never acknowledged", TABLE_OFFSET + 4 * kept, first)
-        if kept < file.count:
-            message = f"removing entries {first} to {file.last_index}, which were not written completely"
-            findings.on_repair(file.path, f"{message} and never acknowledged", file.file_offset(first), first)
-            file.truncate(kept)
+    assert file.record is not None
+    checksums = file.checksums(run.start, run.stop)
+    if not checksums[0]:
+        return []
+    table = file.read_table()
+    base = file.start_of(run.start)
+    # The entry after the run is verified, and so is its start.
+    limit = table[run.stop - 1] if run.stop < file.count else file.file_size() - file.data_offset
+    content = file.read_bytes(base, limit)
+    written_end = base + len(content.rstrip(b"\0"))
+    data = memoryview(content)
+    ends: list[int] = []
+    start = base
+    for position, checksum in zip(run, checksums, strict=True):
+        known_ends = [table[position]]
+        if position + 1 == file.record.entry_count:
+            known_ends.append(file.record.end)
+        index = file.first_index + position
+        rest = data[start - base :]
+        for end in known_ends:
+            if start < end <= limit and matches(rest[: end - start], index, end, checksum):
+                return [*ends, end]
+        found = _search_end(index, rest, start, written_end, checksum)
+        if found is None:
+            break
+        ends.append(found)
+        if found >= written_end:
+            return ends
+        start = found
+    return ends[:-1]
 
 
-def _restore_terms(file: IndexFile, findings: Findings, unmatched: list[tuple[int, int]]) -> bool:
-    """Complete the entries that lack only the one set bit of their header, and return whether there were any."""
-    has_restored = False
-    for position, checksum in unmatched:
-        index, start, end = file.first_index + position, file.start_of(position), file.ends[position]
-        if not checksum or file.read_bytes(start, start + ENTRY_HEADER_SIZE) != bytes(ENTRY_HEADER_SIZE):
-            continue
-        data = file.entry_bytes(position)
-        if len(data) <= ENTRY_HEADER_SIZE or not is_one_bit_off(data, index, end, checksum):
-            continue
-        for term in (1 << bit for bit in range(INTEGER_MAX.bit_length())):
-            entry = encode_entry(bytes(REQUEST_ID_SIZE), EntryType.STATE, term, data[ENTRY_HEADER_SIZE:])
-            if find_end(index, entry, start, end, end + 1, 1, checksum) is not None:
-                message = f"restoring the term {term} of entry {index}, which is otherwise complete"
-                findings.on_repair(file.path, message, file.file_offset(index), index)
-                file.store_header(position, entry[:ENTRY_HEADER_SIZE])
-                has_restored = True
-                break
-    return has_restored
-
-
-def correct_end(file: IndexFile, findings: Findings, unmatched: list[tuple[int, int]] | None = None) -> bool:
-    """Correct an offset if the entry's checksum reveals its true end.
-
-    The only candidate is the first mismatching entry or, if all entries match, the first position without an offset.
-    ``unmatched`` is the result of `IndexFile.all_unmatched`, if available.
-
-    Returns:
-        Whether an offset was corrected.
-    """
-    if file.record is None or file.record.state is FileState.TRUNCATING:
-        return False
-    unmatched = file.all_unmatched() if unmatched is None else unmatched
-    position = unmatched[0][0] if unmatched else file.count
-    if position == file.capacity:
-        return False
-    stored = file.read_table()[position]
-    end = _find_true_end(file, position, stored)
-    if end is None:
-        return False
-    _store_end(file, position, stored, end, findings)
-    return True
-
-
-def _find_true_end(file: IndexFile, position: int, stored: int) -> int | None:
-    """Search the end offsets that differ from ``stored`` by one bit flip or by unwritten high bytes.
-
-    Returns:
-        The end at which the entry matches its checksum, or None.
-    """
-    start = file.start_of(position)
-    (checksum,) = file.checksums(position, position + 1)
-    if not checksum:
-        return None
-    data = file.read_bytes(start, file.file_size() - file.data_offset)
-    stop = start + len(data)
-    index = file.first_index + position
-    for end in sorted(stored ^ 1 << bit for bit in range(32)):
-        if start < end <= stop and find_end(index, data, start, end, end + 1, 1, checksum) is not None:
+def _search_end(index: int, data: memoryview, start: int, written_end: int, checksum: int) -> int | None:
+    """Return the end at which an entry matches its checksum, and is followed by another entry or by nothing."""
+    low = start + ENTRY_HEADER_SIZE
+    while (end := find_end(index, data, start, low, written_end + _TRAILING_ZEROS_MAX, 1, checksum)) is not None:
+        if end >= written_end or _is_header(data[end - start : end - start + ENTRY_HEADER_SIZE]):
             return end
-    step = 256
-    first = max(stored + step, start + step - (start - stored) % step)
-    if not stored or first > stop:
-        return None
-    return find_end(index, data, start, first, stop + 1, step, checksum)
+        low = end + 1
+    return None
 
 
-def _count_untorn(file: IndexFile, snapshot_index: int, unmatched: list[tuple[int, int]] | None) -> int:
-    """Find the first torn entry of the newest non-empty file, without modifying it.
+def _is_header(data: bytes | memoryview) -> bool:
+    """Return whether ``data`` begins like an entry."""
+    term = int.from_bytes(data[REQUEST_ID_SIZE + 1 : ENTRY_HEADER_SIZE], "little")
+    return len(data) >= ENTRY_HEADER_SIZE and data[REQUEST_ID_SIZE] <= max(EntryType) and 0 < term <= INTEGER_MAX
 
-    ``unmatched`` is the result of `IndexFile.all_unmatched`, if available.
 
-    Returns:
-        The number of entries to keep.
+# --- rules 2 to 4: the end of a file ----------------------------------------------------------------------------------
 
-    Raises:
-        CorruptionError: An entry is corrupt rather than torn.
+
+def newest_with_entries(files: list[IndexFile]) -> IndexFile | None:
+    """Return the only file that a crash can have torn, or None. ``files`` must be in index order.
+
+    Each file is synced before the next one receives an entry.
     """
-    if file.may_be_torn:
-        kept = _count_before_torn(file, snapshot_index, file.all_unmatched() if unmatched is None else unmatched)
-        end = file.unordered_end if kept == file.count else None
-        if end is not None and not (_was_being_zeroed(file, kept, end) or _find_true_end(file, kept, end)):
-            raise file.unordered_error(kept, end, file.data_size)
-        return kept
-    if file.has_checksums and not file.modified_by_zmq_raft:
-        # Everything was durable when the file was closed, so anything missing is corruption.
-        return file.count
-    kept = _count_within_file(file)
-    # No written entry is all zero.
-    while kept and not any(file.entry_bytes(kept - 1)):
+    return next((file for file in reversed(files) if file.count), None)
+
+
+def check_end(file: IndexFile, snapshot_index: int, findings: Findings, *, is_newest: bool) -> None:
+    """Drop the torn entries of a file, or raise CorruptionError if it lacks a durable one.
+
+    Call `rebuild_offsets` first. ``is_newest`` says whether this is the result of `newest_with_entries`. Corrupt
+    entries up to ``snapshot_index`` are ignored, because they are no longer read.
+    """  # noqa: DOC501
+    if file.table_error is not None and not _is_unused(file, file.count):
+        raise file.table_error
+    if file.is_as_closed:
+        return
+    durable = _count_durable(file)
+    if not is_newest:
+        kept = file.count
+    elif file.may_be_torn:
+        kept = _count_before_torn(file, durable, snapshot_index, findings)
+    else:
+        kept = _count_written(file)
+    while kept > durable and _is_unused(file, kept - 1):
         kept -= 1
+    if kept < durable and not _ends_with_foreign_entry(file, kept):
+        index = file.first_index + kept
+        problem = f"entry {index} is missing, although the entries up to {file.first_index + durable - 1} were durable"
+        raise corruption_error(file.path, problem, TABLE_OFFSET + 4 * kept, index)
+    if kept < file.count:
+        first = file.first_index + kept
+        message = f"removing entries {first} to {file.last_index}, which were not written completely"
+        findings.on_repair(file.path, f"{message} and never acknowledged", file.file_offset(first), first)
+        file.truncate(kept)
+
+
+def _is_unused(file: IndexFile, position: int) -> bool:
+    """Return whether nothing but its offset suggests that there is an entry at ``position``."""
+    if not file.has_checksums or any(file.checksums(position, position + 1)):
+        return False
+    start = file.start_of(position)
+    return not any(file.read_bytes(start, start + ENTRY_HEADER_SIZE))
+
+
+def _count_durable(file: IndexFile) -> int:
+    """Return the number of leading entries that provably were synced.
+
+    A mark is true from the moment at which it is written, so it counts even if the data of its entry is gone. It needs
+    an offset beside it, because junk in unused slots would otherwise pass for marks.
+    """
+    record = file.record
+    if record is None:
+        return 0
+    if record.state is not FileState.OPEN:
+        return record.entry_count
+    table = file.read_table()
+    checksums = file.checksums(0, file.capacity)
+    follows_syncing = False
+    for position in reversed(range(record.entry_count, file.capacity)):
+        if not table[position]:
+            continue
+        mark = mark_of(checksums[position])
+        if mark == MARK_DURABLE or (mark == MARK_SYNCING and follows_syncing):
+            return position
+        follows_syncing = follows_syncing or mark == MARK_SYNCING
+    return record.entry_count
+
+
+def _count_before_torn(file: IndexFile, durable: int, snapshot_index: int, findings: Findings) -> int:
+    """Return how many entries of an open file precede the first torn one, or raise CorruptionError."""
+    kept = file.count
+    for position, checksum in file.all_unmatched():
+        lost = _lost_parts(file, position) if position >= durable else []
+        is_needed = file.first_index + position > snapshot_index
+        if not lost:
+            # This is not the work of a crash, so the zeros in other entries prove nothing either.
+            if checksum and is_needed:
+                raise file.checksum_error(position)
+        elif position < kept and not _is_one_bit_off(file, position, checksum):
+            kept = position
+        elif position < kept and is_needed and not _restore_lost_bit(file, position, checksum, lost, findings):
+            if not findings.is_only_member:
+                raise _suspect_error(file, position)
+            kept = position
     return kept
 
 
-def _count_before_torn(file: IndexFile, snapshot_index: int, unmatched: list[tuple[int, int]]) -> int:
-    """Return how many entries precede the first torn entry."""
-    record = file.record
-    durable = record.entry_count if record is not None and record.state is FileState.OPEN else 0
-    checksums = file.checksums(0, file.count)
-    mismatched = {position for position, _ in unmatched}
-    in_flight = False
-    for position in range(file.count - 1, durable - 1, -1):
-        mark = MARK_NONE if position in mismatched else mark_of(checksums[position])
-        if mark == MARK_DURABLE or (mark == MARK_SYNCING and in_flight):
-            durable = position
-            break
-        in_flight = in_flight or mark == MARK_SYNCING
-    for position, checksum in unmatched:
-        if position < durable:
-            continue
-        if _was_being_zeroed(file, position, file.ends[position]):
-            return position
-        data, end = file.entry_bytes(position), file.ends[position]
-        is_flipped = checksum != 0 and is_one_bit_off(data, file.first_index + position, end, checksum)
-        if not is_flipped and _has_lost_sector(file, position):
-            return position
-        if checksum and file.first_index + position > snapshot_index:
-            raise file.checksum_error(position)
-    return file.count
-
-
-def _has_lost_sector(file: IndexFile, position: int) -> bool:
-    """Return whether the file ends within an entry, or a sector of the entry was not written."""
-    start, end = file.start_of(position), file.ends[position]
+def _lost_parts(file: IndexFile, position: int) -> list[range]:
+    """Return the parts of an entry that a crash may have lost, as offsets within the entry."""
+    start = file.start_of(position)
+    size = file.ends[position] - start
     # What follows the entry in its last sector was lost with it.
-    data = file.read_bytes(start, end + -(file.data_offset + end) % SECTOR_SIZE)
-    return len(data) < end - start or has_lost_sector(data, file.data_offset + start)
+    padding = -(file.data_offset + start + size) % SECTOR_SIZE
+    data = file.read_bytes(start, start + size + padding)
+    if len(data) < size:
+        return [range(len(data), size)]
+    return [range(part.start, min(part.stop, size)) for part in lost_sectors(data, file.data_offset + start)]
 
 
-def _was_being_zeroed(file: IndexFile, position: int, end: int) -> bool:
-    """Return whether a truncation was interrupted while zeroing this offset, leaving its low byte 0."""
-    return file.was_truncating_at(position) and end & 0xFF == 0
+def _is_one_bit_off(file: IndexFile, position: int, checksum: int) -> bool:
+    data = file.entry_bytes(position)
+    index = file.first_index + position
+    end = file.ends[position]
+    if not checksum or len(data) < end - file.start_of(position):
+        return False
+    return is_checksum_flipped(data, index, end, checksum) or is_data_flipped(data, index, end, checksum)
 
 
-def _count_within_file(file: IndexFile) -> int:
-    """Return the number of complete entries in the file, or raise CorruptionError if it is ambiguous."""
+def _restore_lost_bit(file: IndexFile, position: int, checksum: int, lost: list[range], findings: Findings) -> bool:
+    """Complete an entry whose lost sector held a single set bit.
+
+    This is common: a header without a request id has one set bit if its term is a power of two. If all members lose
+    power at once, each might otherwise wait for a copy that none of them has.
+
+    Returns:
+        Whether the entry is complete now.
+    """
+    data = bytearray(file.entry_bytes(position))
+    index = file.first_index + position
+    end = file.ends[position]
+    offsets = [offset for part in lost if len(part) <= _LOST_SIZE_MAX for offset in part]
+    for offset in offsets:
+        for bit in range(8):
+            data[offset] = 1 << bit
+            if matches(data, index, end, checksum):
+                message = f"restoring one bit of entry {index}, which is otherwise complete"
+                findings.on_repair(file.path, message, file.file_offset(index) + offset, index)
+                file.restore(position, end, bytes(data))
+                file.sync()
+                return True
+        data[offset] = 0
+    return False
+
+
+def _suspect_error(file: IndexFile, position: int) -> CorruptionError:
+    index = file.first_index + position
+    offset = file.file_offset(index)
+    problem = f"entry {index} at offset {offset} is torn, or has a flipped bit; start the peer to resolve that"
+    return corruption_error(file.path, problem, offset, index, kind=SuspectEntryError)
+
+
+def _ends_with_foreign_entry(file: IndexFile, count: int) -> bool:
+    """Return whether zmq-raft has written the last of the first ``count`` entries."""
+    if not count or not file.modified_by_zmq_raft:
+        return False
+    data = file.entry_bytes(count - 1)
+    return _is_header(data) and bool(file.unmatched(data, count - 1, count))
+
+
+def _count_written(file: IndexFile) -> int:
+    """Return how many entries precede a torn write of zmq-raft, or raise CorruptionError if that is ambiguous."""
+    # A sync makes the size of the file durable. But a corrupt offset of the last entry can also point beyond it. So
+    # entries count as torn only if the file ends between two of them, or if several are incomplete.
     available = file.file_size() - file.data_offset
-    if available >= file.data_size:
-        return file.count
     kept = file.count_within(available)
     if kept == file.count - 1 and file.start_of(kept) != available:
         raise corruption_error(
@@ -372,4 +361,7 @@ def _count_within_file(file: IndexFile) -> int:
             file.data_offset + available,
             file.last_index,
         )
+    # The size can reach the disk before the data. No entry is all zeros, because terms start at 1.
+    while kept and not any(file.entry_bytes(kept - 1)):
+        kept -= 1
     return kept

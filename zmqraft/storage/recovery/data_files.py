@@ -12,7 +12,7 @@ from enum import Enum
 from pathlib import PurePath
 from typing import Any, Final, NamedTuple
 
-from zmqraft.errors import RESYNC_REMEDY, CorruptionError, StorageError
+from zmqraft.errors import CorruptionError, StorageError
 from zmqraft.protocol.request_id import request_id_to_base64
 from zmqraft.storage.fs.failure import wrap_os_errors
 from zmqraft.storage.fs.file_system import FileSystem
@@ -123,11 +123,6 @@ def _index_files(fs: FileSystem, path: str) -> Iterator[DataFile]:
         files = LogDirectory(fs, path).index_files()
     for first_index, file in files:
         yield DataFile(PathKind.INDEX, file, first_index)
-
-
-def corruption_detail(error: CorruptionError) -> str:
-    """Return an error's message without the path and the advice."""
-    return str(error).removeprefix(f"{error.path}: ").removesuffix(f"; {RESYNC_REMEDY}")
 
 
 def inspect_file(fs: FileSystem, file: DataFile) -> FileInfo:

@@ -1,9 +1,7 @@
-"""Repair corrupt entries of an index file using committed entries from other peers.
+"""Repair the corrupt entries of a log that does not open, with copies from other peers.
 
-If the committed entry matches the stored checksum, it is written back. If it matches the stored data instead, only the
-checksum is rewritten. Otherwise the cluster committed a different entry at that index: neither the corrupt entry nor
-any later entry was committed, so the log is truncated there. After a crash during a repair, the remaining corruption is
-detected again.
+A copy that matches the stored checksum is the right entry, whoever sent it. If it equals the stored data instead, the
+checksum is what was damaged. After a crash during a repair, the remaining corruption is detected again.
 
 File headers and entries without checksums (written by zmq-raft) cannot be repaired.
 """
@@ -11,16 +9,15 @@ File headers and entries without checksums (written by zmq-raft) cannot be repai
 from __future__ import annotations
 
 import contextlib
-from array import array
 from pathlib import PurePath
 from typing import Final, NamedTuple
 
 from zmqraft._logging import get_logger
 from zmqraft.errors import CorruptionError
 from zmqraft.protocol import EntryBatch
-from zmqraft.storage.checksums import checksum_bytes, find_end
+from zmqraft.storage.checksums import checksum_bytes
 from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM, FileSystem
-from zmqraft.storage.log.checksum_segment import MARK_NONE
+from zmqraft.storage.log.checksum_segment import MARK_NONE, is_data_flipped, matches
 from zmqraft.storage.log.directory import LogDirectory
 from zmqraft.storage.log.index_file import INDEX_FILE_SUFFIX, IndexFile
 
@@ -40,7 +37,8 @@ class CorruptEntries(NamedTuple):
 
 def find_corrupt_entries(error: CorruptionError, *, fs: FileSystem = OS_FILE_SYSTEM) -> CorruptEntries | None:
     """Return the corrupt entries behind an error from opening a log, or None if it has another cause."""
-    path, index = error.path, error.index
+    path = error.path
+    index = error.index
     if path is None or index is None or not path.endswith(INDEX_FILE_SUFFIX):
         return None
     try:
@@ -56,7 +54,7 @@ def find_corrupt_entries(error: CorruptionError, *, fs: FileSystem = OS_FILE_SYS
         while stop - index < run_max and _is_corrupt(file, stop):
             stop += 1
         # The error may be caused by a wrong end offset of the previous entry.
-        while first > file.first_index and stop - first < _RUN_MAX and _is_corrupt(file, first - 1):
+        while first > file.first_index and index - first < _RUN_MAX and _is_corrupt(file, first - 1):
             first -= 1
         return CorruptEntries(path, first, stop - 1) if stop > first else None
 
@@ -69,68 +67,90 @@ def _is_corrupt(file: IndexFile, index: int) -> bool:
     return any(checksum for _, checksum in file.unmatched(file.entry_bytes(position), position, position + 1))
 
 
-def term_on_disk(log_path: str | PurePath, index: int, *, fs: FileSystem = OS_FILE_SYSTEM) -> int | None:
-    """Read an entry's term from a log that cannot be opened. Return None if the entry is missing or corrupt."""
+def read_intact(
+    log_path: str | PurePath, first: int, last: int, size_max: int, *, fs: FileSystem = OS_FILE_SYSTEM
+) -> EntryBatch | None:
+    """Read from a log that does not open, like `LogBase.read`. Return None if ``first`` is missing or corrupt."""
     with contextlib.suppress(CorruptionError):
-        files = LogDirectory(fs, str(PurePath(log_path))).index_files()
-        for _, path in [file for file in files if file[0] <= index][-1:]:
-            with contextlib.closing(IndexFile.open(path, fs=fs, writable=False, tolerant=True)) as file:
-                if file.first_index <= index <= file.last_index:
-                    return file.read(index, index, 0).term_runs()[0][1]
+        paths = [path for first_index, path in LogDirectory(fs, str(log_path)).index_files() if first_index <= first]
+        if not paths:
+            return None
+        with contextlib.closing(IndexFile.open(paths[-1], fs=fs, writable=False, tolerant=True)) as file:
+            if file.first_index <= first <= file.last_index:
+                return file.read(first, min(last, file.last_index), size_max)
     return None
 
 
-def repair_entries(path: str, entries: EntryBatch, *, fs: FileSystem = OS_FILE_SYSTEM) -> bool:
-    """Durably write committed entries back into an index file. All earlier entries must be intact.
+def restore_entries(
+    path: str, copies: EntryBatch, *, are_committed: bool = False, fs: FileSystem = OS_FILE_SYSTEM
+) -> int:
+    """Durably write copies back into an index file, up to the first one that is not the stored entry.
+
+    The entries before the first copy must be intact.
 
     Returns:
-        False if the file held different entries. The log is then truncated before the first mismatch.
+        The number of restored entries.
 
     Raises:
         CorruptionError: An entry does not belong in this file.
     """
-    file = IndexFile.open(path, fs=fs, tolerant=True)
-    with contextlib.closing(file):
-        table = file.read_table()
-        try:
-            for index in range(entries.first_index, entries.last_index + 1):
-                if not 0 <= index - file.first_index < file.capacity:
-                    raise CorruptionError(f"{path}: entry {index} belongs to another file", path=path, index=index)
-                if not _repair_entry(file, table, entries.slice(index, index)):
-                    _truncate_before(file, index, fs)
-                    return False
-        finally:
+    with contextlib.closing(IndexFile.open(path, fs=fs, tolerant=True)) as file:
+        position = copies.first_index - file.first_index
+        if not 0 <= position <= file.count or copies.last_index >= file.next_file_index:
+            message = f"{path}: entry {copies.first_index} belongs to another file"
+            raise CorruptionError(message, path=path, index=copies.first_index)
+        start = file.start_of(position)
+        count = 0
+        for index in range(copies.first_index, copies.last_index + 1):
+            copy = copies.slice(index, index)
+            if not _restore_entry(file, start, copy, is_committed=are_committed):
+                break
+            start += copy.size
+            count += 1
+        if count:
             file.sync()
+        return count
+
+
+def _restore_entry(file: IndexFile, start: int, copy: EntryBatch, *, is_committed: bool) -> bool:
+    index = copy.first_index
+    position = index - file.first_index
+    end = start + copy.size
+    data = bytes(copy.data)
+    (checksum,) = file.checksums(position, position + 1)
+    if matches(data, index, end, checksum):
+        file.restore(position, end, data)
+        return True
+    if position >= file.count or file.ends[position] != end or file.read_bytes(start, end) != data:
+        return False
+    # A flip in its term can turn a checkpoint into that of another leader.
+    if not is_committed and is_data_flipped(data, index, end, checksum):
+        return False
+    file.store_checksums({position: checksum_bytes(copy, start, MARK_NONE)})
     return True
 
 
-def _truncate_before(file: IndexFile, index: int, fs: FileSystem) -> None:
-    """Truncate the log before an entry that was never committed."""
-    _log.warning(
-        "%s: the corrupt entry %d was never committed; removing it and the entries after it",
-        file.path,
-        index,
-        extra={"file": file.path, "index": index},
-    )
-    directory = LogDirectory(fs, str(PurePath(file.path).parents[3]))
-    newer = [path for first_index, path in directory.index_files() if first_index > file.first_index]
-    # Remove the newest file first, so that a crash leaves no gap.
-    directory.remove_files(newer[::-1])
-    if file.first_index + file.count > index:
-        file.truncate(index - file.first_index)
-    file.begin()
+def repair_entries(path: str, committed: EntryBatch, *, fs: FileSystem = OS_FILE_SYSTEM) -> bool:
+    """Like `restore_entries`, for committed entries. A stored entry that differs was never committed, and is dropped.
+
+    Returns:
+        False if the log was truncated.
+    """
+    count = restore_entries(path, committed, are_committed=True, fs=fs)
+    if count < len(committed):
+        drop_uncommitted(path, committed.first_index + count, fs=fs)
+    return count == len(committed)
 
 
-def _repair_entry(file: IndexFile, table: array[int], entry: EntryBatch) -> bool:
-    position = entry.first_index - file.first_index
-    start = table[position - 1] if position else 0
-    end = start + entry.size
-    (checksum,) = file.checksums(position, position + 1)
-    if find_end(entry.first_index, entry.data, start, end, end + 1, 1, checksum) == end:
-        file.restore(position, end, entry.data)
-        table[position] = end
-        return True
-    if table[position] == end and file.read_bytes(start, end) == bytes(entry.data):
-        file.store_checksums({position: checksum_bytes(entry, start, MARK_NONE)})
-        return True
-    return False
+def drop_uncommitted(path: str, index: int, *, fs: FileSystem = OS_FILE_SYSTEM) -> None:
+    """Truncate a log before the corrupt entry ``index`` in the file ``path``, which provably was never committed."""
+    message = "%s: the corrupt entry %d was never committed; removing it and the entries after it"
+    _log.warning(message, path, index, extra={"file": path, "index": index})
+    directory = LogDirectory(fs, str(PurePath(path).parents[3]))
+    newer = [newer_path for first_index, newer_path in reversed(directory.index_files()) if first_index > index]
+    # In the same order as `FileLog.truncate_after`, so that a crash leaves no gap.
+    for each in (*newer, path):
+        with contextlib.closing(IndexFile.open(each, fs=fs, tolerant=True)) as file:
+            file.truncate(max(index - file.first_index, 0))
+            file.begin()
+    directory.remove_files(newer)

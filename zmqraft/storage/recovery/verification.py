@@ -5,9 +5,9 @@ peer therefore starts with any data that passes here.
 
 Findings have one of these severities:
 
-- BAD: corruption. A peer fails to start, or stops on reading it. However, it fetches corrupt entries that have a
-  checksum from other peers (`zmqraft.server.runtime.repair`), and skips those below its snapshot.
-- TORN: an unacknowledged write left by a crash, or another harmless defect. The next startup removes or repairs it.
+- BAD: the peer does not start by itself. It fetches corrupt entries that have a checksum from other peers
+  (`zmqraft.server.engine.repair`), and refuses to start with any other corruption.
+- TORN: an unacknowledged write left by a crash, or other damage that the next startup removes, repairs or ignores.
 - UNKNOWN: structurally valid, but written without a checksum by zmq-raft.
 """
 
@@ -22,19 +22,21 @@ from typing import Any, Final
 
 from zmqraft.api.snapshot import SnapshotBase
 from zmqraft.constants import INDEX_FILE_CAPACITY
+from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.errors import CorruptionError, StorageError
 from zmqraft.storage.fs.failure import describe
 from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM, FileSystem
 from zmqraft.storage.fs.overlay import OverlayFileSystem
+from zmqraft.storage.fs.token_file import corruption_detail
 from zmqraft.storage.log.directory import LogDirectory
 from zmqraft.storage.log.index_file import IndexFile
 from zmqraft.storage.log.opening import open_log
-from zmqraft.storage.log.torn_tail import Findings, trim_torn_tail
+from zmqraft.storage.log.torn_tail import Findings, check_end, rebuild_offsets
 from zmqraft.storage.memory import MemorySnapshot
-from zmqraft.storage.recovery.data_files import PathKind, corruption_detail, data_files, detect_kind
+from zmqraft.storage.recovery.data_files import PathKind, data_files, detect_kind
 from zmqraft.storage.request_index import RequestIndex
 from zmqraft.storage.snapshot.snapshot_file import SnapshotFile
-from zmqraft.storage.state.raft_persistence import read_state_file
+from zmqraft.storage.state.raft_persistence import lost_term_error, read_state_file
 from zmqraft.storage.state.records import StateRecord, TornRecord
 
 #: Maximum number of verification passes. A running peer's writes can cause transient findings.
@@ -144,14 +146,48 @@ def _verify_once(fs: FileSystem, path: str) -> list[FileReport]:
         if file.kind is PathKind.SNAPSHOT:
             report, snapshot = _verify_snapshot(fs, file.path)
             reports.append(report)
+    state = _RaftState()
+    state_reports = [_verify_state(fs, file.path, state) for file in files if file.kind is PathKind.STATE]
     index_files = [(file.first_index, file.path) for file in files if file.first_index is not None]
+    collector = _Collector((file for _, file in index_files), is_only_member=state.member_count == 1)
     if index_files:
         if snapshot is None and kind is PathKind.DATA and not reports:
             snapshot = MemorySnapshot()
-        reports += _verify_log(fs, path if kind is PathKind.LOG else f"{path}/log", index_files, snapshot).values()
+        _verify_log(fs, path if kind is PathKind.LOG else f"{path}/log", index_files, snapshot, collector)
+        reports += collector.reports.values()
     if snapshot is not None:
+        collector.last_term = max(collector.last_term, snapshot.term)
         snapshot.close()
-    return reports + [_verify_state(fs, file.path) for file in files if file.kind is PathKind.STATE]
+    reports += state_reports
+    if kind is PathKind.DATA and not any(report.severity is Severity.BAD for report in reports):
+        _compare_state_and_log(fs, path, state, collector, reports)
+    return reports
+
+
+@dataclass
+class _RaftState:
+    """The values in ``raft.pers`` that the checks of the log depend on."""
+
+    has_records: bool = False
+    term: int = 0
+    is_term_verified: bool = True
+    member_count: int = 0
+
+
+def _compare_state_and_log(
+    fs: FileSystem, path: str, state: _RaftState, log: _Collector, reports: list[FileReport]
+) -> None:
+    """Report a log or a state file that has lost data which the other one shows that it had."""
+    if state.has_records and not log.has_files and not LogDirectory(fs, f"{path}/log").is_being_replaced():
+        report = FileReport(PathKind.LOG, f"{path}/log")
+        report.add(FileProblem(Severity.BAD, "the log is missing, although this peer has been a cluster member"))
+        reports.append(report)
+    elif state.term < log.last_term and state.is_term_verified:
+        state_path = f"{path}/raft.pers"
+        if state_path not in [report.path for report in reports]:
+            reports.append(FileReport(PathKind.STATE, state_path))
+        (report,) = (report for report in reports if report.path == state_path)
+        report.add_error(lost_term_error(state_path, state.term, log.last_term))
 
 
 # --- snapshots and state files ----------------------------------------------------------------------------------------
@@ -169,7 +205,7 @@ def _verify_snapshot(fs: FileSystem, path: str) -> tuple[FileReport, SnapshotFil
     return report, snapshot
 
 
-def _verify_state(fs: FileSystem, path: str) -> FileReport:
+def _verify_state(fs: FileSystem, path: str, state: _RaftState) -> FileReport:
     report = FileReport(PathKind.STATE, path)
     with report.record_errors():
         size, content = read_state_file(fs, path)
@@ -181,6 +217,8 @@ def _verify_state(fs: FileSystem, path: str) -> FileReport:
                 text += f" ({item.reason}); the next start ignores them"
                 report.add(FileProblem(Severity.TORN, text, item.offset))
         records = [item for item in content if isinstance(item, StateRecord)]
+        if PurePath(path).name.startswith("raft."):
+            _collect_state(records, state)
         unverified = [record.offset for record in records if not record.has_checksum]
         report.values = {"records": len(records), "fileSize": size}
         if unverified:
@@ -189,13 +227,27 @@ def _verify_state(fs: FileSystem, path: str) -> FileReport:
     return report
 
 
+def _collect_state(records: list[StateRecord], state: _RaftState) -> None:
+    for record in records:
+        state.has_records = True
+        if "currentTerm" in record.values:
+            state.term = record.values["currentTerm"]
+            state.is_term_verified = record.has_checksum
+        if record.values.get("peers"):
+            state.member_count = len(ClusterConfiguration.from_value(record.values["peers"]).urls)
+
+
 # --- the log --------------------------------------------------------------------------------------------------------
 
 
 class _Collector(Findings):
     """Collects the findings from opening a log into per-file reports."""
 
-    def __init__(self, paths: Iterable[str]) -> None:
+    def __init__(self, paths: Iterable[str], *, is_only_member: bool = False) -> None:
+        super().__init__(is_only_member=is_only_member)
+        #: Whether the log has a usable file, and the term of its last entry.
+        self.has_files = False
+        self.last_term = 0
         self.reports = {path: FileReport(PathKind.INDEX, path) for path in paths}
 
     def on_repair(self, path: str, repair: str, offset: int | None = None, index: int | None = None) -> None:
@@ -205,12 +257,13 @@ class _Collector(Findings):
 
     def on_corruption(self, error: CorruptionError) -> None:
         self.is_corrupt = True
-        self.on_ignored(error)
-
-    def on_ignored(self, error: CorruptionError) -> None:
         # An error about the snapshot names no index file.
         path = error.path if error.path in self.reports else list(self.reports)[-1]
         self.reports[path].add_error(error)
+
+    def on_ignored(self, error: CorruptionError) -> None:
+        text = f"{corruption_detail(error)}; it is no longer needed, because it is below the snapshot"
+        self.reports[str(error.path)].add(FileProblem(Severity.TORN, text, error.offset, error.index))
 
     @contextlib.contextmanager
     def file_context(self, path: str) -> Iterator[None]:
@@ -222,6 +275,7 @@ class _Collector(Findings):
                 raise
 
     def on_checked(self, file: IndexFile, unverified: list[range]) -> None:
+        self.has_files = True
         report = self.reports[file.path]
         report.values = {"firstIndex": file.first_index, "lastIndex": file.last_index, "dataSize": file.data_size}
         if unverified:
@@ -239,24 +293,28 @@ def repair_tail(file: IndexFile) -> list[str]:
         A description of each repair.
     """
     collector = _Collector([file.path])
-    trim_torn_tail([file], 0, collector)
+    with collector.file_context(file.path):
+        rebuild_offsets(file, collector)
+        check_end(file, 0, collector, is_newest=True)
     return [each.text for each in collector.reports[file.path].findings if each.severity is Severity.TORN]
 
 
 def _verify_log(
-    fs: FileSystem, path: str, files: list[tuple[int, str]], snapshot: SnapshotBase | None
-) -> dict[str, FileReport]:
+    fs: FileSystem, path: str, files: list[tuple[int, str]], snapshot: SnapshotBase | None, collector: _Collector
+) -> None:
     """Verify the given index files. Without a snapshot, the log may start at any index."""
-    collector = _Collector(file for _, file in files)
-    directory, snapshot = LogDirectory(OverlayFileSystem(fs), path), snapshot or MemorySnapshot(files[0][0] - 1)
+    directory = LogDirectory(OverlayFileSystem(fs), path)
+    snapshot = snapshot or MemorySnapshot(files[0][0] - 1)
     try:
-        open_log(directory, files, snapshot, INDEX_FILE_CAPACITY, RequestIndex(1), collector).close()
+        contents = open_log(directory, files, snapshot, INDEX_FILE_CAPACITY, RequestIndex(1), collector)
     except CorruptionError as error:
         collector.on_corruption(error)
     except OSError:
         # Archiving a log creates a marker file, which the overlay rejects.
         pass
-    return collector.reports
+    else:
+        collector.last_term = contents.terms.last_term or 0
+        contents.close()
 
 
 def _verify_index_file(fs: FileSystem, path: str) -> FileReport:
@@ -279,4 +337,7 @@ def _verify_index_file(fs: FileSystem, path: str) -> FileReport:
             selected = [(index_file.first_index, path)]
         if not selected:
             return report
-    return _verify_log(fs, path, selected, None)[path]
+    collector = _Collector(file for _, file in selected)
+    collector.is_partial = True
+    _verify_log(fs, path, selected, None, collector)
+    return collector.reports[path]

@@ -82,6 +82,8 @@ class FilePersistence(FailStop):
         self._fs = fs
         self._fields = fields
         self._values: dict[str, Any] = {key: field.default for key, field in fields.items()}
+        # The keys whose values come from records without a checksum.
+        self._unverified_keys: set[str] = set()
         self._identity = identity or {}
         self._identity_stored = False
         self._size_max = size_max
@@ -143,6 +145,10 @@ class FilePersistence(FailStop):
             else:
                 self._check_identity(item.content)
                 self._values.update(item.values)
+                if item.has_checksum:
+                    self._unverified_keys.difference_update(item.values)
+                else:
+                    self._unverified_keys.update(item.values)
 
     def _check_identity(self, record: dict[Any, Any]) -> None:
         for key, expected in self._identity.items():

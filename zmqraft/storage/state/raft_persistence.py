@@ -17,6 +17,7 @@ from zmqraft.core.configuration import ClusterConfiguration, check_name
 from zmqraft.errors import CorruptionError
 from zmqraft.protocol.request_id import request_id_from_text, request_id_to_base64
 from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM, FileSystem
+from zmqraft.storage.fs.token_file import corruption_error
 from zmqraft.storage.state.file_persistence import STATE_FILE_SIZE_MAX, FilePersistence, decode_integer, encode_integer
 from zmqraft.storage.state.records import STATE_READ_SIZE_MAX, Field, StateRecord, TornRecord, read_records
 
@@ -28,6 +29,12 @@ def check_vote(stored: tuple[int, str | None], current_term: int, voted_for: str
         raise ValueError(f"the term cannot decrease from {stored_term} to {current_term}")
     if current_term == stored_term and stored_vote is not None and voted_for != stored_vote:
         raise ValueError(f"the vote of term {current_term} is {stored_vote!r}; it cannot become {voted_for!r}")
+
+
+def lost_term_error(path: str, stored_term: int, log_term: int) -> CorruptionError:
+    """Build the error for a state file that is behind the log. A peer stores a term before any entry of that term."""
+    problem = f"it ends in term {stored_term}, but the log has entries of term {log_term}, so it may have lost a vote"
+    return corruption_error(path, problem)
 
 
 def cluster_hash(secret: bytes) -> str:
@@ -110,6 +117,10 @@ class RaftPersistence(FilePersistence, PersistenceBase):
     @property
     def is_identified(self) -> bool:
         return self._has_secret and self._identity_stored
+
+    @property
+    def is_term_from_zmq_raft(self) -> bool:
+        return "currentTerm" in self._unverified_keys
 
     @property
     def current_term(self) -> int:

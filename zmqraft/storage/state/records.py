@@ -27,7 +27,7 @@ import msgpack
 from zmqraft.core.configuration import NAME_SIZE_MAX
 from zmqraft.errors import CorruptionError
 from zmqraft.storage.checksums import crc32c
-from zmqraft.storage.fs.failure import has_lost_sector
+from zmqraft.storage.fs.failure import lost_sectors
 from zmqraft.storage.fs.token_file import corruption_error
 
 #: Maximum size of a valid state file, in bytes.
@@ -201,6 +201,6 @@ class _RecordParser:
 
     def _is_torn(self, tail: bytes, offset: int) -> bool:
         """Return whether zeros show that the record at ``offset`` is incomplete and ends the file."""
-        if not any(tail) or tail.endswith(_ZEROS_TORN):
-            return True
-        return has_lost_sector(tail, offset) and not (self._always_durable and tail.count(_TRAILER) > 1)
+        if self._always_durable and tail.count(_TRAILER) > 1:
+            return False
+        return tail.endswith(_ZEROS_TORN) or bool(lost_sectors(tail, offset))

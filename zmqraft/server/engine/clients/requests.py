@@ -29,6 +29,7 @@ from zmqraft.server.engine.clients.router import ReplyQueue, RequestReader, Wait
 from zmqraft.server.engine.clients.wall_clock import WallClock
 from zmqraft.server.engine.peers.identities import Identities, is_peer_connection
 from zmqraft.server.engine.peers.snapshot_transfer import requests_up_to
+from zmqraft.server.engine.repair import COPY_SIZE_MAX, encode_copy, encode_snapshot_copy
 from zmqraft.storage.fs.token_file import iso_date
 
 logger = get_logger(__name__)
@@ -158,6 +159,8 @@ class ClientRequests:
             constants.REQUEST_WEB_MONITOR_URL: self._request_web_monitor_url,
             constants.READ_INDEX: self._request_read_index,
             constants.SNAPSHOT_REQUESTS: self._snapshot_requests,
+            constants.COPY_ENTRIES: self._copy_entries,
+            constants.COPY_SNAPSHOT: self._copy_snapshot,
         }
 
     def _new_reader(self) -> RequestReader:
@@ -601,13 +604,40 @@ class ClientRequests:
 
     def _snapshot_requests(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> None:
         Protocols.SNAPSHOT_REQUESTS.decode_request(frames)
-        if not self.unread.has_capacity(identity):
-            self._dropped["too many unread replies"] += 1
+        if not self._can_send_large(identity):
             return
         index = self._log.snapshot.index
         in_full = len(self._log.request_index) <= _SENT_IDS_MAX
         requests = requests_up_to(self._log, index, in_full=in_full)
         response = Protocols.SNAPSHOT_REQUESTS.encode_response(index, *requests, sorted(self._raft.removed))
+        self._send_large(identity, message_id, response)
+
+    def _copy_entries(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> None:
+        _, _, first, last = Protocols.COPY_ENTRIES.decode_request(frames)
+        if not self._can_send_large(identity):
+            return
+        log = self._log
+        last = min(last, log.last_index)
+        entries = log.read(first, last, COPY_SIZE_MAX) if log.first_index <= first <= last else None
+        self._send_large(identity, message_id, encode_copy(entries, log.snapshot))
+
+    def _copy_snapshot(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> None:
+        _, _, offset = Protocols.COPY_SNAPSHOT.decode_request(frames)
+        if not self._can_send_large(identity):
+            return
+        snapshot = self._log.snapshot
+        if self._raft.is_leader:
+            self.log_readers.record(identity, "a repairing peer", snapshot.index, now, is_copying=True)
+        self._send_large(identity, message_id, encode_snapshot_copy(snapshot, offset, self._raft.removed))
+
+    def _can_send_large(self, identity: bytes) -> bool:
+        """Return whether a client reads its replies fast enough for a large one. If not, count the dropped request."""
+        if not self.unread.has_capacity(identity):
+            self._dropped["too many unread replies"] += 1
+            return False
+        return True
+
+    def _send_large(self, identity: bytes, message_id: bytes, response: Sequence[bytes]) -> None:
         self.unread.add_pending(identity, sum(map(len, response)))
         self._reply(identity, message_id, response)
 

@@ -1,0 +1,429 @@
+"""Repairs the corrupt entries of a peer's log before the peer starts, without sockets or clocks.
+
+The peer may have acknowledged such an entry, so it takes no part in Raft until it has the entry again, or proof that it
+was never committed. It asks all members, and accepts any of these (docs/protocol.md, "Repair"):
+
+- **A copy** that matches the stored checksum. One that does not match proves nothing, because it may be stale.
+- **A snapshot** that covers the entry, because snapshots hold only committed state.
+- **The leader's log.** If that has another committed entry at this index, or ends before it, the entry is dropped.
+
+Meanwhile, the peer serves its own intact entries, so that members with different corrupt entries repair each other. See
+Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage" (FAST 2018).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hmac
+import math
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+from random import Random
+from typing import Any, Final
+
+from zmqraft import constants
+from zmqraft._logging import get_logger
+from zmqraft.api import PersistenceBase, SnapshotBase
+from zmqraft.core.configuration import ClusterConfiguration
+from zmqraft.errors import RESYNC_REMEDY, CorruptionError, RemoteProtocolError
+from zmqraft.protocol import EntryBatch, Protocols
+from zmqraft.protocol.entries_flow import encode_position
+from zmqraft.protocol.packing import pack, unpack
+from zmqraft.server.config.settings import Settings
+from zmqraft.server.engine.peers.identities import NONCE_SIZE, Identities, is_peer_connection, routing_id
+from zmqraft.server.engine.peers.polling import AdmissionRecord
+from zmqraft.storage import OS_FILE_SYSTEM, FileSystem, SnapshotFile, SnapshotWriter
+from zmqraft.storage.fs.token_file import corruption_detail
+from zmqraft.storage.recovery.repair import (
+    drop_uncommitted,
+    find_corrupt_entries,
+    read_intact,
+    repair_entries,
+    restore_entries,
+)
+from zmqraft.storage.snapshot.context import encode_context, parse_context, validate_incoming
+
+logger = get_logger(__name__)
+
+#: The bytes of entries, or of a snapshot, per response.
+COPY_SIZE_MAX: Final = 256 << 10
+#: Seconds between rounds of requests.
+_ROUND_INTERVAL: Final = 0.5
+#: Seconds without a chunk after which another member's snapshot may replace the download.
+_DOWNLOAD_TIMEOUT: Final = 10.0
+#: Seconds between progress messages.
+_LOG_INTERVAL: Final = 10.0
+#: A message id is a counter followed by one of these tags.
+_COPY_TAG: Final = b"c"
+_SNAPSHOT_TAG: Final = b"s"
+_CONFIG_TAG: Final = b"m"
+_LOG_INFO_TAG: Final = b"i"
+_ENTRIES_TAG: Final = b"e"
+_COUNTER_SIZE: Final = 3
+
+
+def stored_members(settings: Settings, state: PersistenceBase) -> dict[str, str]:
+    """Return the URLs of the members, by id, as far as they are known without the log."""
+    return ClusterConfiguration.from_value(state.peers or settings.peer_urls).urls
+
+
+def settings_for_log(settings: Settings, state: PersistenceBase) -> Settings:
+    """Return the settings with what opening the log must know about the peer's other state."""
+    # A peer stores any of these only after it has created its log.
+    has_state = state.current_term > 0 or state.admission is not None or state.peers is not None
+    is_only_member = stored_members(settings, state).keys() == {settings.id}
+    return replace(settings, has_state=has_state, is_only_member=is_only_member)
+
+
+def encode_copy(entries: EntryBatch | None, snapshot: SnapshotBase) -> list[bytes]:
+    """Return the response to a `Protocols.COPY_ENTRIES` request."""
+    if entries is None:
+        return Protocols.COPY_ENTRIES.encode_response(snapshot.index, 0, b"", b"")
+    return Protocols.COPY_ENTRIES.encode_response(snapshot.index, entries.first_index, *pack(entries))
+
+
+def encode_snapshot_copy(snapshot: SnapshotBase, offset: int, removed: Collection[str]) -> list[bytes]:
+    """Return the response to a `Protocols.COPY_SNAPSHOT` request."""
+    context = b""
+    if offset == 0:
+        context = encode_context(replace(snapshot.context, requests_expired_until=snapshot.requests_expired_until))
+    chunk = snapshot.read(offset, COPY_SIZE_MAX)
+    values = (snapshot.index, snapshot.term, snapshot.size, offset, context, chunk, sorted(removed))
+    return Protocols.COPY_SNAPSHOT.encode_response(*values)
+
+
+@dataclass(slots=True)
+class _Download:
+    """A member's snapshot that is being copied."""
+
+    peer_id: str
+    #: When the last chunk arrived, or the first was requested.
+    active_at: float
+    size: int = 0
+    #: None until the first chunk arrives.
+    writer: SnapshotWriter | None = None
+
+    @property
+    def offset(self) -> int:
+        return 0 if self.writer is None else self.writer.size
+
+    def abort(self) -> None:
+        if self.writer is not None:
+            self.writer.abort()
+            self.writer = None
+
+
+class Repair:
+    """The repair of one range of corrupt entries. Once it `is_done`, close it and open the log again.
+
+    The host keeps a link to each of `urls`, and sends the result of `take_requests` after each input, and at
+    `deadline`. Any method may raise StorageError or OSError.
+
+    Args:
+        settings: The peer's settings.
+        state: The open state file.
+        error: The error from opening the log.
+        random: The source of routing ids.
+        fs: The file system of the log.
+
+    Raises:
+        CorruptionError: ``error`` itself, if it is not about entries with checksums, or there is no other member.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        state: PersistenceBase,
+        error: CorruptionError,
+        random: Random,
+        fs: FileSystem = OS_FILE_SYSTEM,
+    ) -> None:
+        #: The URLs of the members in the state file, by id.
+        self.members = stored_members(settings, state)
+        #: The URLs of the peers to ask, by id. They include members that were added while this peer was down.
+        self.urls = {peer_id: url for peer_id, url in self.members.items() if peer_id != settings.id}
+        corrupt = find_corrupt_entries(error, fs=fs)
+        if corrupt is None or not self.urls:
+            raise error
+        self._snapshot = SnapshotFile.open(settings.data.snapshot_path, fs=fs)
+        if corrupt.last <= self._snapshot.index:
+            # Only the structure of a file is needed below the snapshot, and no newer snapshot would restore that.
+            self._snapshot.close()
+            raise error
+        self._settings = settings
+        self._state = state
+        self._random = random
+        self._fs = fs
+        self._record = AdmissionRecord.decode(state.admission)
+        self._identities = Identities(settings.id, state.cluster_id, b"", is_exclusive=self._record.is_exclusive)
+        self._path = corrupt.path
+        self._first_index = max(corrupt.first, self._snapshot.index + 1)
+        self._last_index = corrupt.last
+        # The first entry that is still corrupt.
+        self._next_index = self._first_index
+        # Its value at the start of the current round, and the number of rounds so far.
+        self._round_index = 0
+        self._round_count = 0
+        self._message_count = 0
+        self._requests: list[tuple[str, list[bytes]]] = []
+        # Why each peer that has responded was of no help.
+        self._reasons: dict[str, str] = {}
+        self._download: _Download | None = None
+        self._log_at = -math.inf
+        #: When `take_requests` starts the next round.
+        self.deadline = -math.inf
+        #: Whether the log is worth opening again. It may have more corruption.
+        self.is_done = False
+        logger.error("%s: %s: %s; repairing it automatically", settings.id, error.path, corruption_detail(error))
+
+    def close(self) -> None:
+        """Close the snapshot, and discard an unfinished download."""
+        if self._download is not None:
+            self._download.abort()
+        self._snapshot.close()
+
+    def routing_id(self, peer_id: str) -> bytes:
+        """Return the routing id of a new link, with which members of other clusters reject its requests."""
+        nonce = self._random.randbytes(NONCE_SIZE)
+        return routing_id(nonce, peer_id, self._identities.cluster_id, is_exclusive=self._record.is_exclusive)
+
+    def describe(self) -> str:
+        """Say what is being repaired, and what the repair waits for."""
+        text = f"fetching entries {self._next_index} to {self._last_index} from the other peers"
+        if self._download is not None:
+            download = self._download
+            return f"{text}: copying the snapshot of {download.peer_id}, {download.offset} of {download.size} bytes"
+        reasons = [f"{peer_id} {self._reasons.get(peer_id, 'has not responded')}" for peer_id in sorted(self.urls)]
+        return f"{text}: waiting for an intact copy or a leader ({', '.join(reasons)})"
+
+    # --- requests ---------------------------------------------------------------------------------------------------
+
+    def take_requests(self, now: float) -> list[tuple[str, list[bytes]]]:
+        """Return the messages to send, each with the id of its receiver."""
+        if now >= self.deadline and not self.is_done:
+            self.deadline = now + _ROUND_INTERVAL
+            self._start_round(now)
+        requests = self._requests
+        self._requests = []
+        return requests
+
+    def _start_round(self, now: float) -> None:
+        if self._first_index < self._next_index == self._round_index and self._download is None:
+            # The rest may be a torn write, which no member has, and which opening the log removes.
+            self._finish()
+            return
+        self._round_index = self._next_index
+        self._round_count += 1
+        if now >= self._log_at:
+            self._log_at = now + _LOG_INTERVAL
+            message = "%s: %s; this peer cannot vote or lead until the repair is complete"
+            logger.error(message, self._settings.id, self.describe())
+        if self._download is not None and now >= self._download.active_at + _DOWNLOAD_TIMEOUT:
+            self._download.abort()
+            self._download = None
+        if self._download is not None and now >= self._download.active_at + _ROUND_INTERVAL:
+            self._request_chunk(self._download)
+        secret = self._settings.secret
+        for peer_id in self.urls:
+            self._request_copy(peer_id)
+            request = Protocols.REQUEST_CONFIGURATION.encode_request(constants.REQUEST_CONFIG, secret, False)
+            self._send(peer_id, _CONFIG_TAG, request)
+
+    def _send(self, peer_id: str, tag: bytes, frames: list[bytes]) -> None:
+        self._message_count = (self._message_count + 1) % 256**_COUNTER_SIZE
+        message_id = self._message_count.to_bytes(_COUNTER_SIZE, "big") + tag
+        self._requests.append((peer_id, [message_id, *frames]))
+
+    def _request_copy(self, peer_id: str) -> None:
+        values = (constants.COPY_ENTRIES, self._settings.secret, self._next_index, self._last_index)
+        self._send(peer_id, _COPY_TAG, Protocols.COPY_ENTRIES.encode_request(*values))
+
+    def _request_chunk(self, download: _Download) -> None:
+        values = (constants.COPY_SNAPSHOT, self._settings.secret, download.offset)
+        self._send(download.peer_id, _SNAPSHOT_TAG, Protocols.COPY_SNAPSHOT.encode_request(*values))
+
+    def _request_committed(self, leader_id: str) -> None:
+        position = (self._next_index - 1, self._last_index - self._next_index + 1, None)
+        self._send(leader_id, _ENTRIES_TAG, encode_position(self._settings.secret, position, is_zmqraft=False))
+
+    # --- responses --------------------------------------------------------------------------------------------------
+
+    def receive_reply(self, peer_id: str, frames: Sequence[bytes], now: float) -> None:
+        """Handle a message from the link to a peer. Drop it if it is malformed."""
+        if self.is_done or len(frames) < 2:
+            return
+        message_id, *response = frames
+        tag = message_id[_COUNTER_SIZE:]
+        try:
+            if response[0] == constants.REJECTED:
+                _, reason, _ = Protocols.REJECTION.decode_response(response)
+                self._reasons[peer_id] = f"rejects this peer: {reason}"
+            elif response[0] == constants.DENIED:
+                self._reasons[peer_id] = "does not accept the key of this peer"
+            elif tag == _COPY_TAG:
+                self._receive_copy(peer_id, response, now)
+            elif tag == _SNAPSHOT_TAG:
+                self._receive_chunk(peer_id, response, now)
+            elif tag == _CONFIG_TAG:
+                self._receive_config(peer_id, response)
+            elif tag == _LOG_INFO_TAG:
+                self._receive_log_info(peer_id, response)
+            elif tag == _ENTRIES_TAG:
+                self._receive_committed(peer_id, message_id, response)
+        except RemoteProtocolError as error:
+            self._reasons[peer_id] = f"has sent a malformed response: {error}"
+
+    def _receive_copy(self, peer_id: str, response: list[bytes], now: float) -> None:
+        snapshot_index, first_index, table, data = Protocols.COPY_ENTRIES.decode_response(response)
+        copies = self._needed(unpack(first_index, table, data))
+        if copies is not None and (count := restore_entries(self._path, copies, fs=self._fs)):
+            self._advance(count)
+            self._request_copy(peer_id)
+            return
+        self._reasons[peer_id] = "has no such entry"
+        # The first round gives the other members the chance to send the entries, which is cheaper.
+        if snapshot_index >= self._next_index and self._download is None and self._round_count > 1:
+            self._download = _Download(peer_id, now)
+            self._request_chunk(self._download)
+
+    def _needed(self, entries: EntryBatch) -> EntryBatch | None:
+        """Return the part of ``entries`` that continues the repair, if any."""
+        if not entries.first_index <= self._next_index <= entries.last_index:
+            return None
+        return entries.slice(self._next_index, self._last_index)
+
+    def _advance(self, count: int) -> None:
+        self._next_index += count
+        if self._next_index > self._last_index:
+            self._finish()
+
+    def _finish(self) -> None:
+        self.is_done = True
+        message = "%s: restored entries %d to %d of %s"
+        logger.warning(message, self._settings.id, self._first_index, self._next_index - 1, self._path)
+
+    def _receive_config(self, peer_id: str, response: list[bytes]) -> None:
+        is_leader, _, peers, cluster_id, *_ = Protocols.REQUEST_CONFIGURATION.decode_response(response)
+        # zmq-raft sends no cluster id. A cluster that was just founded has none yet, and so has not rejected this peer.
+        if cluster_id is not None and self._state.cluster_id not in (None, cluster_id):
+            return
+        try:
+            urls = ClusterConfiguration.from_value(peers).urls
+        except ValueError as error:
+            raise RemoteProtocolError(f"invalid configuration: {error}") from error
+        urls = {each: url for each, url in urls.items() if each != self._settings.id}
+        self.urls = self.urls | urls if is_leader else urls | self.urls
+        if is_leader:
+            request = Protocols.REQUEST_LOG_INFO.encode_request(constants.REQUEST_LOG_INFO, self._settings.secret)
+            self._send(peer_id, _LOG_INFO_TAG, request)
+
+    def _receive_log_info(self, peer_id: str, response: list[bytes]) -> None:
+        is_leader, _, term, first_index, last_applied, _, last_index, *_ = Protocols.REQUEST_LOG_INFO.decode_response(
+            response
+        )
+        if not is_leader:
+            return
+        if last_index < self._next_index and term >= self._state.current_term:
+            # A leader has every entry that this peer's acknowledgments up to the leader's term can commit.
+            drop_uncommitted(self._path, self._next_index, fs=self._fs)
+            self.is_done = True
+        elif first_index > self._next_index:
+            self._reasons[peer_id] = f"has compacted them. If it runs zmq-raft: {RESYNC_REMEDY}"
+        elif last_applied >= self._next_index:
+            self._request_committed(peer_id)
+
+    def _receive_committed(self, peer_id: str, message_id: bytes, response: list[bytes]) -> None:
+        status, _, last_index, frames = Protocols.REQUEST_ENTRIES.decode_response(response)
+        if status in (constants.ENTRIES_MORE, constants.ENTRIES_SNAPSHOT):
+            # A count of 0 ends the stream. The next round asks for whatever is still missing.
+            stop = encode_position(self._settings.secret, (last_index or 0, 0, None), is_zmqraft=False)
+            self._requests.append((peer_id, [message_id, *stop]))
+        if status not in (constants.ENTRIES_MORE, constants.ENTRIES_LAST) or len(frames) > (last_index or 0):
+            return
+        committed = self._needed(EntryBatch.from_frames((last_index or 0) - len(frames) + 1, frames))
+        if committed is None:
+            return
+        if repair_entries(self._path, committed, fs=self._fs):
+            self._advance(len(committed))
+        else:
+            self.is_done = True
+
+    def _receive_chunk(self, peer_id: str, response: list[bytes], now: float) -> None:
+        index, term, size, offset, context, chunk, removed = Protocols.COPY_SNAPSHOT.decode_response(response)
+        download = self._download
+        if download is None or download.peer_id != peer_id or offset != download.offset:
+            return
+        if download.writer is None:
+            download.writer = self._begin_snapshot(index, term, size, context, removed)
+            download.size = size
+        writer = download.writer
+        if (index, term, size) != (writer.index, writer.term, download.size) or offset + len(chunk) > size:
+            # The member has taken a newer snapshot.
+            download.abort()
+        else:
+            writer.write(chunk)
+        download.active_at = now
+        if download.writer is None or download.offset < size:
+            self._request_chunk(download)
+            return
+        writer.finish().close()
+        self.is_done = True
+        logger.warning("%s: replaced the entries with the snapshot of %s up to %d", self._settings.id, peer_id, index)
+
+    def _begin_snapshot(self, index: int, term: int, size: int, context: bytes, removed: list[str]) -> SnapshotWriter:
+        """Store what must be durable before a snapshot is, and return its writer."""
+        parsed = parse_context(context)
+        try:
+            validate_incoming(self._snapshot, index, term, size, parsed)
+        except ValueError as error:
+            raise RemoteProtocolError(f"cannot receive the snapshot: {error}") from error
+        if term > self._state.current_term:
+            self._state.update_vote(term, None)
+        if not set(removed) <= set(self._record.removed):
+            self._record = replace(self._record, removed=sorted({*self._record.removed, *removed}))
+            self._state.update_admission(self._record.encode())
+        data = self._settings.data
+        kept_max = data.compact.keep_snapshots
+        return SnapshotWriter(data.snapshot_path, index, term, context=parsed, kept_max=kept_max, fs=self._fs)
+
+    # --- serving ----------------------------------------------------------------------------------------------------
+
+    def receive(self, frames: Sequence[bytes], wall_seconds: float) -> list[bytes] | None:
+        """Handle a message from the ROUTER socket, identity frame first, and return the reply, if any."""
+        if len(frames) < 4 or len(frames[1]) > constants.ECHOED_ID_SIZE_MAX:
+            return None
+        identity, message_id, *request = frames
+        if not hmac.compare_digest(request[1], self._settings.secret):
+            return None
+        if is_peer_connection(identity) and (rejection := self._identities.check(identity)) is not None:
+            response = Protocols.REJECTION.encode_response(constants.REJECTED, rejection.value, self._settings.id)
+            return [identity, message_id, *response]
+        with contextlib.suppress(RemoteProtocolError):
+            if response := self._respond(request, wall_seconds):
+                return [identity, message_id, *response]
+        return None
+
+    def _respond(self, request: list[bytes], wall_seconds: float) -> list[bytes]:
+        """Return no frames for a request that needs the log. In particular, a poll must not find an empty peer."""
+        message_type = request[0]
+        if message_type == constants.COPY_ENTRIES:
+            _, _, first, last = Protocols.COPY_ENTRIES.decode_request(request)
+            entries = read_intact(self._settings.data.log_path, first, max(first, last), COPY_SIZE_MAX, fs=self._fs)
+            return encode_copy(entries, self._snapshot)
+        if message_type == constants.COPY_SNAPSHOT:
+            _, _, offset = Protocols.COPY_SNAPSHOT.decode_request(request)
+            return encode_snapshot_copy(self._snapshot, offset, self._record.removed)
+        if message_type == constants.REQUEST_CONFIG:
+            peers = [list(peer) for peer in self.members.items()]
+            return Protocols.REQUEST_CONFIGURATION.encode_response(False, None, peers, self._identities.cluster_id)
+        if message_type == constants.PEER_STATUS:
+            return Protocols.PEER_STATUS.encode_response(self._status(wall_seconds))
+        return []
+
+    def _status(self, wall_seconds: float) -> dict[str, Any]:
+        return {
+            "id": self._settings.id,
+            "clusterId": self._state.cluster_id,
+            "clock": wall_seconds,
+            "repair": self.describe(),
+        }
