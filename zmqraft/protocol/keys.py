@@ -144,6 +144,8 @@ class Keys:
         public: The public key, as 64 hexadecimal digits.
         members: The public keys of the cluster members. A peer keeps them up to date, and authorizes them.
         learners: The public keys of the learners, which have the writer role.
+        presumed_members: The public keys of the learners that may have become members unnoticed. They have the peer
+            role.
 
     Raises:
         ConfigurationError: The file is missing or malformed, or other users can read it.
@@ -159,6 +161,7 @@ class Keys:
         self.public = public_key_of(self._secret)
         self.members: frozenset[str] = frozenset()
         self.learners: frozenset[str] = frozenset()
+        self.presumed_members: frozenset[str] = frozenset()
 
     def __repr__(self) -> str:
         return f"Keys({str(self.path)!r})"

@@ -238,6 +238,26 @@ class Engine:
         configuration = self.raft.configuration
         return [*(configuration.old or ()), *configuration.peers, *self.outbound.reported_members(now)]
 
+    def presumed_members(self, now: float) -> dict[str, str]:
+        """Return the URLs of the listed peers that a missed change may have added, by id. Their keys get the peer role.
+
+        Without a leader, nobody can tell this peer about such a change, and the new member may need its vote. With a
+        leader, only that leader keeps the role, which it needs to replicate the change.
+        """
+        raft = self.raft
+        if not raft.is_admitted:
+            return {}  # It takes no part in elections.
+        listed = self._promotion.listed_non_members()
+        if not self._has_leader(now):
+            return listed
+        return {peer_id: url for peer_id, url in listed.items() if peer_id == raft.leader_id}
+
+    def _has_leader(self, now: float) -> bool:
+        if self.raft.role is Role.LEARNER:
+            # A learner does not campaign, so it never forgets a leader that has failed.
+            return self._catch_up.has_leader(now)
+        return self.raft.leader_id is not None
+
     def zmq_raft_members(self) -> list[str]:
         """Return the members that might be running zmq-raft, and keep probing them for their capabilities.
 

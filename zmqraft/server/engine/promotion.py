@@ -47,9 +47,10 @@ class Promotion:
 
     def candidates(self, change: ClusterConfiguration | None, now: float) -> dict[str, str]:
         """Return the URLs of the peers that the peer list or ``change`` would add, by id."""
-        return self._listed_non_members() | ({} if change is None else self._awaited_peers(change, now))
+        return self.listed_non_members() | ({} if change is None else self._awaited_peers(change, now))
 
-    def _listed_non_members(self) -> dict[str, str]:
+    def listed_non_members(self) -> dict[str, str]:
+        """Return the URLs of the peers in the peer list that are not members and were never removed, by id."""
         raft = self._raft
         known = {raft.id, *raft.configuration.urls, *raft.removed}
         return {peer_id: url for peer_id, url in self._listed.items() if peer_id not in known}
@@ -78,7 +79,7 @@ class Promotion:
             return None
         ready = {id for id, report in self._poller.recent(now).items() if _is_ready(id, report)}
         change = None
-        for peer_id, url in self._listed_non_members().items():
+        for peer_id, url in self.listed_non_members().items():
             if peer_id in ready:
                 # The list may conflict with the configuration, for example by reusing a member's URL for a new id.
                 peers = [*(change or raft.configuration).peers, (peer_id, url)]

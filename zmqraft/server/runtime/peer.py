@@ -627,7 +627,7 @@ class _RealPlatform:
     def on_changes(self, changes: Changes) -> None:
         if changes.links or changes.role:
             self._sockets.update_links()
-        if changes.configuration or changes.links:
+        if changes.configuration or changes.links or changes.leader:
             self._sockets.update_keys()
         if changes.role and self._publisher is not None:
             with self._publisher_lock:

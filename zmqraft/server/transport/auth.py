@@ -110,7 +110,10 @@ class Access:
             members = dict.fromkeys(self.keys.members, (KeyRole.PEER, ""))
             # A learner's application starts writing as soon as it has caught up, which is before its promotion.
             learners = dict.fromkeys(self.keys.learners, (KeyRole.WRITER, ""))
-            if (roles := {**learners, **(self._authorized or {}), **members, **self._plain}) != self.roles:
+            presumed_members = dict.fromkeys(self.keys.presumed_members, (KeyRole.PEER, ""))
+            # Later ones take precedence, so a client's key gains nothing from being in the peer list.
+            roles = {**learners, **presumed_members, **(self._authorized or {}), **members, **self._plain}
+            if roles != self.roles:
                 self.roles = roles
                 self.on_change()
 

@@ -387,6 +387,7 @@ class PeerSockets:
             keys.members = self._settings.keys_of(members) | (set() if is_member else {keys.public})
             learners = self._engine.learners(time.monotonic()).items()
             keys.learners = self._settings.keys_of(learners)
+            keys.presumed_members = self._settings.keys_of(self._engine.presumed_members(time.monotonic()).items())
             self._access.peer_ids = {keys.public: self._settings.id} | {
                 key: peer[0] for peer in [*learners, *members] for key in self._settings.keys_of([peer])
             }

@@ -87,6 +87,8 @@ class CatchUp:
         self._log_at = -math.inf
         # The deadline for an overdue response.
         self._transfer_until = -math.inf
+        # The time at which a leader last responded to a request for entries.
+        self._served_at = -math.inf
         self._response_count = 0
         # A pass fetches all new entries. `_caught_up_at` is the start time of the last complete pass.
         self._pass_started_at = self._caught_up_at = -math.inf
@@ -134,6 +136,10 @@ class CatchUp:
     def is_caught_up(self, now: float) -> bool:
         """Return whether this is a learner that recently reached the leader's applied index."""
         return self._raft.role is Role.LEARNER and now < self._caught_up_at + 3 * _TIMEOUT
+
+    def has_leader(self, now: float) -> bool:
+        """Return whether a leader has recently replicated to this learner, or served its download."""
+        return not self.is_needed(now) or now < self._served_at + 3 * _TIMEOUT
 
     def link_lost(self, peer_id: str, now: float) -> None:
         """Handle a closed connection, which loses the responses in flight."""
@@ -251,6 +257,7 @@ class CatchUp:
             self._schedule_restart(self._raft.leader_hint, now + _SEARCH_DELAY)
             return
         self._raft.leader_hint = peer_id
+        self._served_at = now
         try:
             if status == constants.ENTRIES_SNAPSHOT:
                 received = self._flow.receive_chunk(value, last_index, rest)

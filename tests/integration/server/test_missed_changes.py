@@ -1,0 +1,84 @@
+"""With keys, a member that has missed a membership change. See docs/security.md, "After a missed membership change"."""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from support.command import WAIT_TIMEOUT_S, free_url
+from support.local_cluster import SECRET, RawClient, admitted, cluster_settings, key_of_peer, wait_for
+from zmqraft import constants
+from zmqraft.cli.keys import create_key
+from zmqraft.client import ZmqRaftClient
+from zmqraft.protocol import Protocols
+from zmqraft.protocol.keys import Keys
+from zmqraft.protocol.url import with_key
+from zmqraft.server.builder import build_peer
+from zmqraft.server.config.settings import PeerAddress
+from zmqraft.server.transport import sockets
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def _no_periodic_update(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The role must follow the leader at once."""
+    monkeypatch.setattr(sockets, "_KEYS_INTERVAL", 3600.0)
+
+
+def may_request_votes(url: str, keys: Keys) -> bool:
+    """Return whether a key that the peer knows has the peer role. The request is a pre-vote that changes nothing."""
+    with RawClient(url, keys=keys) as client:
+        vote = Protocols.PRE_VOTE.encode_request(constants.REQUEST_VOTE, SECRET, "2", 0, 0, 0, True)
+        client.send(b"\1", *vote)
+        return client.receive()[1] != constants.DENIED
+
+
+def test_elects_member_whose_addition_was_missed(tmp_path: Path) -> None:
+    keys = tmp_path / "keys"
+    create_key(keys / "admin", "admin")
+    settings = cluster_settings(tmp_path, 4, keys=keys)
+    addresses = settings[0].peers
+    with contextlib.ExitStack() as stack:
+        founders = [stack.enter_context(build_peer(replace(each, peers=addresses[:3]))) for each in settings[:3]]
+        wait_for(lambda: all(peer.last_applied for peer in founders), "the bootstrap")
+        for peer in founders:
+            peer.close()
+        first, second, fourth = (stack.enter_context(build_peer(settings[position])) for position in (0, 1, 3))
+        wait_for(lambda: fourth.state in ("follower", "leader"), "the promotion")
+        client = stack.enter_context(
+            ZmqRaftClient([each.url for each in settings], secret=SECRET, keys=keys / "admin", timeout=WAIT_TIMEOUT_S)
+        )
+        client.remove_member("1")
+        first.close()
+        client.request_update(None, b"missed")
+        second.close()
+        third = stack.enter_context(build_peer(replace(settings[2], peers=addresses[1:])))
+        index = client.request_update(None, b"after")
+        wait_for(lambda: third.last_applied >= index, "the update")
+        assert sorted(third.peers) == ["2", "3", "4"]
+
+
+def test_limits_of_peer_role(tmp_path: Path) -> None:
+    keys = tmp_path / "keys"
+    create_key(keys / "reader", "reader")
+    first, second, third = map(admitted, cluster_settings(tmp_path, 3, keys=keys))
+
+    def address(peer_id: str, name: str) -> PeerAddress:
+        return PeerAddress(peer_id, with_key(free_url(), key_of_peer(keys / name).public))
+
+    with build_peer(first) as peer, build_peer(second):
+        wait_for(lambda: peer.last_applied, "the stored configuration")
+    rotated = replace(third.peers[2], url=with_key(third.url, key_of_peer(keys / "rotated").public))
+    listed = (*first.peers[:2], rotated, address("4", "listed"), address("5", "reader"))
+    with build_peer(replace(first, peers=listed, spares=(address("6", "spare"),))) as peer:
+        assert may_request_votes(peer.url, key_of_peer(keys / "listed"))
+        assert not may_request_votes(peer.url, key_of_peer(keys / "reader"))
+        for name in ("rotated", "spare"):
+            assert peer._opened._sockets.identify(key_of_peer(keys / name).public) is None
+        with build_peer(second):
+            wait_for(lambda: not may_request_votes(peer.url, key_of_peer(keys / "listed")), "the end of the role")
+        wait_for(lambda: may_request_votes(peer.url, key_of_peer(keys / "listed")), "the return of the role")
