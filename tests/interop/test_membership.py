@@ -42,6 +42,16 @@ def test_replaces_all_members_under_load(tmp_path: Path) -> None:
         cluster.check_logs(cluster.wait_caught_up(), writers.acknowledged)
 
 
+def test_adds_and_removes_under_zmq_raft_leader(tmp_path: Path) -> None:
+    """zmq-raft ignores the frame with the expected members."""
+    with MixedCluster(tmp_path, 3 * NODE) as cluster, cluster.client() as client:
+        added = cluster.add(NODE, ["1", "2", "3"])
+        client.add_member(added, cluster.urls[added])
+        assert sorted(client.request_config().peers) == cluster.peers(["1", "2", "3", added])
+        client.remove_member(added)
+        assert sorted(client.request_config().peers) == cluster.peers(["1", "2", "3"])
+
+
 @pytest.mark.parametrize("kind", BOTH)
 def test_lagging_peer_receives_snapshot(tmp_path: Path, kind: str) -> None:
     """Two peers of one kind have compacted their logs while the third, of the other kind, was down."""

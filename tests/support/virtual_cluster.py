@@ -372,11 +372,13 @@ class VirtualCluster(ClusterBase[Peer]):
     def _run_until_final_reply(self, request_id: bytes) -> None:
         self.run_until(lambda: self.result(request_id) not in (None, (True, ABSENT)))
 
-    def request_change(self, peer_id: str, ids: Iterable[str], request_id: bytes | None = None) -> bytes:
+    def request_change(
+        self, peer_id: str, ids: Iterable[str], request_id: bytes | None = None, *, expected: str | None = None
+    ) -> bytes:
         """Request a membership change, and return the request id. `change_result` returns the reply."""
         request_id = request_id or new_request_id(self.wall)
-        value = [[each, url_of(each)] for each in ids]
-        self.request(peer_id, request_id, Protocols.CONFIG_UPDATE.encode_request(b"&", SECRET, value))
+        values = [[[each, url_of(each)] for each in members] for members in (ids, expected) if members is not None]
+        self.request(peer_id, request_id, Protocols.CONDITIONAL_CONFIG_UPDATE.encode_request(b"&", SECRET, *values))
         return request_id
 
     def change_result(self, request_id: bytes) -> tuple[int, object] | None:

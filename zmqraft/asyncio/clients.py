@@ -4,11 +4,20 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable
+from functools import partial
 from typing import Any, Self, cast
 
 from zmqraft.asyncio.loop_driver import LoopDriver
 from zmqraft.client.arguments import Bytes
-from zmqraft.client.io.base import ClusterClientBase, LogClientBase, PeerSubBase, SubscriberBase
+from zmqraft.client.io.base import (
+    ClusterClientBase,
+    LogClientBase,
+    MembersEdit,
+    PeerSubBase,
+    SubscriberBase,
+    with_member,
+    without_member,
+)
 from zmqraft.client.io.streams import NOT_READY, EntriesStream, UpdateInput, UpdatesStream, iterate
 from zmqraft.client.session.entries_request import ReadIndexRequest
 from zmqraft.client.session.requests import (
@@ -178,7 +187,7 @@ class RaftRequests(ZmqProtocolSocket):
     async def request_config_update(
         self, request_id: bytes | None, peers: Iterable[tuple[str, str]], *, timeout: float | None = None
     ) -> int:
-        """Change the cluster membership.
+        """Set the members, whatever they are now.
 
         The arguments and errors are those of `zmqraft.client.ZmqRaftClient.request_config_update`. If the call is
         cancelled, the change may still take effect.
@@ -188,6 +197,39 @@ class RaftRequests(ZmqProtocolSocket):
         """
         request = ConfigUpdateRequest(self._secret, request_id or new_request_id(), list(peers))
         return cast(int, await self._send(request, timeout))
+
+    async def add_member(self, peer_id: str, url: str, *, timeout: float | None = None) -> int:
+        """Add a member, and wait until the change is complete. Start the new peer first.
+
+        The arguments and errors are those of `zmqraft.client.ZmqRaftClient.add_member`. If the call is cancelled,
+        the change may still take effect.
+
+        Returns:
+            The log index of the entry that started the change.
+        """
+        return await self.change_members(partial(with_member, peer_id, url), timeout=timeout)
+
+    async def remove_member(self, peer_id: str, *, timeout: float | None = None) -> int:
+        """Remove a member, and wait until the change is complete. A quorum of the other members must be running.
+
+        The arguments and errors are those of `zmqraft.client.ZmqRaftClient.remove_member`. If the call is cancelled,
+        the change may still take effect.
+
+        Returns:
+            The log index of the entry that started the change.
+        """
+        return await self.change_members(partial(without_member, peer_id), timeout=timeout)
+
+    async def change_members(self, edit: MembersEdit, *, timeout: float | None = None) -> int:
+        """Edit the members in one change, without undoing a concurrent change, and wait until it is complete.
+
+        The arguments and errors are those of `zmqraft.client.ZmqRaftClient.change_members`. If the call is cancelled,
+        the change may still take effect. ``edit`` runs in the event loop, so it must not block.
+
+        Returns:
+            The log index of the entry that started the change.
+        """
+        return await self._change_members(edit, timeout)
 
 
 class ZmqRaftPeerClient(RaftRequests):

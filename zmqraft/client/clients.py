@@ -4,11 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future
+from functools import partial
 from typing import Any, Generic, Self, TypeVar, cast
 
 from zmqraft.client.arguments import Bytes
 from zmqraft.client.io import streams
-from zmqraft.client.io.base import ClusterClientBase, LogClientBase, PeerSubBase, SubscriberBase
+from zmqraft.client.io.base import (
+    ClusterClientBase,
+    LogClientBase,
+    MembersEdit,
+    PeerSubBase,
+    SubscriberBase,
+    with_member,
+    without_member,
+)
 from zmqraft.client.io.io_thread import IoThread
 from zmqraft.client.io.waiting import iterate, next_item, run
 from zmqraft.client.session.entries_request import ReadIndexRequest
@@ -192,6 +201,9 @@ class ZmqProtocolSocket(LogClientBase):
 
     def _call(self, request: Request, timeout: float | None) -> Any:
         return self._result(self._send(request, timeout))
+
+    async def _wait(self, future: Any) -> Any:
+        return self._result(future)
 
     def _result(self, future: Future[_T]) -> _T:
         """Wait for a future, and cancel it if the wait is interrupted."""
@@ -392,7 +404,10 @@ class RaftRequests(ZmqProtocolSocket):
     def request_config_update(
         self, request_id: bytes | None, peers: Iterable[tuple[str, str]], *, timeout: float | None = None
     ) -> int:
-        """Change the cluster membership.
+        """Set the members, whatever they are now.
+
+        This undoes any change that was made since you read the members. To edit them, use `add_member`,
+        `remove_member` or `change_members`.
 
         Args:
             request_id: The idempotency id; see `request_update`.
@@ -413,6 +428,66 @@ class RaftRequests(ZmqProtocolSocket):
         """
         request = ConfigUpdateRequest(self._secret, request_id or new_request_id(), list(peers))
         return cast(int, self._call(request, timeout))
+
+    def add_member(self, peer_id: str, url: str, *, timeout: float | None = None) -> int:
+        """Add a member, and wait until the change is complete. Start the new peer first.
+
+        Concurrent changes are preserved; see `change_members`, which also lists the other errors.
+
+        Args:
+            peer_id: The id of the new member.
+            url: Its URL, with ``?key=...`` if the cluster uses keys.
+            timeout: The time limit in seconds. Defaults to the ``timeout`` option of the client.
+
+        Returns:
+            The log index of the entry that started the change.
+
+        Raises:
+            ConfigurationError: The id belongs to a member, or the URL is invalid.
+        """
+        return self.change_members(partial(with_member, peer_id, url), timeout=timeout)
+
+    def remove_member(self, peer_id: str, *, timeout: float | None = None) -> int:
+        """Remove a member, and wait until the change is complete. A quorum of the other members must be running.
+
+        Concurrent changes are preserved; see `change_members`, which also lists the other errors.
+
+        Args:
+            peer_id: The id of the member.
+            timeout: The time limit in seconds. Defaults to the ``timeout`` option of the client.
+
+        Returns:
+            The log index of the entry that started the change.
+
+        Raises:
+            ConfigurationError: The id does not belong to a member.
+        """
+        return self.change_members(partial(without_member, peer_id), timeout=timeout)
+
+    def change_members(self, edit: MembersEdit, *, timeout: float | None = None) -> int:
+        """Edit the members in one change, without undoing a concurrent change, and wait until it is complete.
+
+        The leader applies the change only if the members are still those that ``edit`` has seen. Otherwise this waits
+        for the other change, and calls ``edit`` again. A zmq-raft leader makes no such check, so it can undo a change
+        that completes within the last round trip.
+
+        Args:
+            edit: Receives a dict of the members' URLs by id, and returns the new one. It runs in the calling thread,
+                and may raise an exception to give up.
+            timeout: The time limit in seconds, not counting ``edit``. Defaults to the ``timeout`` option of the client.
+
+        Returns:
+            The log index of the entry that started the change.
+
+        Raises:
+            ConfigUpdateRefusedError: The leader rejected the new membership.
+            ConfigUpdateInProgressError: Other changes took up the time limit. Nothing was changed.
+            RequestTimeoutError: The timeout expired. The change may or may not take effect; check `request_config`.
+            AccessDeniedError: The client's key does not have the admin role.
+            NotLeaderError: This is a single-peer client, and its peer is not the leader.
+            ClosedError: The client is closed.
+        """
+        return run(self._change_members(edit, timeout))
 
 
 class ZmqRaftPeerClient(RaftRequests):

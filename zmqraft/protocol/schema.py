@@ -197,6 +197,14 @@ class Protocols:
         "peers:json",
         "status:uint index_or_leader_id_or_error:json?",
     )
+    #: Extension: a ConfigUpdate that applies only if the members are still the ``expected`` ones. zmq-raft ignores that
+    #: frame.
+    CONDITIONAL_CONFIG_UPDATE: Final = FramesProtocol(
+        "ConfigUpdate",
+        constants.CONFIG_UPDATE,
+        "peers:json expected:json?",
+        "status:uint index_or_leader_id_or_error:json?",
+    )
     REQUEST_ENTRIES: Final = FramesProtocol(
         "RequestEntries",
         constants.REQUEST_ENTRIES,

@@ -15,6 +15,7 @@ from support.fake_peers import SECRET as FAKE_SECRET
 from support.fake_peers import FakePeers, Frames, fake_peers
 from support.local_cluster import SECRET, running_cluster, wait_for
 from zmqraft.client import ZmqRaftPeerClient
+from zmqraft.protocol import decode_json
 from zmqraft.protocol.schema import Protocols
 from zmqraft.utils import NO_RESPONSE
 
@@ -116,7 +117,7 @@ def test_waits_for_slow_new_member(small: FakePeers, new: FakePeers) -> None:
 def test_reports_leader_errors(small: FakePeers, response: tuple[Any, ...] | None, reason: str) -> None:
     reply = [] if response is None else [Protocols.CONFIG_UPDATE.encode_response(*response)]
     small["1"].script[b"&"] = lambda _: reply
-    timeout = "2" if response is None else str(WAIT_TIMEOUT_S)
+    timeout = {None: "2", 3: "3"}.get(response and response[0], str(WAIT_TIMEOUT_S))
     result = member(small, "add", "--force", "--timeout", timeout, "127.0.0.1:1/2")
     assert_fails_in_one_line(result, reason)
     assert small["1"].count(b"&") >= 1
@@ -141,18 +142,41 @@ def test_committed_change_exits_0(small: FakePeers, leader: str | None) -> None:
     assert (b"no leader was found" in result.stderr) is (leader is None)
 
 
-def test_detects_concurrent_change(small: FakePeers) -> None:
-    requests: list[Frames] = []
+def lose_race(peers: FakePeers, members: list[list[str]]) -> None:
+    """Let another change to ``members`` complete just before the first ConfigUpdate arrives."""
 
-    def info(frames: Frames) -> list[Frames]:
-        requests.append(frames)
-        peers = [*small.peer_list, *([] if len(requests) <= 2 else [["2", "tcp://127.0.0.1:2"]])]
-        return [Protocols.REQUEST_CONFIG.encode_response(True, "1", peers)]
+    def change(_: Frames) -> list[Frames]:
+        if peers["1"].count(b"&") > 1:
+            return [Protocols.CONFIG_UPDATE.encode_response(1, 7)]
+        peers["1"].script[b"^"] = lambda _: [Protocols.REQUEST_CONFIG.encode_response(True, "1", members)]
+        return [Protocols.CONFIG_UPDATE.encode_response(3)]
 
-    small["1"].script[b"^"] = info
-    result = member(small, "add", "--force", "127.0.0.1:3/3")
+    peers["1"].script[b"&"] = change
+
+
+def test_preserves_concurrent_change(small: FakePeers) -> None:
+    members = [*small.peer_list, ["2", "tcp://127.0.0.1:2"]]
+    lose_race(small, members)
+    result = member(small, "add", "--force", "--timeout", str(WAIT_TIMEOUT_S), "127.0.0.1:3/3")
+    assert result.returncode == 0, result.stderr
+    last = [frames for kind, frames in small["1"].received if kind == b"&"][-1]
+    assert [decode_json(frame) for frame in last] == [[*members, ["3", "tcp://127.0.0.1:3"]], members]
+
+
+def test_repeats_checks_after_concurrent_change() -> None:
+    """Either removal alone keeps a quorum."""
+    with fake_peers(4) as peers:
+        peers["4"].silent = True
+        lose_race(peers, [peer for peer in peers.peer_list if peer[0] != "2"])
+        assert_fails_in_one_line(member(peers, "remove", "3", "--timeout", "4"), "after the change, 1 of 2 members")
+        assert peers["1"].count(b"&") == 1
+
+
+def test_set_fails_after_concurrent_change(small: FakePeers) -> None:
+    lose_race(small, [*small.peer_list, ["2", "tcp://127.0.0.1:2"]])
+    result = member(small, "set", "--force", "--timeout", str(WAIT_TIMEOUT_S), small["1"].url, "127.0.0.1:3/3")
     assert_fails_in_one_line(result, "nothing was changed: the members changed concurrently")
-    assert small["1"].count(b"&") == 0
+    assert small["1"].count(b"&") == 1
 
 
 def test_transfer(tmp_path: Path) -> None:

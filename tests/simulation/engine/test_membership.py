@@ -8,9 +8,10 @@ import pytest
 
 from support.invariants import Invariants
 from support.virtual_cluster import SECRET, Peer, VirtualCluster, append, url_of
-from zmqraft.constants import ABSENT, EXTENDED_INSTALL_SNAPSHOT
+from zmqraft.constants import ABSENT, CONFIG_IN_PROGRESS, EXTENDED_INSTALL_SNAPSHOT
 from zmqraft.core.raft import Raft
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, new_request_id
+from zmqraft.server.config.settings import PeerAddress
 from zmqraft.server.engine.peers.identities import NONCE_SIZE, routing_id
 
 
@@ -629,3 +630,141 @@ class TestRejoining:
         cluster.heal()
         check_same(cluster, "".join(all_ids))
         invariants.check_end()
+
+
+class TestExpectedMembers:
+    """A ConfigUpdate with the members that its sender has read."""
+
+    @staticmethod
+    def outcome(cluster: VirtualCluster, request_id: bytes) -> tuple[int, object] | None:
+        cluster.run_until(lambda: cluster.change_result(request_id) not in (None, (1, ABSENT)))
+        return cluster.change_result(request_id)
+
+    def test_does_not_undo_completed_change(self) -> None:
+        cluster = with_learners(3, "45")
+        cluster.change("1234")
+        stale = cluster.request_change(cluster.leader().id, "1235", expected="123")
+        assert self.outcome(cluster, stale) == (CONFIG_IN_PROGRESS, ABSENT)
+        assert cluster.leader().members == "1234"
+        current = cluster.request_change(cluster.leader().id, "12345", expected="4321")
+        cluster.run_until(lambda: cluster.changed(current) is not None)
+        check_same(cluster, "12345")
+
+    def test_does_not_undo_promotion(self) -> None:
+        cluster = VirtualCluster(3)
+        cluster.add("4", "1234")
+        for peer in cluster.peers.values():
+            peer.configured = list("1234")
+        cluster.start()
+        cluster.run_until(lambda: cluster.peers["4"].members == "1234" and cluster.peers["4"].role != "learner")
+        cluster.commit(b"after the promotion")
+        stale = cluster.request_change(cluster.leader().id, "12", expected="123")
+        assert self.outcome(cluster, stale) == (CONFIG_IN_PROGRESS, ABSENT)
+        check_same(cluster, "1234")
+
+    def test_union_of_joint_configuration_is_stale(self) -> None:
+        """During a removal, RequestConfig still reports the removed member."""
+        cluster = with_learners(4, "5")
+        cluster.change("123")
+        stale = cluster.request_change(cluster.leader().id, "12345", expected="1234")
+        assert self.outcome(cluster, stale) == (CONFIG_IN_PROGRESS, ABSENT)
+
+    @pytest.mark.parametrize("has_failover", [False, True])
+    def test_retry_is_no_conflict(self, has_failover: bool) -> None:
+        cluster = with_learners(3, "4")
+        leader = cluster.leader()
+        request_id = cluster.request_change(leader.id, "1234", expected="123")
+        while cluster.changed(request_id) is None:
+            cluster.request_change(leader.id, "1234", request_id, expected="123")
+            cluster.run(0.001)
+        replies = cluster.client_replies[request_id]
+        assert {Protocols.CONFIG_UPDATE.decode_response(reply)[0] for reply in replies} == {1}
+        index = cluster.changed(request_id)
+        if has_failover:
+            cluster.crash(leader.id)
+        del cluster.client_replies[request_id]
+        cluster.request_change(cluster.leader().id, "1234", request_id, expected="123")
+        assert self.outcome(cluster, request_id) == (1, index)
+
+    @pytest.mark.parametrize(("suffix", "status"), [("?key=none", 1), ("?key=" + "0" * 64, CONFIG_IN_PROGRESS)])
+    def test_compares_keys(self, suffix: str, status: int) -> None:
+        """A client with keys adds the first suffix to the URLs that have no key."""
+        cluster = with_learners(3)
+        expected = [[each, url_of(each) + suffix] for each in "123"]
+        peers = [[each, url_of(each)] for each in "12"]
+        request_id = new_request_id(cluster.wall)
+        frames = Protocols.CONDITIONAL_CONFIG_UPDATE.encode_request(b"&", SECRET, peers, expected)
+        cluster.request(cluster.leader().id, request_id, frames)
+        assert (self.outcome(cluster, request_id) or ())[:1] == (status,)
+
+    @pytest.mark.parametrize("expected", [None, [], "123", [["1"]], [["1", 2]]])
+    def test_drops_malformed_list(self, expected: object) -> None:
+        cluster = with_learners(3)
+        leader = cluster.leader()
+        frames = Protocols.CONDITIONAL_CONFIG_UPDATE.encode_request(b"&", SECRET, [["1", url_of("1")]], expected)
+        cluster.request(leader.id, new_request_id(cluster.wall), frames)
+        check_same(cluster, "123")
+        assert leader.running.dropped["malformed message"] == 1
+
+
+class TestPresumedMembers:
+    """Which listed peers get the peer role. `test_missed_changes.py` uses real keys."""
+
+    @staticmethod
+    def presumed(peer: Peer) -> str:
+        return "".join(sorted(peer.running.presumed_members(peer.cluster.now)))
+
+    @staticmethod
+    def restart(peer: Peer, listed: str) -> None:
+        peer.cluster.crash(peer.id)
+        peer.configured = list(listed)
+        peer.start()
+
+    def test_only_unknown_ids_while_leaderless(self) -> None:
+        cluster = with_learners(4, spares=(PeerAddress("6", url_of("6")),))
+        cluster.change("123")
+        follower = next(peer for peer in others(cluster, cluster.leader()) if peer.id != "4")
+        cluster.run_until(lambda: follower.members == "123")
+        self.restart(follower, "12345")
+        assert self.presumed(follower) == "5"
+        cluster.run_until(lambda: follower.running.raft.leader_id is not None)
+        assert self.presumed(follower) == ""
+        cluster.partition()
+        cluster.run_until(lambda: self.presumed(follower) == "5")
+
+    def test_leader_presumes_nobody(self) -> None:
+        cluster = with_learners(1)
+        leader = cluster.leader()
+        cluster.commit(b"stores the configuration")
+        self.restart(leader, "12")
+        cluster.run_until(lambda: leader.role == "leader")
+        assert self.presumed(leader) == ""
+
+    def test_unknown_leader_keeps_role_until_its_addition_arrives(self) -> None:
+        cluster = with_learners(3, "4")
+        cluster.commit(b"before")
+        cluster.crash("3")
+        cluster.change("234")
+        cluster.run_until(lambda: cluster.peers["4"].members == "234")
+        cluster.crash("1", "2")
+        returning = cluster.peers["3"]
+        self.restart(returning, "2345")
+        assert self.presumed(returning) == "45"
+        cluster.run_until(lambda: returning.running.raft.leader_id == "4")
+        assert (returning.members, self.presumed(returning)) == ("123", "4")
+        cluster.run_until(lambda: returning.members == "234")
+        assert self.presumed(returning) == ""
+
+    def test_learner_notices_loss_of_leader(self) -> None:
+        """It may have missed its own promotion, too."""
+        cluster = with_learners(3)
+        cluster.change("12")
+        learner = cluster.add("4", "125")
+        learner.start()
+        assert self.presumed(learner) == "", "it is not admitted yet"
+        cluster.run_until(lambda: learner.running.raft.is_admitted)
+        for _ in range(20):
+            cluster.run(0.3)
+            assert self.presumed(learner) == ""
+        cluster.crash("1", "2", "3")
+        cluster.run_until(lambda: self.presumed(learner) == "5")

@@ -25,6 +25,7 @@ REQUESTS = {
     "INSTALL_SNAPSHOT": (b"$", b"secret", "01", 5, 1000, 4, 0, 10, b"0123456789"),
     "REQUEST_UPDATE": (b"=", b"secret", b"some data"),
     "CONFIG_UPDATE": (b"&", b"secret", [["1", "tcp://127.0.0.1:8047"]]),
+    "CONDITIONAL_CONFIG_UPDATE": (b"&", b"secret", [["1", "tcp://127.0.0.1:8047"]], [["2", "tcp://127.0.0.1:8147"]]),
     "REQUEST_ENTRIES": (b"<", b"secret", 10, None, 65536),
     "REQUEST_PACKED_ENTRIES": (b"<", b"secret", 10, None, 65536, True),
     "REQUEST_CONFIG": (b"^", b"secret"),
@@ -134,6 +135,7 @@ def test_truncated_request_is_rejected_or_valid(schema: ModuleType, name: str) -
     required = {
         "APPEND_ENTRIES": 7,
         "CAPABILITIES": 2,
+        "CONDITIONAL_CONFIG_UPDATE": 3,
         "EXTENDED_INSTALL_SNAPSHOT": 10,
         "POLL": 2,
         "PRE_VOTE": 6,
@@ -291,6 +293,7 @@ def test_message_types_match_constants() -> None:
     for name, value in inspect.getmembers(Chosen):
         if name.isupper() and name not in ("STATE_BROADCAST", "REJECTION"):
             what_zmq_raft_sees = {
+                "CONDITIONAL_CONFIG_UPDATE": "CONFIG_UPDATE",
                 "POLL": "REQUEST_LOG_INFO",
                 "PRE_VOTE": "REQUEST_VOTE",
                 "REQUEST_CONFIGURATION": "REQUEST_CONFIG",

@@ -95,7 +95,7 @@ def set_all(cluster: ClusterAddress, peers: tuple[str, ...], **options: bool) ->
 
     PEER is [tcp://]HOST:PORT[/ID][?key=KEY]. Members that are not listed are removed.
     """
-    _change(cluster, lambda members: set_members(members, peers), **options)
+    _change(cluster, _only_once(lambda members: set_members(members, peers)), **options)
 
 
 @member.command()
@@ -107,7 +107,8 @@ def update(cluster: ClusterAddress, **options: bool) -> None:
     """
     if not (urls := {peer.id: peer.url for peer in cluster.configured_peers + cluster.spares}):
         raise click.UsageError("a configuration file is required; pass one with -c")
-    _change(cluster, lambda members: tuple((name, urls.get(name, url)) for name, url in members), **options)
+    edit = _only_once(lambda members: tuple((name, urls.get(name, url)) for name, url in members))
+    _change(cluster, edit, **options)
 
 
 @member.command()
@@ -166,20 +167,39 @@ def _request_transfer(cluster: ClusterAddress, urls: Mapping[str, str], leader_i
         raise RequestError(f"{leader_id} refused the transfer: {reason}")
 
 
+def _only_once(edit: Callable[[Peers], Peers]) -> Callable[[Peers], Peers]:
+    """Guard an edit that overwrites the members. Repeating it after a concurrent change would undo that change."""
+    is_used = False
+
+    def guarded(members: Peers) -> Peers:
+        nonlocal is_used
+        if is_used:
+            raise RequestError("nothing was changed: the members changed concurrently; check them and retry")
+        is_used = True
+        return edit(members)
+
+    return guarded
+
+
 def _change(cluster: ClusterAddress, edit: Callable[[Peers], Peers], dry_run: bool, force: bool, as_json: bool) -> None:
     """Validate, apply and report the change that ``edit`` makes to the current members."""
     with ZmqRaftClient(cluster.urls, timeout=cluster.timeout, **cluster.credentials) as client:
         current = client.request_config()
-        change = _resolve_ids(MemberChange(current.peers, edit(current.peers)), cluster)
-        _check_addresses(change, cluster)
-        if dry_run or not force:
+
+        def plan(members: Peers) -> tuple[MemberChange, dict[str, str]]:
+            change = _resolve_ids(MemberChange(members, edit(members)), cluster)
+            _check_addresses(change, cluster)
+            if force and not dry_run:
+                return change, {}
             problems = _probe(change, client.request_log_info(), cluster)
             if not force and (error := change.availability_error(problems) or _absent_spare(change, problems, cluster)):
                 raise RequestError(f"nothing was changed: {error}; see zmqraft status, or use --force")
-            if dry_run:
-                _print_plan(as_json, current.leader_id, change, problems)
-                return
-        index = _commit(client, change, cluster.timeout)
+            return change, problems
+
+        if dry_run:
+            _print_plan(as_json, current.leader_id, *plan(current.peers))
+            return
+        change, index = _commit(client, lambda members: plan(members)[0], cluster.timeout)
     # A member with a new key is unreachable until it restarts.
     moved = ClusterInfo(False, current.leader_id, change.after) if change.moved else None
     result = moved or _wait_for_leader(change.after, index, cluster)
@@ -256,17 +276,26 @@ def _problem(response: PeerResponse, is_joining: bool, leader_log: LogInfo) -> s
     return f"{lag} entries behind" if lag > _LAG_MAX else ""
 
 
-def _commit(client: ZmqRaftClient, change: MemberChange, timeout: float) -> int:
-    """Apply the change, and return the index of its first entry."""
-    # During joint consensus, the leader reports the union of both configurations, which must not be edited.
-    if set(client.request_config().peers) != set(change.before):
-        raise RequestError("nothing was changed: the members changed concurrently; check them and retry")
+def _commit(client: ZmqRaftClient, plan: Callable[[Peers], MemberChange], timeout: float) -> tuple[MemberChange, int]:
+    """Apply the planned change, and return it with the index of its first entry.
+
+    After a concurrent change, it is planned again, because two changes that each keep a quorum can lose it together.
+    """
+    changes: list[MemberChange] = []
+
+    def edit(members: dict[str, str]) -> dict[str, str]:
+        changes.append(plan(tuple(members.items())))
+        return dict(changes[-1].after)
+
     try:
-        return client.request_config_update(None, change.after)
+        index = client.change_members(edit)
     except RequestTimeoutError as error:
+        if not changes:
+            raise
         raise RequestError(
             f"the change was not acknowledged within {timeout:g} s, so its outcome is unknown; see zmqraft member list"
         ) from error
+    return changes[-1], index
 
 
 def _wait_for_leader(members: Peers, index: int, cluster: ClusterAddress) -> ClusterInfo:

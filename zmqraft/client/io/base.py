@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, ClassVar, TypeVar, Unpack, cast
 
@@ -23,12 +23,20 @@ from zmqraft.client.io.streams import EntriesStream, EntryReader, UpdateInput, U
 from zmqraft.client.io.updates import Update, UpdateQueue
 from zmqraft.client.io.waiting import InFlightLimit, ItemQueue
 from zmqraft.client.session.entries_request import EntriesRequest, LinearizableEntriesRequest, item_size
-from zmqraft.client.session.requests import Request, SessionCounters, UpdateRequest
+from zmqraft.client.session.requests import (
+    ClusterInfoRequest,
+    ConfigUpdateRequest,
+    Request,
+    SessionCounters,
+    UpdateRequest,
+)
 from zmqraft.client.session.session import ClientSession
 from zmqraft.client.session.subscription import Broadcast, Feed, PeerBroadcast, Subscription, broadcast_size
-from zmqraft.errors import ClosedError, LocalProtocolError
+from zmqraft.errors import ClosedError, ConfigUpdateInProgressError, ConfigurationError, LocalProtocolError
 from zmqraft.protocol.entries_flow import EntriesFlow, EntriesItem
 from zmqraft.protocol.frames import encode_request_id
+from zmqraft.protocol.request_id import new_request_id
+from zmqraft.protocol.url import parse_url
 
 #: Idle timeout after which a single-peer subscriber requests the broadcast URL again, in seconds. Only the leader
 #: publishes.
@@ -37,8 +45,29 @@ _PEER_IDLE_TIMEOUT_S = 5.0
 _MEMBERS_INTERVAL_S = 10.0
 #: The maximum total size of the updates in flight, in bytes.
 _IN_FLIGHT_SIZE_MAX = 64 * 1024 * 1024
+#: Pause before a membership change is retried after a conflict with another one, in seconds.
+_CHANGE_PAUSE_S = 0.1
+#: The time that must be left for such a retry, in seconds. A timeout would turn a known outcome into an unknown one.
+_CHANGE_ATTEMPT_S = 1.0
 
 _T = TypeVar("_T")
+
+#: Receives the URLs of the current members by id, and returns those of the new members.
+MembersEdit = Callable[[dict[str, str]], Mapping[str, str]]
+
+
+def with_member(peer_id: str, url: str, members: dict[str, str]) -> dict[str, str]:
+    """Return the members with one more. Raises ConfigurationError if the id is in use or the URL is invalid."""
+    if peer_id in members:
+        raise ConfigurationError(f"{peer_id!r} is already a member, at {members[peer_id]}")
+    return members | {peer_id: parse_url(url)}
+
+
+def without_member(peer_id: str, members: dict[str, str]) -> dict[str, str]:
+    """Return the members without one. Raises ConfigurationError if it is not a member."""
+    if peer_id not in members:
+        raise ConfigurationError(f"{peer_id!r} is not a member; the members are {', '.join(members)}")
+    return {name: url for name, url in members.items() if name != peer_id}
 
 
 class RequestFutureBase:
@@ -181,7 +210,10 @@ class LogClientBase:
 
     def _send(self, request: Request, timeout: float | None) -> Any:
         """Send a request, and return a future of its result."""
-        request.deadline = self._deadline(timeout)
+        return self._send_until(request, self._deadline(timeout))
+
+    def _send_until(self, request: Request, deadline: float) -> Any:
+        request.deadline = deadline
         future = self._driver.new_future()
         future._client, future._request, request.sink = self, request, cast(Any, future)
         try:
@@ -190,6 +222,33 @@ class LogClientBase:
             future.detach()
             raise
         return future
+
+    async def _wait(self, future: Any) -> Any:
+        """Return the result of a future. Blocking clients override this."""
+        return await future
+
+    async def _change_members(self, edit: MembersEdit, timeout: float | None) -> int:
+        """Read the members, edit them, and write them back unless they have changed. Start over if they have."""
+        deadline = self._deadline(timeout)
+        expected = None
+        while True:
+            info = await self._wait(self._send_until(ClusterInfoRequest(self._secret), deadline))
+            if info.peers != expected:
+                expected = info.peers
+                request_id = new_request_id()
+                started_at = self._driver.now()
+                peers = list(edit(dict(expected)).items())
+                deadline += self._driver.now() - started_at
+                # Read again, because the edit may have been slow, and a zmq-raft leader does not check `expected`.
+                continue
+            request = ConfigUpdateRequest(self._secret, request_id, peers, expected=expected)
+            try:
+                return cast(int, await self._wait(self._send_until(request, deadline)))
+            except ConfigUpdateInProgressError:
+                retry_at = self._driver.now() + _CHANGE_PAUSE_S
+                if retry_at + _CHANGE_ATTEMPT_S > deadline:
+                    raise
+            await self._driver.new_signal().wait(retry_at)
 
     def _new_update(self, request_id: bytes | None, data: object, timeout: float | None) -> Update:
         """Validate an update. Raises LocalProtocolError if the data or the request id is invalid."""

@@ -360,10 +360,21 @@ class ConfigUpdateRequest(Request):
     liveness = Liveness.COMMITS
 
     def __init__(
-        self, secret: bytes, request_id: bytes, peers: Sequence[tuple[str, str]], sink: ResultSink = NO_SINK
+        self,
+        secret: bytes,
+        request_id: bytes,
+        peers: Sequence[tuple[str, str]],
+        sink: ResultSink = NO_SINK,
+        expected: Sequence[tuple[str, str]] | None = None,
     ) -> None:
-        """Encode the request. Raises LocalProtocolError if the id is not 12 bytes or a peer is not a string pair."""
-        frames = Protocols.CONFIG_UPDATE.encode_request(CONFIG_UPDATE, secret, [list(peer) for peer in peers])
+        """Encode the request. Raises LocalProtocolError if the id is not 12 bytes or a peer is not a string pair.
+
+        With ``expected``, a zmqraft leader that has other members replies as if another change were in progress.
+        """
+        values = [[list(peer) for peer in peers]]
+        if expected is not None:
+            values.append([list(peer) for peer in expected])
+        frames = Protocols.CONDITIONAL_CONFIG_UPDATE.encode_request(CONFIG_UPDATE, secret, *values)
         super().__init__([encode_request_id(request_id), *frames], sink)
         self.peers = peers
 

@@ -87,6 +87,11 @@ def _has_keys(peers: Iterable[tuple[str, str]]) -> bool:
     return any(split_key(url)[1] for _, url in peers)
 
 
+def _comparable(peers: Iterable[tuple[str, str]]) -> dict[str, str]:
+    """Return the URLs by id, without the mark that a client with keys adds to those that have no key."""
+    return {peer_id: url.removesuffix(f"?key={NO_KEY}") for peer_id, url in peers}
+
+
 def _parse_peer(item: object) -> tuple[str, str]:
     if not (isinstance(item, (list, tuple)) and len(item) == 2 and all(isinstance(part, str) for part in item)):
         raise ChangeRejectedError("TypeError", "a peer must be an array of two strings: id and url")
@@ -139,26 +144,44 @@ class ConfigUpdates:
 
     def request(self, identity: bytes, request_id: bytes, frames: Sequence[bytes], now: float) -> None:
         """Handle a ConfigUpdate whose ``frames`` start with the type. Raises `RemoteProtocolError` if malformed."""
-        _, _, value = Protocols.CONFIG_UPDATE.decode_request(frames)
+        _, _, value, expected = Protocols.CONDITIONAL_CONFIG_UPDATE.decode_request(frames)
         check_request_id(request_id)
         raft = self._raft
         if not raft.is_leader:
             self._respond((identity, request_id), constants.CONFIG_NOT_LEADER, raft.known_leader_id)
         elif self._is_pending(request_id) or self._find_request(request_id) is not None:
+            # This comes before the check of `expected`, because the first attempt may itself have changed the members.
             self._wait((identity, request_id), now)
         elif not self._is_acceptable(request_id):
             self._respond((identity, request_id), constants.CONFIG_EXPIRED)
+        elif expected is not constants.ABSENT and not self._is_unchanged(expected):
+            self._respond((identity, request_id), constants.CONFIG_IN_PROGRESS)
         else:
             try:
                 change = self._build_change(value)
             except ChangeRejectedError as error:
                 self._reject((identity, request_id), error)
                 return
-            if self._pending is not None or raft.is_reconfiguring:
+            if self._is_busy:
                 self._respond((identity, request_id), constants.CONFIG_IN_PROGRESS)
                 return
             self._pending = ConfigChange(change, request_id)
             self._wait((identity, request_id), now)
+
+    @property
+    def _is_busy(self) -> bool:
+        return self._pending is not None or self._raft.is_reconfiguring
+
+    def _is_unchanged(self, expected: object) -> bool:
+        """Return whether ``expected`` lists the members, and no other change has begun.
+
+        One check on arrival is enough, because no other change can start while this one is pending.
+        """
+        try:
+            peers = ClusterConfiguration.from_value(expected).peers
+        except ValueError as error:
+            raise RemoteProtocolError(f"ConfigUpdate: invalid expected members: {error}") from None
+        return not self._is_busy and _comparable(peers) == _comparable(self._raft.configuration.peers)
 
     def _build_change(self, value: object) -> ClusterConfiguration:
         current = self._raft.configuration

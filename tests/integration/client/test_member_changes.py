@@ -1,0 +1,76 @@
+"""`add_member`, `remove_member` and `change_members` of the blocking and asyncio clients."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from support.both_clients import Clients
+from support.command import WAIT_TIMEOUT_S
+from support.fake_peers import SECRET as FAKE_SECRET
+from support.fake_peers import FakePeers
+from support.local_cluster import SECRET, cluster_settings
+from zmqraft.client import ZmqRaftClient
+from zmqraft.errors import ConfigUpdateInProgressError, ConfigurationError
+from zmqraft.protocol import Protocols, decode_json
+from zmqraft.server.builder import build_peer
+
+
+@pytest.fixture
+def urls(tmp_path: Path) -> Iterator[dict[str, str]]:
+    """The URLs of three running peers. "1" is the only member, and the others are spares."""
+    settings = cluster_settings(tmp_path, 3)
+    with contextlib.ExitStack() as stack:
+        for each in settings:
+            stack.enter_context(build_peer(replace(each, peers=each.peers[:1], spares=each.peers[1:])))
+        yield {each.id: each.url for each in settings}
+
+
+def test_concurrent_changes_all_take_effect(clients: Clients, urls: dict[str, str]) -> None:
+    async def scenario() -> None:
+        async with clients.ZmqRaftClient(urls["1"], secret=SECRET, timeout=WAIT_TIMEOUT_S) as client:
+            await asyncio.gather(client.add_member("2", urls["2"]), client.add_member("3", urls["3"]))
+            assert dict((await client.request_config()).peers) == urls
+            await asyncio.gather(client.remove_member("2"), client.remove_member("3"))
+            assert (await client.request_config()).peers == (("1", urls["1"]),)
+
+    clients.run(scenario(), count_descriptors=False)
+
+
+def test_edits_again_after_concurrent_change(urls: dict[str, str]) -> None:
+    seen = []
+    with ZmqRaftClient(urls["1"], secret=SECRET, timeout=WAIT_TIMEOUT_S) as client:
+
+        def edit(members: dict[str, str]) -> dict[str, str]:
+            seen.append(sorted(members))
+            if len(seen) == 1:
+                client.add_member("2", urls["2"])
+            return members | {"3": urls["3"]}
+
+        client.change_members(edit)
+        assert seen == [["1"], ["1", "2"]]
+        assert dict(client.request_config().peers) == urls
+
+
+def test_errors(clients: Clients, scripted: FakePeers) -> None:
+    async def scenario() -> None:
+        async with clients.ZmqRaftClient(scripted.urls, secret=FAKE_SECRET, timeout=WAIT_TIMEOUT_S) as client:
+            with pytest.raises(ConfigurationError, match="'2' is already a member"):
+                await client.add_member("2", "127.0.0.1:1")
+            with pytest.raises(ConfigurationError, match="invalid url"):
+                await client.add_member("4", "udp://127.0.0.1:1")
+            with pytest.raises(ConfigurationError, match="'4' is not a member; the members are 1, 2, 3"):
+                await client.remove_member("4")
+            assert scripted["1"].count(b"&") == 0
+            with pytest.raises(ConfigUpdateInProgressError):
+                await client.remove_member("3", timeout=1.5)
+
+    scripted["1"].script[b"&"] = lambda _: [Protocols.CONFIG_UPDATE.encode_response(3)]
+    clients.run(scenario())
+    sent = [frames for kind, frames in scripted["1"].received if kind == b"&"]
+    assert [decode_json(frame) for frame in sent[0]] == [scripted.peer_list[:2], scripted.peer_list]
