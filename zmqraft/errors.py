@@ -258,11 +258,10 @@ class ReplicaFailedError(RequestError):
 
 
 class HistoryLostError(RequestError):
-    """A watch cannot continue without skipping changes.
+    """A watch or a subscriber cannot continue without skipping changes.
 
-    The watcher has fallen behind the retained history or an upgrade, the table was dropped, or the cluster was
-    recovered or restored to an earlier state. Discard what the watch has delivered, and start a new one without a
-    revision.
+    The cluster was recovered, restored or replaced. Or a watcher has fallen behind the retained history or an upgrade,
+    or its table was dropped. Discard what was delivered, and start again without a revision or ``last_index``.
     """
 
 

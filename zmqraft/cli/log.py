@@ -96,22 +96,38 @@ def _append(
 @log.command()
 @click.option("-f", "--follow", is_flag=True, help="Then wait for new entries.")
 @click.option("--from", "first", type=click.IntRange(min=1), default=1, metavar="INDEX", help="Start here.")
+@click.option(
+    "--last-term",
+    type=click.IntRange(min=0),
+    metavar="TERM",
+    help="To resume: the term of the entry before --from, as shown by --json. Fails if the log has another one there.",
+)
 @click.option("--count", type=click.IntRange(min=1), metavar="N", help="Stop after N entries, printed or not.")
 @click.option("--all", "all_types", is_flag=True, help="Include configuration and checkpoint entries.")
 @click.option("--raw", is_flag=True, help="Do not add newlines.")
 @json_option
 @cluster_options
 def read(
-    cluster: ClusterAddress, follow: bool, first: int, count: int | None, all_types: bool, raw: bool, as_json: bool
+    cluster: ClusterAddress,
+    follow: bool,
+    first: int,
+    last_term: int | None,
+    count: int | None,
+    all_types: bool,
+    raw: bool,
+    as_json: bool,
 ) -> None:
     """Print the committed entries, one per line."""
     if as_json and raw:
         raise click.UsageError("--json and --raw cannot be combined")
     output = Output()
-    with ZmqRaftSubscriber(cluster.urls, last_index=first - 1, **cluster.credentials) as entries:
+    with ZmqRaftSubscriber(cluster.urls, last_index=first - 1, last_term=last_term, **cluster.credentials) as entries:
         # This fails if the cluster is unreachable at the start. With --follow, later outages only cause a delay.
         last_applied = entries.request_log_info(timeout=cluster.timeout).last_applied
         last_index = math.inf if follow else last_applied
+        if last_term is not None and last_applied < first - 1:
+            # The log lacks the last entry. Wait for the subscriber to report that.
+            last_index = max(last_index, first)
         if count is not None:
             last_index = min(last_index, first - 1 + count)
         while entries.last_index < last_index:

@@ -546,6 +546,10 @@ class ZmqRaftSubscriber(SubscriberBase, ZmqRaftClient):
                 if isinstance(item, LogEntry) and item.is_state:
                     print(item.index, item.data)
 
+    A recovery or a restore can discard committed entries and reuse their indexes. So reading raises
+    `~zmqraft.errors.HistoryLostError` if the subscriber finds only another cluster than the one that it has followed,
+    or if the log does not contain the last entry that you have.
+
     Only one thread may iterate. Any thread may call `close`, which ends the iteration, or use the subscriber as a
     `ZmqRaftClient`.
 
@@ -562,13 +566,15 @@ class ZmqRaftSubscriber(SubscriberBase, ZmqRaftClient):
             URL is ``host``, ``host:port`` or ``tcp://host:port``; the default port is 8047. The client discovers the
             other members.
         last_index: The index of the last entry that you already have. Iteration starts after it.
+        last_term: The ``term`` of that entry or snapshot. Pass it whenever you resume: without it, the subscriber
+            cannot tell whether the log is still the one that you have read.
         options: Client options. Defaults to ``ClientOptions()``.
         **keywords: Fields of `~zmqraft.client.ClientOptions`, such as ``secret`` and ``timeout``. They override
             ``options``.
 
     Raises:
         ConfigurationError: A URL or an option is invalid.
-        LocalProtocolError: ``last_index`` is out of range.
+        LocalProtocolError: ``last_index`` or ``last_term`` is out of range.
     """
 
     def get(self, timeout: float | None = None) -> LogEntry | SnapshotChunk:
@@ -579,6 +585,7 @@ class ZmqRaftSubscriber(SubscriberBase, ZmqRaftClient):
 
         Raises:
             RequestTimeoutError: Nothing arrived within the timeout.
+            HistoryLostError: The cluster was recovered, restored or replaced.
             ClosedError: The subscriber is closed.
         """
         return self._reader.next_entry() or run(self._reader.entry(timeout))
@@ -591,6 +598,7 @@ class ZmqRaftSubscriber(SubscriberBase, ZmqRaftClient):
 
         Raises:
             RequestTimeoutError: Nothing arrived within the timeout.
+            HistoryLostError: The cluster was recovered, restored or replaced.
             ClosedError: The subscriber is closed.
         """
         return run(self._reader.batch(timeout))

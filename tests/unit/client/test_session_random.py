@@ -159,6 +159,7 @@ def test_subscriber_receives_entries_exactly_once(number: int, seed: int) -> Non
         cluster.session,
         consumer,
         last_index=last_index,
+        last_term=cluster.invariants.committed[last_index - 1].term if last_index and number % 2 else None,
         idle_timeout_s=1.0,
         retry_delay_s=GRACE_S,
         buffer_size_max=size,

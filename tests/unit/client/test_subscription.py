@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from dataclasses import dataclass
 
 import pytest
 from hypothesis import given
@@ -12,8 +13,9 @@ from support.session_driver import GRACE_S, SECRET, URLS, Driver, Sent, entry_fr
 from zmqraft.client.session.entries_request import item_size
 from zmqraft.client.session.splicer import Splicer
 from zmqraft.client.session.subscription import Broadcast, PeerBroadcast, Subscription
-from zmqraft.errors import ClosedError
-from zmqraft.protocol import EntryBatch
+from zmqraft.constants import CAPABILITIES, READ_INDEX
+from zmqraft.errors import ClosedError, HistoryLostError
+from zmqraft.protocol import EntryBatch, EntryType, LogEntry
 from zmqraft.protocol.entries_flow import EntriesItem, SnapshotChunk
 from zmqraft.protocol.schema import Protocols
 
@@ -29,7 +31,9 @@ def batch(first: int, last: int) -> EntryBatch:
 class Harness:
     """A subscription and its session. Unless ``slow`` is set, every item is consumed immediately."""
 
-    def __init__(self, last_index: int = 0, *, slow: bool = False, buffer_size_max: int = 1 << 20) -> None:
+    def __init__(
+        self, last_index: int = 0, *, last_term: int | None = None, slow: bool = False, buffer_size_max: int = 1 << 20
+    ) -> None:
         self.driver = Driver.following()
         self.slow = slow
         self.items: list[EntriesItem] = []
@@ -38,6 +42,7 @@ class Harness:
             self.driver.session,
             self,
             last_index=last_index,
+            last_term=last_term,
             idle_timeout_s=IDLE_TIMEOUT_S,
             retry_delay_s=GRACE_S,
             buffer_size_max=buffer_size_max,
@@ -96,9 +101,11 @@ class Harness:
         self.driver.reply(message, Protocols.REQUEST_ENTRIES, LAST, None, last_applied)
         self.tick()
 
-    def find_leader(self, peer_id: str = "1", url: str | None = PUB_URL) -> Sent:
+    def find_leader(self, peer_id: str = "1", url: str | None = PUB_URL, cluster_id: str | None = None) -> Sent:
         """Reply to the probe and the URL query, and return the RequestEntries message."""
-        self.driver.find_leader(peer_id)
+        probe = self.driver.read_one(b"^")
+        assert probe.url == URLS[peer_id]
+        self.driver.cluster_info(probe, peer_id, is_leader=True, cluster_id=cluster_id)
         fetch = None
         for message in self.read():
             if message.type == b"*":
@@ -132,7 +139,7 @@ class TestPublisher:
     @pytest.mark.parametrize("url", [None, "nonsense://", "tcp://*:9047"])
     def test_polls_log_without_publisher(self, url: str | None) -> None:
         harness = Harness()
-        fetch = harness.find_leader(url=url)
+        fetch = harness.find_leader(url=url, cluster_id="old")
         harness.entries(fetch, LAST, 1, 3)
         assert harness.subscription.url is None
         indexes = [1, 2, 3]
@@ -144,7 +151,7 @@ class TestPublisher:
             for _ in range(4):
                 for message in harness.read():
                     if message.type == b"^":
-                        harness.driver.cluster_info(message, "1", is_leader=message.url == URLS["1"])
+                        harness.driver.cluster_info(message, "1", is_leader=message.url == URLS["1"], cluster_id="old")
                     elif message.type == b"*":
                         harness.driver.reply(message, Protocols.REQUEST_BROADCAST_URL, url or "")
                     elif message.type == b"<":
@@ -161,9 +168,11 @@ class TestPublisher:
         assert harness.driver.session.ready
         harness.advance(0.001)
         assert not harness.driver.session.ready
+        # The next publisher at this address may belong to another cluster.
+        assert harness.subscription.url is None
         leader = next(peer for peer, url in URLS.items() if url == harness.driver.session.url)
         harness.find_leader(leader, PUB_URL)
-        assert (harness.subscription.generation, harness.subscription.url) == (2, PUB_URL)
+        assert (harness.subscription.generation, harness.subscription.url) == (3, PUB_URL)
 
     def test_requests_url_from_new_leader(self) -> None:
         harness = subscribed()
@@ -217,6 +226,153 @@ class TestRestoredCluster:
         assert warnings == [True] * is_missing
         harness.publish(102, 101)
         assert harness.indexes == [101, 102]
+
+
+@dataclass
+class Leader:
+    """A leader whose log has the given terms, from index 1 on. Without a cluster id, it is a zmq-raft peer."""
+
+    terms: list[int]
+    cluster_id: str | None = "old"
+    snapshot_index: int = 0
+    #: The entries at the end that it has not applied yet.
+    unapplied: int = 0
+    #: Whether it can still reach a quorum.
+    has_quorum: bool = True
+
+    def reply(self, driver: Driver, message: Sent) -> None:
+        if message.type == b"^":
+            driver.cluster_info(message, "1", is_leader=True, cluster_id=self.cluster_id)
+        elif message.type == b"*":
+            driver.reply(message, Protocols.REQUEST_BROADCAST_URL, PUB_URL)
+        elif message.type == CAPABILITIES and self.cluster_id:
+            driver.reply(message, Protocols.CAPABILITIES, 1, True)
+        elif message.type == READ_INDEX and self.has_quorum:
+            driver.reply(message, Protocols.READ_INDEX, len(self.terms), None)
+        elif message.type == b"<":
+            self._send_entries(driver, message)
+
+    def _send_entries(self, driver: Driver, message: Sent) -> None:
+        _, _, previous, count, *_ = Protocols.REQUEST_PACKED_ENTRIES.decode_request([b"<", SECRET, *message.arguments])
+        if count == 0:
+            return
+        if previous < self.snapshot_index:
+            header = [0, 1, self.terms[self.snapshot_index - 1]]
+            driver.reply(message, Protocols.REQUEST_ENTRIES, SNAPSHOT, header, self.snapshot_index, [b"s"])
+            return
+        last = min(len(self.terms) - self.unapplied, previous + (count or len(self.terms)))
+        entries = [LogEntry(n + 1, self.terms[n], EntryType.STATE, bytes(12), b"x") for n in range(previous, last)]
+        driver.reply(message, Protocols.REQUEST_ENTRIES, LAST, None, last, [entry.to_bytes() for entry in entries])
+
+
+def serve(harness: Harness, peers: Leader | dict[str, Leader], seconds: float = 5.0) -> None:
+    """Answer the subscriber at every address, or only at those of some peers. Nothing is published."""
+    by_url = dict.fromkeys(URLS.values(), peers) if isinstance(peers, Leader) else {URLS[k]: peers[k] for k in peers}
+    for _ in range(int(seconds / 0.05)):
+        for message in harness.read():
+            if message.url in by_url and message.url == harness.driver.session.url:
+                by_url[message.url].reply(harness.driver, message)
+        harness.advance(0.05)
+
+
+@pytest.mark.parametrize("cluster_id", ["old", None], ids=["zmqraft", "zmq-raft"])
+class TestResume:
+    """The subscriber resumes after entry 3 of term 2."""
+
+    @pytest.mark.parametrize(
+        ("terms", "snapshot_index", "indexes"),
+        [([1, 2, 2, 2, 3], 0, [4, 5]), ([1, 2, 2], 0, []), ([1, 2, 2, 3], 2, [4]), ([1, 2, 2, 3], 3, [4])],
+    )
+    def test_continues_in_same_log(
+        self, cluster_id: str | None, terms: list[int], snapshot_index: int, indexes: list[int]
+    ) -> None:
+        harness = Harness(3, last_term=2)
+        serve(harness, Leader(terms, cluster_id, snapshot_index))
+        assert (harness.error, harness.indexes) == (None, indexes)
+        assert all(isinstance(item, EntryBatch) for item in harness.items)
+
+    @pytest.mark.parametrize(
+        ("terms", "snapshot_index", "reason"),
+        [
+            ([1, 2, 9, 9], 0, "that entry has term 9"),
+            ([1, 2, 9, 9], 3, "that entry has term 9"),
+            ([1, 1, 1, 1], 4, "the later entry 4 has term 1"),
+        ],
+    )
+    def test_raises_in_other_log(
+        self, cluster_id: str | None, terms: list[int], snapshot_index: int, reason: str
+    ) -> None:
+        harness = Harness(3, last_term=2)
+        harness.publish(4, 4)
+        serve(harness, Leader(terms, cluster_id, snapshot_index))
+        assert isinstance(harness.error, HistoryLostError)
+        assert f"does not contain entry 3 of term 2: {reason}" in str(harness.error)
+        assert (harness.items, harness.subscription.url, harness.subscription.next_time()) == ([], None, None)
+
+    def test_later_snapshot_replaces_either_history(self, cluster_id: str | None) -> None:
+        harness = Harness(3, last_term=2)
+        serve(harness, Leader([1, 2, 9, 9, 9], cluster_id, snapshot_index=4))
+        assert (harness.error, harness.items[0], harness.indexes) == (None, SnapshotChunk(4, 9, 0, 1, b"s"), [5])
+
+    def test_raises_in_shorter_log(self, cluster_id: str | None) -> None:
+        """zmq-raft cannot prove that its log is complete, so the error comes once the log reaches the entry."""
+        harness = Harness(3, last_term=2)
+        serve(harness, Leader([1, 9], cluster_id))
+        assert ("it ends at entry 2" in str(harness.error)) == (cluster_id is not None)
+        serve(harness, Leader([1, 9, 9, 9], cluster_id))
+        assert (type(harness.error), harness.items) == (HistoryLostError, [])
+
+    @pytest.mark.parametrize("state", ["new", "deposed"])
+    def test_waits_for_leader_that_is_behind(self, cluster_id: str | None, state: str) -> None:
+        harness = Harness(3, last_term=2)
+        if state == "new":
+            serve(harness, Leader([1, 2, 2], cluster_id, unapplied=2))
+        else:
+            serve(harness, Leader([1], cluster_id, has_quorum=False))
+        assert not harness.subscription.is_fresh
+        serve(harness, Leader([1, 2, 2, 3], cluster_id))
+        assert (harness.error, harness.indexes) == (None, [4])
+
+
+class TestReplacedCluster:
+    def running(self, cluster_id: str | None = "old") -> Harness:
+        harness = Harness()
+        serve(harness, Leader([1, 1, 1], cluster_id))
+        assert harness.indexes == [1, 2, 3]
+        return harness
+
+    @pytest.mark.parametrize("peer_ids", ["123", "2"])
+    def test_raises_if_only_another_cluster_responds(self, peer_ids: str) -> None:
+        harness = self.running()
+        serve(harness, dict.fromkeys(peer_ids, Leader([1] * 5, "new")), 10)
+        assert isinstance(harness.error, HistoryLostError)
+        assert "has followed cluster old, but now finds only another one" in str(harness.error)
+        assert harness.indexes == [1, 2, 3]
+
+    @pytest.mark.parametrize("own_id", "123")
+    def test_ignores_stray_peers(self, own_id: str) -> None:
+        harness = self.running()
+        serve(harness, dict.fromkeys("123", Leader([1] * 5, "new")) | {own_id: Leader([1] * 4)}, 10)
+        assert (harness.error, harness.indexes) == (None, [1, 2, 3, 4])
+
+    def test_outage_is_no_error(self) -> None:
+        harness = self.running()
+        serve(harness, {}, 30)
+        serve(harness, Leader([1, 1, 1, 2]), 10)
+        assert (harness.error, harness.indexes) == (None, [1, 2, 3, 4])
+
+    @pytest.mark.parametrize("cluster_id", ["new", None])
+    def test_compares_terms_if_old_cluster_has_no_id(self, cluster_id: str | None) -> None:
+        harness = self.running(None)
+        serve(harness, Leader([1, 9, 9, 9], cluster_id))
+        assert (type(harness.error), harness.indexes) == (HistoryLostError, [1, 2, 3])
+
+    def test_does_not_reconnect_to_lost_publisher(self) -> None:
+        harness = subscribed()
+        harness.subscription.on_disconnect()
+        assert (harness.subscription.generation, harness.subscription.url) == (2, None)
+        serve(harness, Leader([1]), IDLE_TIMEOUT_S + 0.5)
+        assert (harness.subscription.url, harness.indexes) == (PUB_URL, [1])
 
 
 class TestEvents:

@@ -411,9 +411,12 @@ class SubscriberBase(_Subscriber):
         options: ClientOptions | None = None,
         *,
         last_index: int = 0,
+        last_term: int | None = None,
         **keywords: Unpack[ClientKeywords],
     ) -> None:
         check_integer("last_index", last_index, 0)
+        if last_term is not None:
+            check_integer("last_term", last_term, 0)
         super().__init__(urls, options, **keywords)
         options = self._options
         queue: ItemQueue[EntriesItem] = ItemQueue(self._driver)
@@ -422,6 +425,7 @@ class SubscriberBase(_Subscriber):
             self._session,
             queue,
             last_index=last_index,
+            last_term=last_term,
             idle_timeout_s=options.broadcast_timeout,
             retry_delay_s=options.election_grace_delay,
             buffer_size_max=options.buffer_size_max,

@@ -332,6 +332,9 @@ class Driver(ABC):
             if connection is self.subscriber and self._feed is not None and connection.established and not established:
                 # The subscription still has to reach the publisher.
                 self._feed.on_progress(now + connection.setup_s)
+        publisher = self.subscriber
+        if self._feed is not None and publisher is not None and publisher.established and not publisher.connected:
+            self._feed.on_disconnect()
         if dealer is not None:
             established = dealer.established
             dealer.advance(now)

@@ -42,6 +42,8 @@ class LeaderSearch:
         self._unresponsive: set[str] = set()
         #: Whether each peer responded to its latest probe in this search.
         self._responded: dict[str, bool] = {}
+        #: The peers whose latest probe in this search has reached another cluster.
+        self._foreign: set[str] = set()
         #: The connection diagnosis for each peer that did not respond.
         self._problems: dict[str, str] = {}
         #: The members that `learn` has last parsed.
@@ -100,6 +102,7 @@ class LeaderSearch:
         self._probed = set()
         self._leader_id = self._deferred_url = None
         self._responded = {}
+        self._foreign = set()
         self._problems = {}
         self._unresponsive = set() if suspect is None else {suspect}
         self._skipped = self._skippable(self._unresponsive)
@@ -146,8 +149,19 @@ class LeaderSearch:
         self._unresponsive.add(url)
         self._has_timed_out |= is_timeout
         self._responded[url] = False
+        self._foreign.discard(url)
         if problem is not None:
             self._problems[url] = problem
+
+    def on_other_cluster(self, url: str) -> None:
+        """Record that another cluster has responded at a URL. It counts as a peer that is down."""
+        self.on_failure(url, None, is_timeout=False)
+        self._foreign.add(url)
+
+    @property
+    def has_only_other_clusters(self) -> bool:
+        """Whether this search has probed every peer, and all that responded belong to other clusters."""
+        return bool(self._foreign) and not self._has_responses and all(url in self._responded for url in self._order)
 
     def next_pass(self) -> None:
         """Start the next pass, which skips the peers that timed out in the current pass."""

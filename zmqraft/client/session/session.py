@@ -149,6 +149,8 @@ class ClientSession:
         self.last_update_index = 0
         #: Cluster id of the first leader that responded. Peers of another cluster are ignored.
         self.cluster_id: str | None = None
+        #: The cluster id that the peer has reported on the current connection, if any.
+        self.link_cluster_id: str | None = None
         #: Cluster id of the last seed that responded, and the id of the leader to which the session is connected.
         self._seed_cluster_id: str | None = None
         self._leader_id: str | None = None
@@ -196,6 +198,11 @@ class ClientSession:
     def has_keys(self) -> bool:
         """Whether the peer URLs include public keys."""
         return self._peers.has_keys
+
+    @property
+    def is_cluster_gone(self) -> bool:
+        """Whether the search for the leader finds only peers of other clusters than ``cluster_id``."""
+        return self.cluster_id is not None and self._peers.has_only_other_clusters
 
     def start(self, request: Request, now: float) -> None:
         """Start a request. Its sink may be called from within this method."""
@@ -541,6 +548,7 @@ class ClientSession:
         self.link += 1
         self.url = url
         self.is_zmqraft = self.has_response = False
+        self.link_cluster_id = None
         self.detector.reset()
         self._outbox.clear()
         self._probe = None
@@ -605,9 +613,12 @@ class ClientSession:
         self._probe = None
         self.stop_waiting(probe)
         if self._phase is _LinkPhase.PROBING and (self._is_misdirected(info) or self.is_other_cluster(info)):
-            self._end_phase(now)
+            assert self.url is not None
+            self._peers.on_other_cluster(self.url)
+            self._probe_next(None, now)
             return
         self.learn(info.peers)
+        self.link_cluster_id = info.cluster_id
         # Only zmqraft peers send the cluster id frame. It is empty until the first commit.
         self.is_zmqraft = fields[3] is not None
         if info.is_leader:

@@ -15,8 +15,10 @@ class Splicer:
     entries are dropped, because they can be fetched later.
     """
 
-    def __init__(self, position: int, buffer_size_max: int) -> None:
+    def __init__(self, position: int, buffer_size_max: int, term: int | None = None) -> None:
         self.position = position
+        #: The term of the entry at ``position``, if known.
+        self.term = term
         #: The highest index that any peer is known to have applied.
         self.known_index = position
         #: Published batches after ``position``, sorted by index, possibly with gaps.
@@ -59,7 +61,7 @@ class Splicer:
             self._buffered_size -= batch.size
             unseen = batch.slice(self.position + 1, batch.last_index)
             if unseen:
-                self.position = unseen.last_index
+                self._advance(unseen)
                 return unseen
         return None
 
@@ -70,11 +72,16 @@ class Splicer:
                 return None
             if item.is_last:
                 self.position = item.index
+                self.term = item.term
             self.observe_index(item.index)
             return item
         unseen = item.slice(self.position + 1, item.last_index)
         if not unseen or unseen.first_index != self.position + 1:
             return None
-        self.position = unseen.last_index
+        self._advance(unseen)
         self.observe_index(unseen.last_index)
         return unseen
+
+    def _advance(self, batch: EntryBatch) -> None:
+        self.position = batch.last_index
+        self.term = batch.term(len(batch) - 1)

@@ -13,13 +13,19 @@ from typing import Any, TypeAlias
 
 from zmqraft._logging import get_logger
 from zmqraft.api.ready_emitter import Emitter
-from zmqraft.client.session.entries_request import ITEM_OVERHEAD, EntriesRequest, StreamSink, item_size
+from zmqraft.client.session.entries_request import (
+    ITEM_OVERHEAD,
+    EntriesRequest,
+    ReadIndexRequest,
+    StreamSink,
+    item_size,
+)
 from zmqraft.client.session.requests import BroadcastUrlRequest, LogInfo, LogInfoRequest
 from zmqraft.client.session.session import ClientSession
 from zmqraft.client.session.splicer import Splicer
-from zmqraft.errors import ConfigurationError, RemoteProtocolError
+from zmqraft.errors import ConfigurationError, HistoryLostError, RemoteProtocolError
 from zmqraft.protocol import EntryBatch
-from zmqraft.protocol.entries_flow import EntriesFlow, EntriesItem
+from zmqraft.protocol.entries_flow import EntriesFlow, EntriesItem, SnapshotChunk
 from zmqraft.protocol.schema import Protocols
 from zmqraft.protocol.url import parse_url, split_key
 
@@ -28,6 +34,8 @@ _log = get_logger("zmqraft.client")
 #: Timeout of the publisher URL query, as a multiple of the idle timeout. It expires without a leader, or if the
 #: state machine does not publish. The subscriber then fetches entries once, and retries after one idle timeout.
 _QUERY_TIMEOUT_FACTOR = 5
+
+_START_OVER = "discard what you have derived from the log, and read it from the start"
 
 #: Term, last applied index, and the entries up to it. A heartbeat has no entries.
 Broadcast: TypeAlias = "tuple[int, int, EntryBatch]"
@@ -68,6 +76,9 @@ class Feed(Emitter, ABC):
         """Record that part of a message arrived at ``progress_at``, which restarts the idle timeout."""
         if self._received_at is not None and progress_at > self._received_at:
             self._received_at = progress_at
+
+    def on_disconnect(self) -> None:
+        """Record that the connection to the publisher was lost. By default, the driver reconnects."""
 
     @property
     def paused(self) -> bool:
@@ -157,10 +168,13 @@ class Subscription(Feed):
     there is a gap, a RequestEntries stream runs until it reaches the published entries. This covers lost messages,
     leader changes, and entries dropped because of a slow consumer.
 
+    The feed ends with HistoryLostError if the cluster has been replaced, or if a leader lacks the last entry delivered.
+
     Args:
         session: The session for requests.
         sink: Receives entry batches and snapshot chunks.
         last_index: The index after which to start.
+        last_term: The term of the entry at that index, if known.
         idle_timeout_s: Time without a message after which the session searches for the leader again.
         retry_delay_s: Delay before a failed request is retried.
         buffer_size_max: Approximate limit on unconsumed bytes. The same amount may be buffered beyond a gap.
@@ -172,6 +186,7 @@ class Subscription(Feed):
         sink: StreamSink,
         *,
         last_index: int,
+        last_term: int | None = None,
         idle_timeout_s: float,
         retry_delay_s: float,
         buffer_size_max: int,
@@ -179,10 +194,13 @@ class Subscription(Feed):
         super().__init__(session, sink, idle_timeout_s=idle_timeout_s, buffer_size_max=buffer_size_max)
         self._retry_delay_s = retry_delay_s
         self._query_timeout_s = _QUERY_TIMEOUT_FACTOR * idle_timeout_s
-        self._splicer = Splicer(last_index, buffer_size_max)
+        self._splicer = Splicer(last_index, buffer_size_max, last_term if last_index else None)
+        self._history = _HistoryCheck(session, self._splicer, retry_delay_s)
+        self._has_failed = False
         self._url_link = 0
+        # Whether the last leader has named a publisher, even if that connection was dropped since.
+        self._has_publisher = False
         self._length_check = _LengthCheck(0)
-        self._needs_reconnect = True
         self._fetch: _Fetch | None = None
         self._fetch_requested = True
         self._fetch_at: float | None = None
@@ -206,8 +224,19 @@ class Subscription(Feed):
         if batch:
             self._splicer.add_published(batch)
 
+    def on_disconnect(self) -> None:
+        self._drop_publisher()
+
     def tick(self, now: float) -> None:
-        if self._session.closed:
+        if self._session.closed or self._has_failed:
+            return
+        try:
+            self._history.tick(now)
+        except HistoryLostError as error:
+            self._fail(error)
+            return
+        if self._history.is_pending:
+            self._tick_publisher(now)
             return
         self._tick_fetch(now)
         while self._has_capacity and (batch := self._splicer.take()) is not None:
@@ -223,12 +252,35 @@ class Subscription(Feed):
                 self.emit("stale", self._splicer.known_index)
 
     def next_time(self) -> float | None:
-        times = [self._fetch_at] if self._fetch is None and self._fetch_needed else []
+        if self._has_failed:
+            return None
+        if self._history.is_pending:
+            times = [self._history.retry_at]
+        else:
+            times = [self._fetch_at] if self._fetch is None and self._fetch_needed else []
         if self._url_query is None and self._received_at is not None:
             times.append(self._received_at + self._idle_timeout_s)
         return min((t for t in times if t is not None), default=None)
 
+    def _fail(self, error: HistoryLostError) -> None:
+        self._has_failed = True
+        self.is_fresh = False
+        self._drop_publisher()
+        self._history.cancel()
+        if self._fetch is not None:
+            self._session.cancel(self._fetch.request)
+        self._sink.set_exception(error)
+
     # --- publisher --------------------------------------------------------------------------------------------------
+
+    def _drop_publisher(self) -> None:
+        """Disconnect until the leader names its publisher again.
+
+        A broadcast has no cluster id, and the next process at this address may belong to another cluster.
+        """
+        if self.url is not None:
+            self.generation += 1
+            self.url = None
 
     def _tick_publisher(self, now: float) -> None:
         if self._url_query is not None:
@@ -237,11 +289,11 @@ class Subscription(Feed):
         elif self._received_at is None:
             self._request_url(now, now + self._query_timeout_s)
         elif now >= self._received_at + self._idle_timeout_s:
-            if self.url is not None:
+            if self._has_publisher:
                 self._has_last_index = False
                 self.emit("timeout")
             # The leader may be alive with only its publisher down, so also fetch entries and request the URL again.
-            self._needs_reconnect = True
+            self._drop_publisher()
             self._fetch_requested = True
             self._session.rediscover_leader(now)
             self._request_url(now, now + self._query_timeout_s)
@@ -252,11 +304,17 @@ class Subscription(Feed):
         self._url_query = None
         self._received_at = now
         # The first response needs no fetch, because the initial fetch is still running.
-        self._fetch_requested = self._fetch_requested or query.error is not None or self.generation > 0
+        self._fetch_requested = self._fetch_requested or query.error is not None or self._url_link > 0
         self._fetch_at = None
         if query.error is not None:
             return
-        if self._session.link != self._url_link and self.position and not self._length_check.is_reported:
+        # The history check needs a term, and ReadIndex to prove that a log is too short.
+        is_covered = self._splicer.term is not None and self._session.is_zmqraft
+        if (
+            self._session.link != self._url_link
+            and self.position
+            and not (is_covered or self._length_check.is_reported)
+        ):
             self._length_check = _LengthCheck(self.position)
             request = LogInfoRequest(self._session.secret, self._length_check, now + self._query_timeout_s)
             self._session.start(request, now)
@@ -264,8 +322,8 @@ class Subscription(Feed):
         url = _valid_url(query.result)
         if url is not None and self._session.has_keys and not split_key(url)[1]:
             url = None  # This publisher is unencrypted, so fetch the entries instead.
-        if url != self.url or self._needs_reconnect:
-            self._needs_reconnect = False
+        self._has_publisher = url is not None
+        if url != self.url:
             self.generation += 1
             self.url = url
 
@@ -338,13 +396,117 @@ class _LengthCheck:
         """Ignore the error. The check is repeated with the next leader."""
 
 
+class _HistoryCheck:
+    """Verifies that the log of each new leader contains the last entry delivered.
+
+    By the Log Matching Property, two logs with the same term at an index are identical up to there. Leaders with the
+    same cluster id have the same committed entries, so one check covers them all.
+    """
+
+    def __init__(self, session: ClientSession, splicer: Splicer, retry_delay_s: float) -> None:
+        #: Whether the current leader has yet to pass. Nothing may be delivered meanwhile.
+        self.is_pending = splicer.term is not None
+        #: When to repeat a check that was inconclusive.
+        self.retry_at: float | None = None
+        self._session = session
+        self._splicer = splicer
+        self._retry_delay_s = retry_delay_s
+        # The connection to which `is_pending` refers.
+        self._link = 0
+        self._verified_cluster_id: str | None = None
+        self._entry: _Fetch | None = None
+        self._read_index: _ReadIndex | None = None
+
+    def tick(self, now: float) -> None:
+        """Start or continue a check.
+
+        Raises:
+            HistoryLostError: The cluster was replaced, or its log does not contain the entry.
+        """
+        session = self._session
+        if session.is_cluster_gone:
+            raise HistoryLostError(
+                f"this subscriber has followed cluster {session.cluster_id}, but now finds only another one. If the "
+                f"cluster was recovered or restored, resume with the index and term of your last entry, or "
+                f"{_START_OVER}. Otherwise, check the URLs"
+            )
+        if session.link != self._link:
+            self.cancel()
+            if not session.ready:
+                return
+            self._link = session.link
+            is_known = session.link_cluster_id is not None and session.link_cluster_id == self._verified_cluster_id
+            self.is_pending = self._splicer.term is not None and not is_known
+            if not self.is_pending:
+                self._verified_cluster_id = session.link_cluster_id
+        if self.is_pending:
+            self._advance(now)
+
+    def cancel(self) -> None:
+        """Abandon the requests of the current check."""
+        for query in (self._entry, self._read_index):
+            if query is not None:
+                self._session.cancel(query.request)
+        self._entry = None
+        self._read_index = None
+        self.retry_at = None
+
+    def _advance(self, now: float) -> None:
+        if self._entry is None:
+            if self.retry_at is None or now >= self.retry_at:
+                self.retry_at = None
+                self._entry = _Fetch(self._session, self._splicer.position - 1, count=1)
+                self._session.start(self._entry.request, now)
+        elif self._entry.items:
+            self._compare(self._entry.items[0])
+            self.cancel()
+            self.is_pending = False
+        elif self._entry.done and self._read_index is None:
+            # The leader has not applied the entry. It may be new or deposed, so only a quorum can prove a loss.
+            self._read_index = _ReadIndex()
+            self._session.start(self._read_index.request, now)
+        elif self._read_index is not None and self._read_index.done:
+            if self._read_index.error is None and self._read_index.result < self._splicer.position:
+                raise self._error(f"it ends at entry {self._read_index.result}")
+            self.cancel()
+            self.retry_at = now + self._retry_delay_s
+
+    def _compare(self, item: EntriesItem) -> None:
+        term = self._splicer.term
+        assert term is not None
+        if isinstance(item, SnapshotChunk) and item.index > self._splicer.position:
+            if item.term < term:
+                raise self._error(f"the later entry {item.index} has term {item.term}")
+            # The entry is gone, but the snapshot replaces all that the consumer has. That holds only for this leader:
+            # the next one may still have the entries.
+            return
+        found = item.term if isinstance(item, SnapshotChunk) else item.term(0)
+        if found != term:
+            raise self._error(f"that entry has term {found}")
+        self._verified_cluster_id = self._session.link_cluster_id
+
+    def _error(self, reason: str) -> HistoryLostError:
+        return HistoryLostError(
+            f"the cluster's log does not contain entry {self._splicer.position} of term {self._splicer.term}: "
+            f"{reason}. The cluster was recovered, restored or replaced, so {_START_OVER}"
+        )
+
+
+class _ReadIndex(_StoringSink):
+    """A ReadIndex request and its sink."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.request = ReadIndexRequest(self)
+
+
 class _Fetch(_StoringSink):
     """An entry stream and its sink, which buffers items until the next tick."""
 
-    def __init__(self, session: ClientSession, position: int) -> None:
+    def __init__(self, session: ClientSession, position: int, count: int | None = None) -> None:
         super().__init__()
         self.items: deque[EntriesItem] = deque()
-        self.request = EntriesRequest(session.secret, EntriesFlow(position), self)
+        self.request = EntriesRequest(session.secret, EntriesFlow(position, count), self)
 
     def put(self, item: EntriesItem, /) -> None:
         self.items.append(item)
