@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import errno
 import os
+import re
 import threading
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -16,6 +17,7 @@ import pytest
 import zmq
 
 import zmqraft.asyncio
+from support.command import WAIT_TIMEOUT_S
 from support.local_cluster import SECRET, RawClient, cluster_settings, running_cluster, wait_for
 from zmqraft.api import PeerHandle, StateMachineBase
 from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient
@@ -28,12 +30,12 @@ from zmqraft.errors import (
     StorageFailedError,
 )
 from zmqraft.protocol import EntryBatch, new_request_id
-from zmqraft.server.config.settings import PeerAddress, Settings
+from zmqraft.server.config.settings import DataSettings, PeerAddress, Settings
 from zmqraft.server.runtime.builder import build_peer
 from zmqraft.server.runtime.peer import ZmqRaft
 from zmqraft.server.transport import rpc_socket
 from zmqraft.server.transport.sockets import IoThreads
-from zmqraft.storage import MemoryLog, MemoryPersistence
+from zmqraft.storage import MemoryLog, MemoryPersistence, RaftPersistence
 
 
 class Recorder(StateMachineBase):
@@ -412,6 +414,45 @@ def test_rejects_state_machine_ahead_of_log(settings: Settings) -> None:
         build_peer(settings, state_machine=lambda _: Ahead())
     # The data directory is unlocked again.
     build_peer(settings).close()
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (("", True), ("", False)),
+        (("", False), ("", True)),
+        (("", False), ("1", False)),
+        (("1", False), ("1", True)),
+    ],
+)
+def test_does_not_start_empty_beside_own_data(
+    settings: Settings, tmp_path: Path, old: tuple[str, bool], new: tuple[str, bool]
+) -> None:
+    def placed(name: str, appends_id: bool) -> Settings:
+        return dataclasses.replace(settings, data=DataSettings(tmp_path / "root" / name, append_id_to_path=appends_id))
+
+    with build_peer(placed(*old)) as peer:
+        peer.update(b"kept").result(WAIT_TIMEOUT_S)
+    directory = placed(*old).data.directory
+    with pytest.raises(ConfigurationError, match=f"its data is in {re.escape(str(directory))}. Set data.path"):
+        build_peer(placed(*new))
+    # Both remedies work.
+    with build_peer(dataclasses.replace(settings, data=DataSettings(directory))) as peer:
+        assert peer.engine.raft.log.last_index > 0
+    directory.rename(tmp_path / "elsewhere")
+    build_peer(placed(*new)).close()
+
+
+@pytest.mark.parametrize(
+    ("owner", "other", "own"),
+    [("2", "", "1"), ("2", "1", ""), ("1", "1.old", "1"), ("1", "1.old", ""), ("1", "", "second")],
+)
+def test_starts_beside_unrelated_data(settings: Settings, tmp_path: Path, owner: str, other: str, own: str) -> None:
+    """That is the data of another peer, data that was moved away for a resync, or that of a second cluster."""
+    state = RaftPersistence.open(tmp_path / "root" / other / "raft.pers", peer_id=owner, cluster=settings.secret)
+    state.update_vote(1, None)
+    state.close()
+    build_peer(dataclasses.replace(settings, data=DataSettings(tmp_path / "root" / own))).close()
 
 
 def test_rejects_data_of_other_cluster(settings: Settings) -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import os
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -16,7 +17,7 @@ from typing import Any
 from zmqraft._logging import get_logger
 from zmqraft.api import LogBase, PersistenceBase, SnapshotBase, StateMachineBase
 from zmqraft.core.configuration import ClusterConfiguration
-from zmqraft.errors import RESYNC_REMEDY, ConfigurationError
+from zmqraft.errors import RESYNC_REMEDY, ConfigurationError, StorageError
 from zmqraft.protocol import EntryBatch
 from zmqraft.protocol.url import split_key
 from zmqraft.server.config.settings import Settings
@@ -25,6 +26,7 @@ from zmqraft.server.runtime.peer import Parts, ZmqRaft
 from zmqraft.server.runtime.repair import open_repaired
 from zmqraft.server.transport.broadcast import BroadcastStateMachine
 from zmqraft.storage import OS_FILE_SYSTEM, FileLog, FileSystem, RaftPersistence, StatePersistence, lock_directory
+from zmqraft.storage.fs.overlay import OverlayFileSystem
 
 logger = get_logger(__name__)
 
@@ -121,6 +123,7 @@ def open_parts(
     while_locked: contextlib.AbstractContextManager[object] | None = None,
 ) -> Parts:
     """Return the open parts of a peer. See `build_peer` for the arguments and the errors."""
+    _check_misplaced_data(settings)
     with contextlib.ExitStack() as stack:
         stack.callback(lock_directory(settings.data.directory).close)
         if (settings.data.directory / RESTORING).exists():
@@ -160,6 +163,49 @@ def _check_log(settings: Settings, log: LogBase, state: PersistenceBase) -> None
     # A peer stores the cluster id only after it has synced a committed entry.
     if log.last_index == 0 and state.cluster_id is not None:
         raise ConfigurationError(f"the log of peer {settings.id!r} is empty, although it has had entries; {remedy}")
+
+
+def _check_misplaced_data(settings: Settings) -> None:
+    """Refuse to start without data if this peer's data is one directory level away.
+
+    Some ways to configure a peer append its id to the path, and others do not. After a switch from one to the other,
+    all peers would be empty at once, and found a new cluster.
+
+    Raises:
+        ConfigurationError: The data directory is empty, and the peer has data in the other layout.
+    """
+    data = settings.data
+    if _has_content(data.raft_path):
+        return
+    candidates = [data.directory / settings.id]
+    if data.directory.name == settings.id:
+        candidates.append(data.directory.parent)
+    for directory in candidates:
+        if _is_state_file_of(settings.id, directory / data.raft):
+            raise ConfigurationError(
+                f"peer {settings.id!r} would start without data in {data.directory}, but its data is in {directory}. "
+                f"Set data.path to {directory} without data.appendIdToPath, or move the files to {data.directory}. "
+                "Note that data_dir and ZMQRAFT_DATA_DIR always append the id. To start without that data, move it "
+                "elsewhere"
+            )
+
+
+def _has_content(path: Path) -> bool:
+    return os.path.isfile(path) and os.path.getsize(path) > 0
+
+
+def _is_state_file_of(peer_id: str, path: Path) -> bool:
+    """Return whether there is a state file that does not name another peer as its owner. zmq-raft's name none."""
+    if not _has_content(path):
+        return False
+    try:
+        RaftPersistence.open(path, peer_id=peer_id, cluster=None, fs=OverlayFileSystem(OS_FILE_SYSTEM)).close()
+    except ConfigurationError:
+        return False
+    except StorageError:
+        # Damage is no reason to start a new cluster beside the data.
+        return True
+    return True
 
 
 def _check_cluster(settings: Settings, state: PersistenceBase) -> Settings:

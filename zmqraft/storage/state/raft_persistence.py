@@ -86,7 +86,7 @@ class RaftPersistence(FilePersistence, PersistenceBase):
         path: str | PurePath,
         *,
         peer_id: str,
-        cluster: bytes,
+        cluster: bytes | None,
         size_max: int = STATE_FILE_SIZE_MAX,
         fs: FileSystem = OS_FILE_SYSTEM,
     ) -> RaftPersistence:
@@ -97,7 +97,7 @@ class RaftPersistence(FilePersistence, PersistenceBase):
         Args:
             path: The state file, usually ``raft.pers``.
             peer_id: The id of the peer that owns the file.
-            cluster: The cluster's secret. Only its hash is stored.
+            cluster: The cluster's secret. Only its hash is stored. None accepts a file with any secret.
             size_max: The size limit in bytes, at which the file is rotated.
             fs: The file system to use.
 
@@ -109,10 +109,22 @@ class RaftPersistence(FilePersistence, PersistenceBase):
             CorruptionError: The file is corrupt.
             StorageError: The file cannot be opened or created.
         """
-        identity = {"peerId": peer_id, "clusterHash": cluster_hash(cluster)}
+        identity = {"peerId": peer_id}
+        if cluster is not None:
+            identity["clusterHash"] = cluster_hash(cluster)
         state = cls(path, _RAFT_FIELDS, identity=identity, size_max=size_max, fs=fs)
         state._has_secret = bool(cluster)
         return state
+
+    def change_secret(self, cluster: bytes) -> None:
+        """Assign the file to a cluster with another secret.
+
+        Raises:
+            StorageFailedError: This or an earlier write failed.
+        """
+        self._identity = {**self._identity, "clusterHash": cluster_hash(cluster)}
+        self._has_secret = bool(cluster)
+        self.rotate()
 
     @property
     def is_identified(self) -> bool:
