@@ -14,7 +14,7 @@ INTEGER_MAX: Final = 2**53 - 1
 TERM_STEP_MAX: Final = 2**10
 #: The highest term that a peer accepts from a response. That leaves 2**40 elections.
 TERM_JUMP_MAX: Final = 2**53 - 2**40
-#: The number of terms that a recovery or restore skips, since the lost peers may have reached higher terms.
+#: The minimum number of terms that a recovery or restore skips, since the lost peers may have reached higher terms.
 RECOVERY_TERM_MARGIN: Final = 1000
 
 REQUEST_ID_SIZE: Final = 12

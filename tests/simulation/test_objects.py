@@ -95,13 +95,38 @@ def test_pending_reads_fail_at_the_end_of_the_term(monkeypatch: pytest.MonkeyPat
 
 def test_observer_drops_history_that_recovery_discards() -> None:
     """After the one lost entry, the survivor's log continues with Raft's own entries, which any state accepts."""
-    scenario = Scenario("observer")
-    scenario.cluster.kill(scenario.follower.id)
+    outlive_recovery("observer")
+
+
+@pytest.mark.parametrize("kind", ["standby", "client"])
+def test_switches_to_recovered_cluster_with_majority(kind: str) -> None:
+    outlive_recovery(kind)
+
+
+def outlive_recovery(kind: str) -> None:
+    """Lose one write in a recovery, and let a second member rejoin."""
+    scenario = Scenario(kind)
+    cluster, survivor, app = scenario.cluster, scenario.follower, scenario.app
+    cluster.kill(survivor.id)
     scenario.write()
-    assert scenario.app.bank.audit().length == 2
-    scenario.applications.recover(scenario.follower)
-    scenario.run(scenario.app.caller._refresh)
-    assert scenario.app.bank.audit().length == 1
+    scenario.applications.recover(survivor)
+
+    async def time_out() -> None:
+        caller = app.caller.options(timeout=3)
+        with pytest.raises(RequestTimeoutError, match="another cluster"):
+            await (caller._query(app.bank.audit, (), {}) if kind == "client" else caller._refresh())
+
+    # One member of the three proves nothing: the other two might still be running the old cluster.
+    scenario.run(time_out)
+    (third,) = {*cluster.ids} - {survivor.id, scenario.leader.id}
+    cluster.wipe(third)
+    cluster.peers[third].is_down_permanently = False
+    scenario.applications.start_peer(third)
+    if kind != "client":
+        scenario.run(app.caller._refresh)
+        assert app.bank.audit().length == 1
+    scenario.write()
+    assert scenario.history.length == 2
 
 
 def test_first_call_finds_cluster_after_only_seed_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -174,7 +174,7 @@ class Applications:
         process, code = self._new_process(kind, host), self._code_of(host.id)
         if kind == "client":
             client = SimulatedObjectClient(process, {peer_id: cluster.url_of(peer_id) for peer_id in cluster.ids})
-            self._all.append(Application(process, code, client, CODE[code], None, [*cluster.ids]))
+            self._all.append(Application(process, code, client, CODE[code], None))
         else:
             node = self._add_node(process, code, is_observer=kind == "observer").node
             assert node is not None
@@ -202,7 +202,7 @@ class Applications:
         node = Node(config, new_catalog(code), process)
         caller = self._random.choice((SimulatedObjectPeer, StepwiseObjectPeer))(process, node)
         bank = node.catalog.instances["Bank"]
-        self._all.append(app := Application(process, code, caller, bank, node, config.peers, self.history.length))
+        self._all.append(app := Application(process, code, caller, bank, node, self.history.length))
         on_change = node.on_change
 
         def check() -> None:
@@ -477,7 +477,12 @@ class Applications:
         # The others must still be a quorum without the survivor, although one member may stay down.
         voters = self._voters() if self.lost_count else []
         if voters and len(voters) - 1 > len(voters[0].running.raft.configuration.urls) // 2:
-            self.recover(self._isolate_survivor())
+            survivor = self._isolate_survivor()
+            # The other members do not return, so no process switches to the new cluster until it is restarted.
+            for app in self._alive:
+                app.process.has_exited |= app.process.incarnation is None
+            self.recover(survivor)
+            self.start_remote(self._random.choice(("client", "observer", "standby")), survivor)
             self._check_liveness()
 
     def _voters(self) -> list[SimulatedPeer]:
@@ -584,14 +589,15 @@ class Applications:
         cluster.trace.note(cluster.now, f"*** recovery from {survivor.id}")
         request_id = int(survivor.wall_seconds()).to_bytes(4) + b"recovery"
         with mock.patch.object(offline, "new_request_id", return_value=request_id):
-            recovery = offline.recover_offline(survivor.settings, None, lambda plan: True, fs=survivor.disk)
+            recovery = offline.recover_offline(
+                survivor.settings, lambda plan: True, fs=survivor.disk, random=self._random
+            )
         assert recovery is not None
         self._first_term = recovery.term
         self.history.truncate_after(cluster.invariants.on_recover(survivor.id))
         self.counts["cluster recovery"] += 1
         for app in self._all:
             app.seen = None
-            app.process.has_exited |= survivor.id not in app.seeds
         self.start_peer(survivor.id)
 
     def _wait(self, condition: Callable[[], object], what: str) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import functools
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import partial
@@ -136,8 +136,6 @@ class Application:
     caller: Any
     bank: Any
     node: Node | None
-    #: The peers that it knows at the start.
-    seeds: Collection[str]
     #: The number of events that local reads must include, or None while they may show a discarded history.
     seen: int | None = 0
     #: The number of operations in flight.

@@ -447,7 +447,7 @@ def _multiple_leaders(cluster: Cluster) -> Iterator[Finding]:
             "several leaders",
             tuple(leaders),
             f"{names(leaders)} are all leaders, so clients may use any of them. Former members may have restarted "
-            "after zmqraft data recover.",
+            "after zmqraft data recover, in a cluster without an ID.",
             "If so, stop the former members immediately, and move their data directories away. Delete nothing: they "
             "may have writes that the recovered cluster lacks.",
             transient=True,

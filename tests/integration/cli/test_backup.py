@@ -242,6 +242,49 @@ def test_empty_peer_explains_joining_old_cluster(tmp_path: Path, caplog: pytest.
         wait_for(lambda: remedy() == "First resolve the peers that belong to another cluster.", "the remedy")
 
 
+def test_old_members_cannot_overwrite_recovered_peer(embedded: Cluster) -> None:
+    """The two others return with their data, elect a leader, and replicate to the survivor's address."""
+    for peer_id in "abc":
+        embedded[peer_id][0].refresh()
+    for peer_id in "abc":
+        embedded.peers[peer_id].close()
+    succeeds("data", "recover", "--yes", "a")
+    survivor, store = embedded.start(KeyValue, "a")
+    survivor.apply(store.put, "key", "new")
+    term = embedded.raft("a").engine.raft.current_term
+    old, old_store = embedded.start(KeyValue, "bc")
+    old.apply(old_store.put, "key", "old")
+    wait_for(lambda: embedded.raft("a").engine.dropped["wrong cluster"], "the rejection")
+    survivor.refresh()
+    assert (store.get("key"), embedded.raft("a").engine.raft.current_term) == ("new", term)
+
+
+def test_clients_outlive_recovery(embedded: Cluster) -> None:
+    client, observer = embedded.client(), embedded.observer(local := KeyValue())
+    client.apply(KeyValue.put, "key", "kept")
+    watches = [KeyValue.watch(client, timeout=WAIT_TIMEOUT_S), local.watch(observer, timeout=WAIT_TIMEOUT_S)]
+    assert [next(watch).value for watch in watches] == ["kept", "kept"]
+    lease = client.lease(ttl=600).__enter__()
+    embedded["a"][0].refresh()
+    embedded.peers["a"].close()
+    client.apply(KeyValue.put, "key", "lost")
+    assert [next(watch).value for watch in watches] == ["lost", "lost"]
+    for peer_id in "bc":
+        embedded.peers[peer_id].close()
+        shutil.rmtree(embedded.directory / peer_id)
+    succeeds("data", "recover", "--yes", "a")
+    embedded.start(KeyValue)
+
+    for watch in watches:
+        with pytest.raises(HistoryLostError):
+            next(watch)
+    with pytest.raises(LeaseLostError, match="recovered"):
+        lease.check()
+    assert client.query(KeyValue.get_with_revision, "key")[0] == "kept"
+    observer.apply(local.put, "other", "new")
+    assert (local.get("key"), local.get("other")) == ("kept", "new")
+
+
 def test_recover_never_repeats_revisions_or_tokens(embedded: Cluster) -> None:
     embedded.peers["a"].close()
     peer, store = embedded["b"]
@@ -458,8 +501,12 @@ def test_restores_only_one_peer(backup: Backup, tmp_path: Path) -> None:
     assert not (tmp_path / "data").exists()
 
 
-def test_killed_restore_cannot_start_and_can_be_repeated(backup: Backup, tmp_path: Path) -> None:
+def test_killed_restore_cannot_start_and_can_be_repeated(
+    backup: Backup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """SIGKILL leaves the files as they are, so a copy of them at any moment stands for a kill at that moment."""
+    # The size of the state file depends on the random term.
+    monkeypatch.setattr("zmqraft.server.runtime.offline._TERM_CHOICES", 1)
     config, data = write_config(tmp_path, [["a", free_url()]]), tmp_path / "data" / "a"
     restore = ("restore", "--copy", "-c", config, backup.file, "a")
     crashes: dict[frozenset[tuple[Path, int]], Path] = {}

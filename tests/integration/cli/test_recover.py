@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import subprocess
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -44,7 +45,7 @@ def recover(config: Path, *arguments: str, input: bytes = b"") -> subprocess.Com
 
 def test_recover_then_add_member(survivor: Path) -> None:
     record = json.loads(recover(survivor, "--yes", "--json", "a").stdout)
-    assert (record["index"], record["changed"]) == (6, True)
+    assert (record["index"], len(record["clusterId"])) == (6, 16)
     url = f"tcp://127.0.0.1:{free_ports(1)[0]}"
     new = load_settings(survivor, id="d", bind=url)
     with build_peer(load_settings(survivor, id="a")) as leader, build_peer(new) as follower:
@@ -59,6 +60,16 @@ def test_recover_then_add_member(survivor: Path) -> None:
         with contextlib.closing(FileLog.open(data / "log", data / "snap")) as log:
             found = [entry.data for entry in read_all(log) if entry.is_state]
         assert found == [b"1", b"2", b"3", b"4", b"5", b"alone", b"together"]
+
+
+def test_log_read_resumes_only_in_same_history(survivor: Path) -> None:
+    recover(survivor, "--yes", "a")
+    with build_peer(load_settings(survivor, id="a")) as leader:
+        leader.update(b"new").result(WAIT_TIMEOUT_S)
+        read = partial(run_command, "log", "read", "-c", survivor, "--last-term", "3")
+        assert read("--from", "5").stdout == b"5\nnew\n"
+        assert_fails_in_one_line(read("-f", "--from", "7"), "does not contain entry 6 of term 3")
+        assert_fails_in_one_line(read("--from", "100"), "does not contain entry 99 of term 3")
 
 
 def test_quorum_loss_names_missing_members(survivor: Path) -> None:
@@ -92,8 +103,9 @@ def test_warns_about_data_loss(survivor: Path) -> None:
         "The log of peer 'a' ends with entry 5 of term 3.",
         "Entries that only the other peers had are lost, even if they were acknowledged.",
         "Some entries may never have been committed. From now on, they count as committed.",
-        "Former members must never be restarted with their old data.",
-        "zmqraft: entry 6 of term 1003 has the new members. Start the members with their data",
+        "The cluster gets a new ID. The other peers can only rejoin without their data.",
+        "The old cluster has no ID, so its members could overwrite the new one",
+        "begins with entry 6 of term ",
     ):
         assert line in stderr
     # Standard output names the copies. They equal the original files.
@@ -101,9 +113,6 @@ def test_warns_about_data_loss(survivor: Path) -> None:
     assert [path.name.partition("-")[0] for path in copies] == ["raft.pers", "00000000000001.rlog"]
     for copy in copies:
         assert copy.read_bytes() in before.values()
-    again = recover(survivor, "a")
-    assert (again.returncode, again.stdout) == (0, b"")
-    assert again.stderr.decode() == "zmqraft: nothing to change: these are already the members\n"
 
 
 def test_refuses_running_peer(survivor: Path) -> None:
@@ -117,7 +126,6 @@ def test_refuses_running_peer(survivor: Path) -> None:
     [
         (["b"], "no data found for peer 'b': "),
         (["x"], "raft.id: 'x' is not in the list of peers (a, b, c); to join as a new peer, set bind"),
-        (["a", "--peers", "127.0.0.1:1/b"], "the new membership must include 'a' (got: b)"),
         (["a", "--ns", "other"], "the top-level key 'other' is missing"),
     ],
 )

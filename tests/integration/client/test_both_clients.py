@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -11,12 +13,13 @@ import zmq
 
 from support.both_clients import Clients, until
 from support.fake_peers import fake_peers, numbers
-from support.local_cluster import SECRET, running_cluster
+from support.local_cluster import SECRET, cluster_settings, running_cluster
 from zmqraft.client import ClientOptions, SnapshotChunk
 from zmqraft.constants import CAPABILITIES, READ_INDEX
-from zmqraft.errors import NotLeaderError, NotSupportedError, RequestTimeoutError
+from zmqraft.errors import HistoryLostError, NotLeaderError, NotSupportedError, RequestTimeoutError
 from zmqraft.protocol import Protocols
-from zmqraft.server import ZmqRaft
+from zmqraft.server import ZmqRaft, build_peer
+from zmqraft.server.runtime.offline import recover_offline
 
 LONG_S = 60.0
 
@@ -145,6 +148,50 @@ class TestSubscribers:
                 await until(lambda: subscriber.is_fresh and index in pulses)
 
         clients.run(scenario())
+
+    def test_raises_after_recovery_from_backup(self, clients: Clients, tmp_path: Path) -> None:
+        """The new cluster has the same addresses, and soon a longer log."""
+        (settings,) = cluster_settings(tmp_path, 1)
+
+        def append(running: ZmqRaft, data: bytes, count: int) -> int:
+            for _ in range(count):
+                running.update(data).result(LONG_S)
+            return running.commit_index
+
+        def subscribe(**keywords: Any) -> Any:
+            return clients.ZmqRaftSubscriber(settings.url, secret=SECRET, **keywords)
+
+        async def read_up_to(subscriber: Any, index: int) -> Any:
+            while (entry := await subscriber.get(LONG_S)).index < index:
+                pass
+            return entry
+
+        async def scenario() -> None:
+            with build_peer(settings) as running:
+                kept_index = append(running, b"kept", 2)
+            shutil.copytree(settings.data.directory, tmp_path / "backup")
+            async with subscribe() as subscriber:
+                with build_peer(settings) as running:
+                    kept = await read_up_to(subscriber, kept_index)
+                    lost = await read_up_to(subscriber, append(running, b"lost", 5))
+                shutil.rmtree(settings.data.directory)
+                (tmp_path / "backup").rename(settings.data.directory)
+                recover_offline(settings, lambda _: True)
+                with build_peer(settings) as running:
+                    async with subscribe(last_index=lost.index, last_term=lost.term) as resumed:
+                        with pytest.raises(HistoryLostError, match="it ends at entry"):
+                            await resumed.get(LONG_S)
+                    last_index = append(running, b"new", 10)
+                    with pytest.raises(HistoryLostError, match="finds only another one"):
+                        await subscriber.get(LONG_S)
+                    async with subscribe(last_index=lost.index, last_term=lost.term) as resumed:
+                        with pytest.raises(HistoryLostError, match="that entry has term"):
+                            await drain(resumed, [])
+                    async with subscribe(last_index=kept.index, last_term=kept.term) as resumed:
+                        assert (await read_up_to(resumed, last_index)).data == b"new"
+
+        # The peers leave their shared ZeroMQ context open.
+        clients.run(scenario(), count_descriptors=False)
 
 
 class TestLinearizableReads:

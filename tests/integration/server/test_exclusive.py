@@ -144,7 +144,7 @@ class Ordinary(StateMachineBase):
 
 
 def test_ordinary_state_machine_never_sees_the_data(stopped: Settings) -> None:
-    recover_offline(stopped, [(stopped.id, stopped.url), ("2", "tcp://127.0.0.1:1")], lambda plan: True)
+    recover_offline(stopped, lambda plan: True)
     with pytest.raises(ConfigurationError, match=r"holds replicated objects.*--object"):
         build_peer(stopped, state_machine=lambda _: Ordinary())
     with pytest.raises(ConfigurationError, match="holds replicated objects"):

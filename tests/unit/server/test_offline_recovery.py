@@ -7,7 +7,7 @@ import json
 import os
 import shutil
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path, PurePath
 from random import Random
 
@@ -23,6 +23,7 @@ from zmqraft.core.raft import Role
 from zmqraft.errors import ConfigurationError, ZmqRaftError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, encode_json, new_request_id
 from zmqraft.server.config.settings import DataSettings, PeerAddress, Settings
+from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.server.engine.startup import open_raft, recover_configurations
 from zmqraft.server.runtime.offline import Recovery, RecoveryPlan, recover_offline
 from zmqraft.storage import FileLog, FileSystem, RaftPersistence, SnapshotWriter, StatePersistence
@@ -32,6 +33,7 @@ STATES = int(os.environ.get("ZMQRAFT_CRASH_STATES", "100"))
 PEERS = tuple(PeerAddress(peer_id, f"tcp://h:{peer_id}") for peer_id in "123")
 SETTINGS = Settings(id="1", peers=PEERS, data=DataSettings("/data"), index_file_capacity=8)
 ALONE = [("1", "tcp://h:1")]
+OLD_CLUSTER = "0123456789abcdef"
 ENTRIES = [make_entry(index, 1 + index // 8) for index in range(1, 30)]
 
 
@@ -47,14 +49,15 @@ def open_log(fs: FileSystem) -> FileLog:
     return FileLog.open("/data/log", "/data/snap", capacity=8, allocation_size=4096, fs=fs)
 
 
-def open_state(fs: FileSystem) -> RaftPersistence:
-    return RaftPersistence.open("/data/raft.pers", peer_id="1", cluster=b"", fs=fs)
+def open_state(fs: FileSystem, secret: bytes = b"") -> RaftPersistence:
+    return RaftPersistence.open("/data/raft.pers", peer_id="1", cluster=secret, fs=fs)
 
 
 def write_data(fs: FileSystem, entries: Sequence[LogEntry], *, term: int = 0, sync: bool = True) -> None:
     """Write the files of peer 1 with these entries. With ``sync``, close them cleanly."""
     with contextlib.closing(open_state(fs)) as state:
         state.update_peers(urls("1", "2", "3"), None, None)
+        state.update_cluster_id(OLD_CLUSTER)
         state.update_vote(max([term, *(entry.term for entry in entries)]), "2")
     log = open_log(fs)
     if entries:
@@ -70,8 +73,8 @@ def disk_with(entries: Sequence[LogEntry] = ENTRIES, *, term: int = 0) -> Simula
     return disk
 
 
-def recover(fs: FileSystem, peers: Sequence[tuple[str, str]] | None = None) -> Recovery:
-    recovery = recover_offline(SETTINGS, peers, lambda _: True, fs=fs)
+def recover(fs: FileSystem, settings: Settings = SETTINGS) -> Recovery:
+    recovery = recover_offline(settings, lambda _: True, fs=fs)
     assert recovery is not None
     return recovery
 
@@ -113,17 +116,21 @@ def start(fs: FileSystem) -> Opened:
 def test_survivor_leads_alone_in_new_term() -> None:
     disk = disk_with(term=7)
     recovery = recover(disk)
-    assert (recovery.index, recovery.term, recovery.appended) == (30, 1007, True)
+    assert recovery.index == 30
+    assert recovery.term >= 1007
     opened = start(disk.crash())
     assert opened.entries[:-1] == ENTRIES
     added = opened.entries[-1]
-    assert (added.index, added.term, added.type) == (30, 1007, EntryType.CONFIG)
+    assert (added.index, added.term, added.type) == (30, recovery.term, EntryType.CONFIG)
     assert (opened.configuration.urls, opened.configuration.is_joint) == (dict(ALONE), False)
-    assert (opened.term, opened.voted_for) == (1007, "1")
+    assert (opened.term, opened.voted_for) == (recovery.term, "1")
     # The survivor becomes the leader immediately.
     assert opened.role is Role.LEADER
     with contextlib.closing(open_state(disk)) as state:
         assert (state.peers, state.peers_index, state.peers_update_request) == (ALONE, 30, added.request_id)
+        assert (
+            state.cluster_id == AdmissionRecord.decode(state.admission).cluster_id == recovery.cluster_id != OLD_CLUSTER
+        )
 
 
 def test_declined_plan_changes_nothing() -> None:
@@ -132,13 +139,14 @@ def test_declined_plan_changes_nothing() -> None:
         applied.update(20)
     plans: list[RecoveryPlan] = []
     before = contents(disk)
-    assert recover_offline(SETTINGS, None, lambda plan: bool(plans.append(plan)), fs=disk) is None
+    assert recover_offline(SETTINGS, lambda plan: bool(plans.append(plan)), fs=disk) is None
     # The plan was declined, so no file has changed.
     assert contents(disk) == before
     (plan,) = plans
     assert plan.old == ClusterConfiguration(tuple(urls("1", "4")), tuple(urls("1", "2", "3")))
     assert plan.new == ClusterConfiguration(tuple(ALONE))
-    assert (plan.last_index, plan.last_term, plan.commit_index, plan.term) == (30, 4, 20, 1004)
+    assert (plan.last_index, plan.last_term, plan.commit_index) == (30, 4, 20)
+    assert (plan.has_cluster_id, plan.has_new_secret) == (True, False)
     assert plan.files == ("/data/raft.pers", "/data/log/00000/00/00/00000000000018.rlog")
     recover(disk)
     assert start(disk).configuration.urls == dict(ALONE)
@@ -168,40 +176,34 @@ def test_backup_is_durable() -> None:
     assert after[copy] == after["/data/raft.pers"]
 
 
-def test_keeps_other_survivors() -> None:
+def test_every_recovery_starts_another_history() -> None:
+    """Even from two copies of one disk, and for a peer that is already the only member."""
     disk = disk_with()
-    recover(disk, urls("2", "1"))
-    opened = start(disk)
-    assert (opened.configuration.urls, opened.role) == (dict(urls("1", "2")), Role.FOLLOWER)
+    recoveries = [
+        recover_offline(SETTINGS, lambda _: True, fs=fs, random=Random(seed))
+        for seed, fs in enumerate((disk_with(), disk, disk))
+    ]
+    assert len({recovery.cluster_id for recovery in recoveries if recovery}) == 3
+    assert len({recovery.term for recovery in recoveries if recovery}) == 3
 
 
-def test_recovery_is_idempotent() -> None:
+def test_adopts_new_secret() -> None:
+    """Only a new secret keeps out old members that run zmq-raft."""
     disk = disk_with()
-    recover(disk)
-    before = contents(disk)
+    settings = replace(SETTINGS, secret=b"new")
+    assert recover_offline(settings, lambda plan: plan.has_new_secret, fs=disk) is not None
+    disk = disk.crash()
+    with contextlib.closing(open_state(disk, b"new")) as state:
+        assert state.peers == ALONE
+    with pytest.raises(ConfigurationError, match="belongs to another cluster"):
+        open_state(disk)
 
-    def confirm(plan: RecoveryPlan) -> bool:
-        raise AssertionError("no confirmation is needed")
 
-    assert recover_offline(SETTINGS, ALONE, confirm, fs=disk) == Recovery(30, 1004, False, ())
-    assert contents(disk) == before
-
-
-@pytest.mark.parametrize(
-    ("peers", "reason"),
-    [
-        (urls("2", "3"), "the new membership must include '1'"),
-        ([("1", "tcp://h:9")], "the url of '1' is tcp://h:9 in the list of new members, but tcp://h:1 in its settings"),
-        ([*ALONE, ("2", "tcp://h:1")], "duplicate peer url"),
-        ([], "at least one peer"),
-    ],
-)
-def test_rejects_invalid_members(peers: list[tuple[str, str]], reason: str) -> None:
+def test_rejects_data_of_other_peer() -> None:
     disk = disk_with()
     before = contents(disk)
-    with pytest.raises(ConfigurationError) as error:
-        recover(disk, peers)
-    assert reason in str(error.value)
+    with pytest.raises(ConfigurationError, match="its peerId is '1', not '2'"):
+        recover(disk, Settings(id="2", peers=PEERS, data=DataSettings("/data")))
     assert contents(disk) == before
 
 
@@ -227,12 +229,11 @@ def test_recovers_joined_peer_absent_from_settings() -> None:
     log.append(batch_of(make_entry(1)))
     log.sync()
     with pytest.raises(ConfigurationError, match="is a wildcard"):
-        recover_offline(settings, None, lambda _: True, fs=disk)
+        recover(disk, settings)
     log.append(EntryBatch.from_entries([config_entry(2, 3, urls("1", "2", "3", "4"))]))
     log.sync()
     log.close()
-    recovery = recover_offline(settings, None, lambda _: True, fs=disk)
-    assert recovery is not None
+    recovery = recover(disk, settings)
     with contextlib.closing(open_log(disk)) as log:
         (entry,) = log.read(recovery.index, recovery.index, 0)
         assert entry.data == encode_json(urls("4"))
@@ -245,7 +246,7 @@ def test_recovers_zmq_raft_files(tmp_path: Path, name: str) -> None:
     shutil.copy(source / "raft.pers", tmp_path / "raft.pers")
     settings = Settings(id="1", peers=PEERS, data=DataSettings(tmp_path))
     last_index = json.loads((source / "expected.json").read_text())[name]["last_index"]
-    recovery = recover_offline(settings, None, lambda plan: plan.last_index == last_index)
+    recovery = recover_offline(settings, lambda plan: plan.last_index == last_index and not plan.has_cluster_id)
     assert recovery is not None
     assert recovery.index == last_index + 1
     for path, copy in recovery.backups:
@@ -307,6 +308,8 @@ def scenario(count: int, *, torn: bool) -> Scenario:
         assert len(states) >= count
         assert states == ENTRIES[: len(states)]
         assert opened.role is (Role.LEADER if is_new else Role.FOLLOWER)
+        with contextlib.closing(open_state(disk)) as state:
+            assert not (is_new and state.cluster_id == OLD_CLUSTER)
         if progress.done:
             assert (opened.term, opened.voted_for) == (opened.entries[-1].term, "1")
         # A second attempt completes the recovery, wherever the first one stopped.
@@ -377,4 +380,4 @@ def test_resets_snapshot_with_future_timestamp() -> None:
     with contextlib.closing(open_log(disk)) as log:
         assert log.requests_expired_until == now - 1
         assert (log.snapshot.context.request_ids, b"".join(log.snapshot.chunks())) == (context.request_ids, b"state")
-    assert not recover(disk).appended
+    assert "/data/snap" not in dict(recover(disk).backups)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from zmqraft.cli.member.changes import describe_peers, parse_peers
+from zmqraft.cli.member.changes import describe_peers
 from zmqraft.cli.options import json_option, peer_options
 from zmqraft.cli.output import Output, notice, print_error
 from zmqraft.errors import ConfigurationError, RequestError
@@ -92,23 +92,19 @@ def move(settings: Settings, force: bool) -> None:
 
 
 @click.command()
-@click.option(
-    "--peers",
-    multiple=True,
-    metavar="PEERS",
-    help="The new members, as comma-separated HOST:PORT/ID. They must still have their data.  [default: only ID]",
-)
 @click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
 @json_option
 @peer_options
-def recover(settings: Settings, peers: tuple[str, ...], yes: bool, as_json: bool) -> None:
-    """Make a stopped peer the only member, after quorum loss.
+def recover(settings: Settings, yes: bool, as_json: bool) -> None:
+    """Create a new cluster from one stopped peer, after quorum loss.
 
     This is a last resort for when a majority of the members is permanently lost. Entries that only the lost peers had
     are gone, even if they were acknowledged.
 
-    If several peers survive, choose the peer with the highest last term, then the longest log. Never restart the other
-    peers with their old data. Once running, this peer adds the configured peers that start with empty directories.
+    If several peers survive, choose the peer with the highest last term, then the longest log. It becomes the only
+    member, and adds the configured peers that start with empty directories. The cluster gets a new ID, so it rejects
+    peers with their old data. zmq-raft has no such ID, so if it founded the cluster or runs in it, first set a new
+    secret in the configuration.
 
     Also repairs a snapshot that rejects all request IDs because it was taken while the clocks were ahead.
 
@@ -116,23 +112,23 @@ def recover(settings: Settings, peers: tuple[str, ...], yes: bool, as_json: bool
     """
     from zmqraft.server.runtime.offline import recover_offline
 
-    recovery = recover_offline(settings, parse_peers(peers) if peers else None, lambda plan: _confirm(plan, yes))
+    recovery = recover_offline(settings, lambda plan: _confirm(plan, yes))
     if recovery is None:
         raise RequestError("not confirmed; nothing was changed. Use --yes to skip the prompt")
     output = Output()
     if as_json:
         copies = [{"path": path, "copy": copy} for path, copy in recovery.backups]
-        output.json({"index": recovery.index, "term": recovery.term, "changed": recovery.appended, "copies": copies})
+        output.json(
+            {"index": recovery.index, "term": recovery.term, "clusterId": recovery.cluster_id, "copies": copies}
+        )
     else:
         for _, copy in recovery.backups:
             output.line(copy)
-    if recovery.appended:
-        notice(
-            f"entry {recovery.index} of term {recovery.term} has the new members. Start the members with their data, "
-            "and other peers with empty directories. Configured peers rejoin unless they were ever removed"
-        )
-    else:
-        notice("nothing to change: these are already the members")
+    notice(
+        f"the new cluster {recovery.cluster_id} begins with entry {recovery.index} of term {recovery.term}. Start "
+        f"{settings.id}, and the other peers with empty data directories. Configured peers rejoin unless they were "
+        "ever removed. Then restart the clients"
+    )
 
 
 def _confirm(plan: RecoveryPlan, yes: bool) -> bool:
@@ -143,7 +139,7 @@ def _confirm(plan: RecoveryPlan, yes: bool) -> bool:
     if sys.stdin is None:
         return False
     try:
-        return click.confirm("Change the members?", err=True)
+        return click.confirm("Create a new cluster?", err=True)
     except click.Abort:
         click.echo("", err=True)
         return False
@@ -162,8 +158,15 @@ def _warning(plan: RecoveryPlan) -> str:
         "committed. From now on, they count as committed."
         if plan.commit_index < plan.last_index
         else " - All entries in this log are known to be committed.",
-        " - Former members must never be restarted with their old data.",
+        " - The cluster gets a new ID. The other peers can only rejoin without their data.",
     ]
+    if plan.has_new_secret:
+        lines.append(" - The data was written with another secret. From now on, it requires the configured one.")
+    elif not plan.has_cluster_id:
+        lines.append(
+            " - The old cluster has no ID, so its members could overwrite the new one if they return with their data. "
+            "To prevent that, set a new secret in the configuration, and run this command again."
+        )
     if plan.peer_id not in plan.old:
         lines.append(f" - {plan.peer_id!r} is not a member, so its log may be far behind.")
     if plan.skewed_snapshots:
@@ -171,5 +174,5 @@ def _warning(plan: RecoveryPlan) -> str:
             " - The snapshot rejects request IDs up to a time in the future. That limit is reset to the present, so "
             "check this host's clock. Old updates with later IDs could be applied twice if they are retried."
         )
-    lines.append("The new members:")
+    lines.append("The only member:")
     return "\n".join([*lines, *(f"   {peer_id}  {url}" for peer_id, url in plan.new.peers)])

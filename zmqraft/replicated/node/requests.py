@@ -365,7 +365,7 @@ class CallSession(ClientSession):
             self.cluster_id = info.cluster_id
             self._idle_sessions.clear()
             for callback in [*self.on_close]:
-                callback(LeaseLostError("the cluster was restored from a backup, or created anew"))
+                callback(LeaseLostError("the cluster was recovered, restored from a backup, or created anew"))
         return super().is_other_cluster(info)
 
     # --- sending ------------------------------------------------------------------------------------------------------

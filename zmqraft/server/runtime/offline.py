@@ -1,11 +1,8 @@
-"""Operations on a stopped peer's data: compaction, moving, forcing a new membership, and restoring.
+"""Operations on a stopped peer's data: compaction, moving, recovery and restoring.
 
-Forcing a new membership is the last resort after the permanent loss of a quorum. It voids Raft's safety guarantees:
-
-- The survivor's uncommitted entries become committed, and entries that only the other peers had are lost.
-- The other peers must never rejoin with their data. The new configuration's term is the survivor's term plus 1000, so
-  that their entries are unlikely to be mistaken for later entries. This is only a safety margin: the other peers may
-  have reached a higher term.
+A recovery is the last resort after the permanent loss of a quorum. The survivor's uncommitted entries become committed,
+and entries that only the other peers had are lost. So, like a restore, it starts another history, which must never pass
+for the old one: a new cluster id keeps out the old members, and a new term tells the entries apart.
 """
 
 from __future__ import annotations
@@ -14,12 +11,12 @@ import contextlib
 import errno
 import importlib
 import importlib.util
-import secrets
 import shutil
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path, PurePath
+from random import Random, SystemRandom
 from types import ModuleType
 from typing import Any, TypeVar
 
@@ -35,7 +32,15 @@ from zmqraft.server.engine.startup import recover_configurations
 from zmqraft.server.runtime.builder import RESTORING, changed_addresses, move_marker, open_log, open_persistence
 from zmqraft.server.runtime.compaction import configuration_at, rechunk
 from zmqraft.server.runtime.host import check_data
-from zmqraft.storage import OS_FILE_SYSTEM, FileLog, FileSystem, SnapshotFile, StatePersistence, lock_directory
+from zmqraft.storage import (
+    OS_FILE_SYSTEM,
+    FileLog,
+    FileSystem,
+    RaftPersistence,
+    SnapshotFile,
+    StatePersistence,
+    lock_directory,
+)
 from zmqraft.storage.fs.failure import wrap_os_errors
 from zmqraft.storage.fs.overlay import OverlayFileSystem
 from zmqraft.storage.fs.rotation import backup_file
@@ -43,6 +48,9 @@ from zmqraft.storage.log.directory import LogDirectory
 from zmqraft.storage.log.snapshots import NEXT_SUFFIX
 
 _T = TypeVar("_T")
+
+#: The number of terms from which a new history draws its first one.
+_TERM_CHOICES = 10**6
 
 
 def _check_log(data: DataSettings, fs: FileSystem = OS_FILE_SYSTEM) -> None:
@@ -57,6 +65,19 @@ def _stored_last_applied(data: DataSettings, fs: FileSystem = OS_FILE_SYSTEM) ->
         return 0
     with contextlib.closing(StatePersistence.open(data.state_path, fs=fs)) as state:
         return state.last_applied
+
+
+def _first_term(last_term: int, random: Random) -> int:
+    """Return the first term of a new history. It is random, because one backup may start several histories."""
+    return last_term + RECOVERY_TERM_MARGIN + random.randrange(_TERM_CHOICES)
+
+
+def _sole_member(settings: Settings, stored: Mapping[str, str]) -> ClusterConfiguration:
+    """Return the configuration whose only member is this peer. ``stored`` has the URLs of the old members, by id."""
+    configured = settings.own_address
+    own_url = stored.get(settings.id) if configured is None else configured.url
+    # Prefer a configured URL, because the bind address may not be reachable.
+    return ClusterConfiguration(((settings.id, own_url or parse_url(settings.bind_url)),))
 
 
 # --- compaction -----------------------------------------------------------------------------------------------------
@@ -206,7 +227,7 @@ def _compact(settings: Settings, log: FileLog, machine: StateMachineBase, index:
     log.compact(snapshot)
 
 
-# --- forced membership ----------------------------------------------------------------------------------------------
+# --- recovery -------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
@@ -216,80 +237,88 @@ class RecoveryPlan:
     peer_id: str
     #: The current configuration, which may be joint.
     old: ClusterConfiguration
-    #: The configuration to force.
+    #: The new configuration, with only this peer.
     new: ClusterConfiguration
-    #: The index of the entry with the current configuration.
-    old_index: int
     last_index: int
     last_term: int
     #: The last index known to be committed. Later entries may be uncommitted.
     commit_index: int
     #: The term of the new configuration.
     term: int
+    #: Whether the old cluster has an id. If not, its members cannot be told from new ones, except by the secret.
+    has_cluster_id: bool
+    #: Whether the configured secret differs from the one that the data was written with.
+    has_new_secret: bool
     #: The paths of the files that change.
     files: tuple[str, ...] = ()
     #: Snapshots whose request id expiry time is in the future (clock skew). Recovery resets it to the current time.
     skewed_snapshots: tuple[str, ...] = ()
-
-    @property
-    def has_changes(self) -> bool:
-        """Whether the plan changes anything."""
-        return self.old.is_joint or self.old.urls != self.new.urls or bool(self.skewed_snapshots)
 
 
 @dataclass(frozen=True)
 class Recovery:
     """The result of a recovery."""
 
-    #: The index of the entry with the resulting configuration.
+    #: The index of the entry with the new configuration.
     index: int
-    #: The last term of the log.
+    #: The term of that entry.
     term: int
-    #: Whether the entry was appended by this recovery.
-    appended: bool
+    cluster_id: str
     #: The backups, as ``(original, copy)`` paths.
     backups: tuple[tuple[str, str], ...]
 
 
 def recover_offline(
     settings: Settings,
-    peers: Sequence[tuple[str, str]] | None,
     confirm: Callable[[RecoveryPlan], bool],
     *,
     fs: FileSystem = OS_FILE_SYSTEM,
+    random: Random | None = None,
 ) -> Recovery | None:
-    """Force a new membership into the log of a stopped peer. Every file is backed up before it is modified.
+    """Make a stopped peer the only member of a new cluster. Every file is backed up before it is modified.
 
     Args:
-        settings: The peer settings.
-        peers: The new members as ``(id, url)`` pairs, or None for only this peer.
-        confirm: Approves the plan. Not called if there is nothing to change.
+        settings: The peer settings. Their secret becomes that of the new cluster.
+        confirm: Approves the plan.
+        random: Draws the cluster id and the term.
         fs: The file system.
 
     Returns:
         The result, or None if ``confirm`` declined and nothing was changed.
 
     Raises:
-        ConfigurationError: The data directory is in use or has no log, or ``peers`` is invalid.
+        ConfigurationError: The data directory is in use or has no log, or belongs to another peer.
         CorruptionError: The data is corrupt.
         StorageError: The data cannot be read or written.
     """
     if fs.kind(str(settings.data.raft_path)) != "file":
         raise ConfigurationError(f"no data found for peer {settings.id!r}: {settings.data.raft_path} is missing")
     _check_log(settings.data, fs)
+    random = random or SystemRandom()
     with lock_directory(settings.data.directory, fs=fs):
-        plan = _plan_recovery(settings, peers, fs)
-        if not plan.has_changes:
-            return Recovery(plan.old_index, plan.last_term, False, ())
-        return _execute_recovery(settings, plan, fs) if confirm(plan) else None
+        plan = _plan_recovery(settings, fs, random)
+        return _execute_recovery(settings, plan, fs, random) if confirm(plan) else None
 
 
-def _plan_recovery(settings: Settings, peers: Sequence[tuple[str, str]] | None, fs: FileSystem) -> RecoveryPlan:
+def _open_with_any_secret(settings: Settings, fs: FileSystem) -> RaftPersistence:
+    return RaftPersistence.open(settings.data.raft_path, peer_id=settings.id, cluster=None, fs=fs)
+
+
+def _has_new_secret(settings: Settings, fs: FileSystem) -> bool:
+    """Return whether the state file, which must belong to this peer, was written with another secret."""
+    try:
+        open_persistence(settings, fs=OverlayFileSystem(fs)).close()
+    except ConfigurationError:
+        return True
+    return False
+
+
+def _plan_recovery(settings: Settings, fs: FileSystem, random: Random) -> RecoveryPlan:
     """Return the plan, opening the data as at startup but on an overlay, so that nothing is modified."""
     overlay = OverlayFileSystem(fs)
     try:
         with (
-            contextlib.closing(open_persistence(settings, fs=overlay)) as state,
+            contextlib.closing(_open_with_any_secret(settings, overlay)) as state,
             contextlib.closing(open_log(settings, fs=overlay, allocation_size=0)) as log,
         ):
             if log.last_index == 0:
@@ -298,12 +327,13 @@ def _plan_recovery(settings: Settings, peers: Sequence[tuple[str, str]] | None, 
             plan = RecoveryPlan(
                 peer_id=settings.id,
                 old=history.current,
-                new=_new_configuration(settings, history.current, peers),
-                old_index=history.current_index,
+                new=_sole_member(settings, history.current.urls),
                 last_index=log.last_index,
                 last_term=log.last_term,
                 commit_index=min(max(_stored_last_applied(settings.data, overlay), log.snapshot.index), log.last_index),
-                term=max(state.current_term, log.last_term) + RECOVERY_TERM_MARGIN,
+                term=_first_term(max(state.current_term, log.last_term), random),
+                has_cluster_id=state.cluster_id is not None,
+                has_new_secret=_has_new_secret(settings, fs),
                 skewed_snapshots=_skewed_snapshots(settings.data, fs),
             )
     except StorageError as error:
@@ -330,51 +360,36 @@ def _skewed_snapshots(data: DataSettings, fs: FileSystem) -> tuple[str, ...]:
     return tuple(paths)
 
 
-def _new_configuration(
-    settings: Settings, old: ClusterConfiguration, peers: Sequence[tuple[str, str]] | None
-) -> ClusterConfiguration:
-    configured = settings.own_address
-    own_url = old.urls.get(settings.id) if configured is None else configured.url
-    if peers is None:
-        # Prefer a configured URL, because the bind address may not be reachable.
-        return ClusterConfiguration(((settings.id, own_url or parse_url(settings.bind_url)),))
-    try:
-        new = ClusterConfiguration.from_value(list(peers))
-    except ValueError as error:
-        raise ConfigurationError(str(error)) from None
-    if settings.id not in new:
-        members = ", ".join(sorted(new.urls))
-        raise ConfigurationError(f"the new membership must include {settings.id!r} (got: {members})")
-    if configured is not None and new.urls[settings.id] != configured.url:
-        raise ConfigurationError(
-            f"the url of {settings.id!r} is {new.urls[settings.id]} in the list of new members, but {configured.url} "
-            "in its settings; use the same url"
-        )
-    return new
-
-
-def _execute_recovery(settings: Settings, plan: RecoveryPlan, fs: FileSystem) -> Recovery:
-    """Append the new configuration to the log, and then store it in the state file."""
+def _execute_recovery(settings: Settings, plan: RecoveryPlan, fs: FileSystem, random: Random) -> Recovery:
+    """Give the peer a new identity, and then append the new configuration to its log."""
     backups = tuple((path, _back_up(settings, path, fs)) for path in plan.files)
     for path in plan.skewed_snapshots:
         with contextlib.closing(SnapshotFile.open(path, fs=fs)) as snapshot:
             context = replace(snapshot.context, requests_expired_until=int(fs.now_seconds()) - 1)
             SnapshotFile.create(path, snapshot.index, snapshot.term, snapshot.chunks(), fs=fs, context=context).close()
-    peers, request_id = plan.new.to_value(), new_request_id(fs.now_seconds())
+    if plan.has_new_secret:
+        with contextlib.closing(_open_with_any_secret(settings, fs)) as old_state:
+            old_state.change_secret(settings.secret)
+    peers = plan.new.to_value()
+    request_id = new_request_id(fs.now_seconds())
+    cluster_id = random.randbytes(8).hex()
     with (
         contextlib.closing(open_persistence(settings, fs=fs)) as state,
         contextlib.closing(open_log(settings, fs=fs)) as log,
     ):
-        # After a crash between the two writes, the next start updates the state file from the log.
+        # The id comes first, so that no crash leaves a peer that leads alone under the old one.
+        state.update_cluster_id(cluster_id)
+        record = replace(AdmissionRecord.decode(state.admission), is_admitted=True, founders={}, cluster_id=cluster_id)
+        state.update_admission(record.encode())
+        # This peer writes an entry in this term, so it must not vote for another peer in the same term.
+        state.update_vote(plan.term, settings.id)
         index = log.last_index + 1
         entry = LogEntry(index, plan.term, EntryType.CONFIG, request_id, encode_json(peers))
         log.append(EntryBatch.from_entries([entry]))
         log.sync()
+        # After a crash at this point, the next start updates the state file from the log.
         state.update_peers(peers, request_id, index)
-        # This peer has written an entry in this term, so it must not vote for another peer in the same term.
-        state.update_vote(plan.term, settings.id)
-        state.update_admission(replace(AdmissionRecord.decode(state.admission), is_admitted=True).encode())
-    return Recovery(index, plan.term, True, backups)
+    return Recovery(index, plan.term, cluster_id, backups)
 
 
 def _back_up(settings: Settings, path: str, fs: FileSystem) -> str:
@@ -447,14 +462,16 @@ def restore_offline(settings: Settings, load: Callable[[], tuple[int, Iterable[b
         StorageError: The data cannot be written.
     """
     check_restored_id(settings.id, settings.peers)
-    peers = _new_configuration(settings, ClusterConfiguration.from_value(settings.peer_urls), None).to_value()
+    peers = _sole_member(settings, {}).to_value()
+    random = SystemRandom()
     data = settings.data
     with lock_directory(data.directory), _restoring(data, load) as (last_term, chunks):
-        term, context = last_term + RECOVERY_TERM_MARGIN, SnapshotContext(peers, is_zmqraft=True)
+        term = _first_term(last_term, random)
+        context = SnapshotContext(peers, is_zmqraft=True)
         SnapshotFile.create(data.snapshot_path, 1, term, chunks, context=context).close()
         open_log(settings).close()
         with contextlib.closing(open_persistence(settings)) as state:
-            record = AdmissionRecord(secrets.token_hex(8), cluster_id=secrets.token_hex(8), is_exclusive=True)
+            record = AdmissionRecord(random.randbytes(8).hex(), cluster_id=random.randbytes(8).hex(), is_exclusive=True)
             state.update_admission(record.encode())
             state.update_cluster_id(record.cluster_id)
             state.update_vote(term, settings.id)
