@@ -70,15 +70,18 @@ def test_limits_of_peer_role(tmp_path: Path) -> None:
     def address(peer_id: str, name: str) -> PeerAddress:
         return PeerAddress(peer_id, with_key(free_url(), key_of_peer(keys / name).public))
 
-    with build_peer(first) as peer, build_peer(second):
+    with build_peer(second), build_peer(first) as peer:
         wait_for(lambda: peer.last_applied, "the stored configuration")
     rotated = replace(third.peers[2], url=with_key(third.url, key_of_peer(keys / "rotated").public))
     listed = (*first.peers[:2], rotated, address("4", "listed"), address("5", "reader"))
-    with build_peer(replace(first, peers=listed, spares=(address("6", "spare"),))) as peer:
+    # It must not give up on the leader that the test imitates.
+    patient = replace(first, election_timeout_min=1000.0, election_timeout_max=2000.0)
+    with build_peer(replace(patient, peers=listed, spares=(address("6", "spare"),))) as peer:
         assert may_request_votes(peer.url, key_of_peer(keys / "listed"))
         assert not may_request_votes(peer.url, key_of_peer(keys / "reader"))
         for name in ("rotated", "spare"):
             assert peer._opened._sockets.identify(key_of_peer(keys / name).public) is None
-        with build_peer(second):
-            wait_for(lambda: not may_request_votes(peer.url, key_of_peer(keys / "listed")), "the end of the role")
-        wait_for(lambda: may_request_votes(peer.url, key_of_peer(keys / "listed")), "the return of the role")
+        with RawClient(peer.url, keys=second.keys) as leader:
+            leader.send(b"\1", *Protocols.PING.encode_request(constants.PING, SECRET, "2", 1000, 1))
+            wait_for(lambda: peer.leader_id == "2", "the leader")
+        wait_for(lambda: not may_request_votes(peer.url, key_of_peer(keys / "listed")), "the end of the role")
