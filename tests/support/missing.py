@@ -1,6 +1,6 @@
-"""Check whether this machine can run the fault tests.
+"""Check whether this machine can run the tests that need other programs or privileges.
 
-Each function returns None if it can, and otherwise one line that names the missing requirement.
+Each ``missing_for_*`` function returns None if it can, and otherwise one line that names the missing requirement.
 """
 
 from __future__ import annotations
@@ -8,10 +8,27 @@ from __future__ import annotations
 import functools
 import os
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
+
+import pytest
 
 from support.loop_file_system import mounted
 from support.process import run_checked
+
+
+def deselect(config: pytest.Config, items: list[pytest.Item], mark: str, missing: Callable[[], str | None]) -> None:
+    """Deselect the tests with a mark if their requirement is missing, and report why."""
+    marked = [item for item in items if item.get_closest_marker(mark)]
+    reason = missing() if marked else None
+    if reason is None:
+        return
+    config.hook.pytest_deselected(items=marked)
+    items[:] = [item for item in items if item not in marked]
+    names = ", ".join(sorted({item.name for item in marked}))
+    reporter = config.pluginmanager.get_plugin("terminalreporter")
+    if reporter is not None:
+        reporter.write_line(f"deselected: {names}: {reason}")
 
 
 def _probe(problem: str, *command: str) -> str | None:
@@ -26,6 +43,12 @@ def _probe(problem: str, *command: str) -> str | None:
 def missing_for_strace() -> str | None:
     command = ("strace", "-qq", "-e", "trace=fdatasync", "-e", "inject=fdatasync:error=EIO", "true")
     return _probe("strace cannot inject errors (apt-get install strace)", *command)
+
+
+@functools.cache
+def missing_for_spin() -> str | None:
+    problem = "cannot check models (apt-get install spin gcc)"
+    return _probe(problem, "spin", "-V") or _probe(problem, "gcc", "--version")
 
 
 @functools.cache

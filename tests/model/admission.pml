@@ -1,0 +1,219 @@
+/* A Spin model of Raft with disk loss, admission and joint consensus. See docs/protocol.md, "Admission".
+ *
+ * A request reads the current state of its sender. Its reply is recorded at once, but the sender acts on it at any
+ * later time. That models every delay, including a vote or an acknowledgment that outlives the disk that stored it.
+ * Any admitted peer may campaign at any time, which covers pre-votes, leadership transfers and removed peers.
+ *
+ * Not modeled: bootstrap, snapshots, unsynced entries, cluster ids, and zmq-raft leaders.
+ *
+ * test_admission_model.py defines the bounds. A set of peers is a bit mask.
+ *
+ *   PEERS, TERMS, ENTRIES, WIPES   the number of peers, the last term, the log length, and the number of lost disks
+ *   OLD, NEW                       the members before and after a membership change; equal if there is none
+ *   VICTIMS, RIVALS                the peers that may lose their disk, and those that may campaign
+ *   MARGIN                         1 for the real rule, and 0 for a mutant that needs no new entry
+ */
+
+#define BIT(peer)           (1 << (peer))
+#define HAS(set, peer)      (((set) >> (peer)) & 1)
+#define SIZE(set)           (HAS(set, 0) + HAS(set, 1) + HAS(set, 2) + HAS(set, 3) + HAS(set, 4))
+#define MAJORITY(set, all)  (2 * SIZE((set) & (all)) > SIZE(all))
+
+/* The phases of a membership change. Each entry records the phase that is in force from there on. */
+#define BEFORE 0
+#define JOINT  1
+#define AFTER  2
+#define QUORUM(set, phase)  ((phase == AFTER || MAJORITY(set, OLD)) && (phase == BEFORE || MAJORITY(set, NEW)))
+
+#define FOLLOWER  0
+#define CANDIDATE 1
+#define LEADER    2
+
+typedef Peer {
+  bool is_admitted;
+  byte term;
+  bool has_voted;
+  byte last_index;
+  byte terms[ENTRIES + 1];   /* The log. Index 0 is unused. */
+  byte phases[ENTRIES + 1];
+  byte role;
+  byte votes;                /* For a candidate: who has voted for it. */
+  byte acks[ENTRIES + 1];    /* For a leader: who has acknowledged each uncommitted entry of its term. */
+  byte commit_index;         /* For a leader. */
+  byte report_term;          /* Before admission: a leader's first report. */
+  byte report_index
+};
+Peer peers[PEERS];
+byte wipes;
+
+/* The history, which only the assertions read. */
+byte terms_with_leader;
+byte committed_term[ENTRIES + 1];  /* The term of the committed entry, or 0. */
+byte committed_in[ENTRIES + 1];    /* The term of the first leader that committed it. */
+
+hidden byte k, position;
+
+/* Each process runs the steps of one peer, `me`, with one `other`. */
+#define ME     (_pid / PEERS)
+#define OTHER  (_pid % PEERS)
+#define me     peers[ME]
+#define other  peers[OTHER]
+
+#define LAST_TERM(peer)  peer.terms[peer.last_index]
+#define PHASE(peer)      peer.phases[peer.last_index]
+#define RECENCY(peer)    (LAST_TERM(peer) * (ENTRIES + 1) + peer.last_index)
+
+/* --- Raft --------------------------------------------------------------------------------------------------------- */
+
+inline follow(new_term) {
+  me.has_voted = me.has_voted && me.term == new_term;
+  me.term = new_term;
+  me.role = FOLLOWER;
+  me.votes = 0;
+  me.commit_index = 0;
+  for (k : 1 .. ENTRIES) { me.acks[k] = 0 }
+  skip
+}
+
+/* Make the log a copy of the first `count` entries of the other's. */
+inline copy_log(count) {
+  me.last_index = count;
+  for (k : 1 .. ENTRIES) {
+    me.terms[k] = (k <= count -> other.terms[k] : 0);
+    me.phases[k] = (k <= count -> other.phases[k] : 0)
+  }
+  skip
+}
+
+inline propose(config) {
+  me.phases[me.last_index + 1] = config;
+  me.last_index++;
+  LAST_TERM(me) = me.term;
+  me.acks[me.last_index] = BIT(ME)
+}
+
+inline campaign() {
+  position = me.term + 1;
+  follow(position);
+  me.role = CANDIDATE;
+  me.has_voted = true;
+  me.votes = BIT(ME)
+}
+
+inline vote() {
+  follow(other.term);
+  me.has_voted = true;
+  other.votes = other.votes | BIT(ME)
+}
+
+inline win() {
+  assert(!HAS(terms_with_leader, me.term));  /* Election Safety */
+  for (k : 1 .. ENTRIES) {
+    assert(committed_in[k] == 0 || committed_in[k] > me.term || me.terms[k] == committed_term[k])  /* Completeness */
+  }
+  terms_with_leader = terms_with_leader | BIT(me.term);
+  me.role = LEADER;
+  me.votes = 0
+}
+
+/* Accept the first entry that differs from the leader's, and acknowledge all up to there. */
+inline append() {
+  follow(other.term);
+  position = 1;
+  do
+  :: position < other.last_index && me.terms[position] == other.terms[position] -> position++
+  :: else -> break
+  od;
+  if
+  :: me.terms[position] != other.terms[position] -> copy_log(position)
+  :: else
+  fi;
+  for (k : 1 .. position) { other.acks[k] = (other.acks[k] -> other.acks[k] | BIT(ME) : 0) }
+  skip
+}
+
+/* Commit the entries up to the first one of this term that a quorum has acknowledged, if there is one. */
+inline commit() {
+  position = 1;
+  do
+  :: position <= ENTRIES && !QUORUM(me.acks[position], PHASE(me)) -> position++
+  :: else -> break
+  od;
+  me.commit_index = (position <= ENTRIES -> position : me.commit_index);
+  for (k : 1 .. me.commit_index) {
+    assert(committed_term[k] == 0 || committed_term[k] == me.terms[k]);  /* State Machine Safety */
+    committed_term[k] = me.terms[k];
+    committed_in[k] = (committed_in[k] -> committed_in[k] : me.term);
+    me.acks[k] = 0
+  }
+  skip
+}
+
+#define MAY_VOTE    (RECENCY(other) >= RECENCY(me) && (other.term > me.term || (other.term == me.term && !me.has_voted)))
+#define MAY_APPEND  (other.term >= me.term && other.last_index > 0)
+#define MAY_PROPOSE (me.role == LEADER && me.last_index < ENTRIES)
+#define MAY_CHANGE  (OLD != NEW && PHASE(me) != AFTER && PHASE(me) == me.phases[me.commit_index])
+
+/* --- disk loss and admission -------------------------------------------------------------------------------------- */
+
+/* The votes and acknowledgments that other peers have recorded remain. */
+inline wipe() {
+  wipes++;
+  follow(0);
+  copy_log(0);
+  me.is_admitted = false;
+  me.report_term = 0;
+  me.report_index = 0
+}
+
+inline poll() {
+  me.report_term = other.term;
+  me.report_index = other.last_index
+}
+
+/* The rule: the leader has committed an entry beyond its first report, and this peer copies the log up to there. */
+#define MAY_BE_ADMITTED (other.term == me.report_term && other.commit_index >= me.report_index + MARGIN)
+
+inline admit() {
+  position = me.report_index + MARGIN;
+  copy_log(position);
+  me.term = me.report_term;
+  me.has_voted = true;
+  me.is_admitted = true;
+  me.report_term = 0;
+  me.report_index = 0
+}
+
+/* --- the steps ---------------------------------------------------------------------------------------------------- */
+
+bool has_started;
+
+active [PEERS * PEERS] proctype step() {
+end:
+  do
+  /* At first, the old members have elected peer 0 in term 1. */
+  :: d_step { _pid == 0 && !has_started ->
+       for (k : 0 .. PEERS - 1) {
+         peers[k].is_admitted = HAS(OLD, k);
+         peers[k].has_voted = HAS(OLD, k);
+         peers[k].term = HAS(OLD, k)
+       }
+       win();
+       has_started = true
+     }
+
+  /* On its own. */
+  :: d_step { ME == OTHER && me.is_admitted && HAS(RIVALS, ME) && me.term < TERMS -> campaign() }
+  :: d_step { ME == OTHER && me.role == CANDIDATE && QUORUM(me.votes, PHASE(me)) -> win() }
+  :: d_step { ME == OTHER && MAY_PROPOSE -> propose(PHASE(me)) }
+  :: d_step { ME == OTHER && MAY_PROPOSE && MAY_CHANGE -> propose(PHASE(me) + 1) }
+  :: d_step { ME == OTHER && me.role == LEADER -> commit() }
+  :: d_step { ME == OTHER && has_started && HAS(VICTIMS, ME) && wipes < WIPES -> wipe() }
+
+  /* With another peer. */
+  :: d_step { ME != OTHER && me.is_admitted && other.role == CANDIDATE && MAY_VOTE -> vote() }
+  :: d_step { ME != OTHER && me.is_admitted && other.role == LEADER && MAY_APPEND -> append() }
+  :: d_step { !me.is_admitted && other.role == LEADER && other.term != me.report_term -> poll() }
+  :: d_step { !me.is_admitted && other.role == LEADER && MAY_BE_ADMITTED -> admit() }
+  od
+}
