@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import shutil
 from pathlib import Path
 
 import pytest
 
+from support.local_cluster import wait_for
 from support.mixed_cluster import NODE, PYTHON, MixedCluster, other_kind
 from support.node import NodeProcess
+from support.process_cluster import SECRET
 from support.writers import Writers, wait_all
 from zmqraft.api import SnapshotContext
 from zmqraft.server import FileLog
 from zmqraft.storage import SnapshotFile
+from zmqraft.utils.monitor import query_peer
 
 BOTH = [PYTHON, NODE]
 SNAPSHOT = b"".join(number.to_bytes(4, "big") for number in range(75_000))
@@ -50,6 +54,27 @@ def test_adds_and_removes_under_zmq_raft_leader(tmp_path: Path) -> None:
         assert sorted(client.request_config().peers) == cluster.peers(["1", "2", "3", added])
         client.remove_member(added)
         assert sorted(client.request_config().peers) == cluster.peers(["1", "2", "3"])
+
+
+def test_zmq_raft_leader_of_idle_cluster_admits_peers(tmp_path: Path) -> None:
+    """It appends nothing for a new peer, or for one that has lost its disk."""
+    with MixedCluster(tmp_path, 3 * NODE) as cluster:
+        cluster.wait_caught_up()
+        added = cluster.add(PYTHON, ["1", "2", "3"])
+
+        def is_admitted() -> bool:
+            status = query_peer(cluster.urls[added], 1.0, secret=SECRET).status
+            return bool(status) and status["admission"] is None
+
+        wait_for(is_admitted, "the admission of the new peer")
+        with cluster.client() as client:
+            client.request_config_update(None, cluster.peers(cluster.ids))
+        cluster.elect(cluster.of_kind(NODE))
+        cluster.stop(added)
+        shutil.rmtree(cluster.data(added))
+        cluster.start(added)
+        wait_for(is_admitted, "the admission of the member")
+        cluster.wait_caught_up()
 
 
 @pytest.mark.parametrize("kind", BOTH)

@@ -104,7 +104,7 @@ def test_seed_replays_exactly(options: list[str], tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("workload", "kinds"),
-    [(Workload(), KINDS), (OBJECTS, [*APPLICATION_KINDS, *OBJECT_EVENTS])],
+    [(Workload(), [*KINDS, "disk wipe during a membership change"]), (OBJECTS, [*APPLICATION_KINDS, *OBJECT_EVENTS])],
     ids=["log", "objects"],
 )
 def test_every_fault_kind_is_delivered(workload: Workload, kinds: Iterable[str]) -> None:

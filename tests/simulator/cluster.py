@@ -396,7 +396,6 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         """Deliver a response to the DEALER socket of ``source``."""
         self.trace.note(self.now, f"{source} < {target}", frames)
         if source in self.peers:
-            self.invariants.on_response(source, target)
             self.peers[source].deliver(target, frames)
         elif (client := self.clients.get(source)) is not None:
             client(target, frames)

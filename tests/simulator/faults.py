@@ -68,6 +68,10 @@ class Faults:
         self._corrupted: dict[str, int] = {}
         self._failures: dict[str, int] = {}
         self._wipes_voter = False
+        # The members that the operator has requested last.
+        self._requested_members: list[str] = []
+        # Whether to wipe a disk once the next configuration entry is written.
+        self._wipes_during_change = False
         # Power cuts that await an operation: its name, the number of disk changes after it, and the downtime.
         self._waiting: list[tuple[str, int, float]] = []
         #: The client for membership changes, created on first use.
@@ -306,6 +310,9 @@ class Faults:
         if operation == "vote" and self._wipes_voter:
             self._wipes_voter = False
             self._cluster.call_at(self._cluster.now + 0.003, partial(self._wipe, peer, 0.0))
+        if operation == "configuration" and self._wipes_during_change:
+            self._wipes_during_change = False
+            self._wipe_during_change()
         waiting = next((waiting for waiting in self._waiting if waiting[0] == operation), None)
         if waiting is None or self._is_healed:
             return
@@ -476,6 +483,18 @@ class Faults:
         elif not self._wipe(self._victim(random), fault.duration):
             self._retry(fault)
 
+    def _wipe_during_change(self) -> None:
+        """Wipe a disk within the next few round trips, in which the joint and the final configuration are committed."""
+        cluster = self._cluster
+        random = Random(f"{cluster.seed} wipe at {cluster.now}")
+
+        def wipe() -> None:
+            for victim in random.sample(cluster.alive, len(cluster.alive)):
+                if self._wipe(victim, random.choice((0.0, 0.3))):
+                    return
+
+        cluster.call_at(cluster.now + random.uniform(0.0, 0.006), wipe)
+
     def _wipe(self, victim: SimulatedPeer, seconds: float) -> bool:
         cluster, invariants = self._cluster, self._cluster.invariants
         rest = [peer_id for peer_id in cluster.ids if peer_id != victim.id and invariants.is_admitted(peer_id)]
@@ -483,16 +502,19 @@ class Faults:
         configs += filter(None, (cluster.peers[id].last_configuration for id in rest if not cluster.peers[id].engine))
         # A leader may still promote a learner on a report from before its wipe, and no protocol can rule that out.
         wiped = {victim.id, *(id for id, when in self._wiped_at.items() if cluster.now < when + REPORT_TTL)}
+        is_change_pending = self.operator is not None and not self.operator.is_idle
         if (
             self._is_healed
             or self._corrupted
             or victim.engine is None
-            or not (self.operator is None or self.operator.is_idle)
+            or (is_change_pending and not is_quorum(rest, [set(self._requested_members)]))
             or not all(is_quorum(rest, config.voters) and min(map(len, config.voters)) > 1 for config in configs)
             or not all(is_quorum(rest, [wiped.union(config.voters[-1])]) for config in configs)
         ):
             return False
         self._wiped_at[victim.id] = cluster.now
+        if any(peer.running.raft.is_reconfiguring for peer in cluster.alive if peer.running.raft.is_leader):
+            self.delivered["disk wipe during a membership change"] += 1
         if len(victim.settings.peers) == 1:
             # A peer that lists only itself could not rejoin.
             cluster.set_peer_list(victim.id, sorted({victim.id, *victim.running.raft.configuration.urls}))
@@ -668,6 +690,8 @@ class Faults:
         # and commits").
         candidates = [peer.id for peer in cluster.alive if voters <= {peer.id, *peer.running.raft.configuration.urls}]
         ids = sorted(random.sample(candidates, min(int(fault.value), len(candidates))))
+        self._requested_members = ids
+        self._wipes_during_change = random.random() < 0.5
         self._operator().change_members(ids)
         self.delivered["membership change"] += 1
 
@@ -691,6 +715,7 @@ class Faults:
         for peer_id in old:
             cluster.set_peer_list(peer_id, old + new)
             cluster.call_at(cluster.now + fault.duration * random.random(), partial(restart, cluster.peers[peer_id]))
+        self._wipes_during_change = random.random() < 0.5
         self.delivered["peer list change"] += 1
 
     def _operator(self) -> SimulatedClient:

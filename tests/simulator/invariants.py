@@ -136,8 +136,8 @@ class _PeerModel:
     is_admitted: bool = False
     #: The log before the last disk wipe. Leaders may still count these entries.
     lost_log: list[Fingerprint] = field(default_factory=list)
-    #: The peers that have responded to this peer since its last disk wipe.
-    responders: set[str] = field(default_factory=set)
+    #: The term and index of the newest entry in any log at the last disk wipe.
+    newest_at_wipe: tuple[int, int] | None = None
     #: The start time of the last iteration that changed the log.
     written_at: float | None = None
     #: For a stopped peer: the number of durable entries.
@@ -147,6 +147,11 @@ class _PeerModel:
     #: A cache of durable entries and files, valid for one disk and change count.
     durable: set[int | str] = field(default_factory=set)
     durable_at: tuple[SimulatedDisk, int] | None = None
+
+
+def _last_position(log: list[Fingerprint]) -> tuple[int, int]:
+    """Return the term and index of the last entry, by which elections compare logs."""
+    return (log[-1].term if log else 0, len(log))
 
 
 class Invariants(Agreement):
@@ -207,11 +212,12 @@ class Invariants(Agreement):
     def on_wipe(self, peer_id: str) -> None:
         """Record that a stopped peer has lost its disk. Its votes for other peers remain binding."""
         old = self._models[peer_id]
+        newest = max(map(_last_position, self.logs.values()))
         self.logs[peer_id] = []
         lost_log = old.log[: old.held] if old.is_admitted else old.lost_log
         # Only a candidate counts its own vote, so that one is void unless it has already won.
         votes = {term: vote for term, vote in old.votes.items() if vote != peer_id or self.leaders.get(term) == peer_id}
-        self._models[peer_id] = _PeerModel(self.logs[peer_id], votes=votes, lost_log=lost_log)
+        self._models[peer_id] = _PeerModel(self.logs[peer_id], votes=votes, lost_log=lost_log, newest_at_wipe=newest)
         self._seen.pop(peer_id, None)
 
     def on_recover(self, peer_id: str) -> int:
@@ -219,10 +225,6 @@ class Invariants(Agreement):
         count = self._committed_prefix(self.logs[peer_id][: self._models[peer_id].held])
         del self.committed[count:], self._commit_terms[count:]
         return count
-
-    def on_response(self, peer_id: str, responder_id: str) -> None:
-        """Record that a response has reached a peer."""
-        self._models[peer_id].responders.add(responder_id)
 
     def is_admitted(self, peer_id: str) -> bool:
         """Return whether a peer may vote, as of its latest iteration."""
@@ -243,11 +245,10 @@ class Invariants(Agreement):
         has_first_members = raft.is_configuration_known and not raft.configurations.current_index
         if has_first_members and self._first_members not in ({}, raft.configuration.urls):
             raise Violation("admission", f"{peer.id} has the wrong initial members {sorted(raft.configuration.urls)}")
-        # Such a candidate is rare, so also check that none could exist. This only works without membership changes.
-        has_recovered = raft.role is Role.FOLLOWER and model.lost_log and not self._joint
-        unconfirmed = raft.configuration.urls.keys() - {peer.id, *model.responders}
-        if has_recovered and unconfirmed and not peer.running.admission.record.founders:
-            raise Violation("admission", f"{peer.id} is admitted without knowing the terms of {sorted(unconfirmed)}")
+        # Such a candidate is rare, so also check that none could win: a quorum has an entry that it lacks.
+        is_founder = bool(peer.running.admission.record.founders)
+        if model.newest_at_wipe is not None and not is_founder and _last_position(model.log) <= model.newest_at_wipe:
+            raise Violation("admission", f"{peer.id} is admitted without an entry that is newer than its disk")
         # Leaders of earlier terms can no longer commit.
         logs = [
             self.logs[id] for id, other in others.items() if other.is_leader and other.current_term >= raft.current_term

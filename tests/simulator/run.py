@@ -39,6 +39,8 @@ _FINAL_UPDATES = 200
 _LIVENESS_TIMEOUTS = 20
 #: Extra recovery time for the longer first election timeout after startup, in virtual seconds.
 _START_EXTRA_S = 0.6
+#: Seconds to admit and promote a peer. Two polls, the checkpoint and its download can each take half a second.
+_PROMOTION_S = 2.5
 #: Election timeout ranges. Short timeouts cause frequent elections. Wide ranges let a stale leader overlap with its
 #: successor.
 _ELECTION_TIMEOUTS = ((0.1, 0.15), (0.2, 0.3), (0.2, 0.3), (0.2, 0.6), (0.2, 1.0))
@@ -298,7 +300,7 @@ class _Run:
             "a new entry",
         )
         cluster.run_until(lambda: all(client.is_idle for client in self._clients), 5.0, "all requests to complete")
-        cluster.run_until(self._is_settled, max(end - cluster.now, 1.0), "logs and membership to converge")
+        cluster.run_until(self._is_settled, max(end - cluster.now, _PROMOTION_S), "logs and membership to converge")
 
     def _check_steady_state(self) -> None:
         """Put the recovered cluster under load. The commit loop then starts from whatever the faults have left."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from support.mutant import Mutant, RareMutant, changed, without
+from support.mutant import Mutant, RareMutant, UnsimulatedMutant, changed, without
 from zmqraft.core.raft import Raft
 from zmqraft.server.engine.engine import Engine
 from zmqraft.server.engine.log_writer import LogWriter
@@ -11,8 +11,8 @@ from zmqraft.server.engine.peers.admission import Admission
 from zmqraft.server.engine.peers.identities import Identities
 from zmqraft.server.engine.promotion import Promotion
 
-_BOOTSTRAP, _RECOVERY, _GROWTH = (
-    f"simulation/engine/test_admission.py::Test{name}" for name in ("Bootstrap", "Recovery", "Growth")
+_BOOTSTRAP, _JOINING, _SPARES, _GROWTH = (
+    f"simulation/engine/test_admission.py::Test{name}" for name in ("Bootstrap", "Joining", "Spares", "Growth")
 )
 
 ADMISSION = (
@@ -26,20 +26,20 @@ ADMISSION = (
         "admission: an empty peer is admitted at once",
         "28, 52",
         changed(admission, "load_record", "is_admitted=False", "is_admitted=True"),
-        f"{_RECOVERY}::test_acknowledged_write_survives_disk_wipe",
+        f"{_JOINING}::test_acknowledged_write_survives_disk_wipe",
         f"{_GROWTH}::test_extended_peer_list_grows_cluster",
     ),
     Mutant(
         "admission: a peer votes and acknowledges before it is admitted",
         "28",
         changed(Engine, "_rejection", "self.raft.is_admitted", "True"),
-        f"{_RECOVERY}::test_acknowledged_write_survives_disk_wipe",
+        f"{_JOINING}::test_acknowledged_write_survives_disk_wipe",
     ),
     Mutant(
         "admission: the record is not persisted",
         "28",
         changed(LogWriter, "store_vote", "record != self._stored_record", "record.is_admitted"),
-        f"{_RECOVERY}::test_requires_all_other_members_across_restarts",
+        f"{_JOINING}::test_needs_a_new_commit_across_restarts",
     ),
     Mutant(
         "admission: an unresponsive peer is treated as empty",
@@ -58,33 +58,49 @@ ADMISSION = (
         "admission: any incarnation of a founder is admitted",
         "28",
         changed(Admission, "_admit_as_initial_member", "== self._record.incarnation", ""),
-        f"{_RECOVERY}::test_acknowledged_write_survives_disk_wipe",
+        f"{_JOINING}::test_acknowledged_write_survives_disk_wipe",
     ),
-    # Needs one of five members to be unreachable throughout the recovery of another.
-    RareMutant(
-        "admission: the terms of a majority suffice to recover",
+    Mutant(
+        "admission: no entry after the leader's first report is needed",
+        "28, 36",
+        changed(Admission, "_admit_by_joining", "> first.last_index", ">= first.last_index"),
+        f"{_JOINING}::test_needs_a_new_commit_across_restarts",
+    ),
+    Mutant(
+        "admission: the peer need not hold the new entry",
+        "28",
+        changed(Admission, "_admit_by_joining", "min(leader.commit_index, raft.commit_index)", "leader.commit_index"),
+        f"{_JOINING}::test_waits_until_it_holds_the_new_entry",
+    ),
+    UnsimulatedMutant(
+        "admission: a majority suffices to confirm a zmq-raft leader to a member",
         "28",
         changed(Admission, "_unconfirmed", "self._raft.id in members", "False"),
-        f"{_RECOVERY}::test_requires_all_other_members_across_restarts",
+        f"{_JOINING}::test_members_confirm_the_term_of_a_zmq_raft_leader",
     ),
-    # Needs an admission while exactly one entry is uncommitted, and that entry must matter.
-    RareMutant(
-        "admission: the log is not copied up to the last index",
+    UnsimulatedMutant(
+        "admission: the log of a zmq-raft leader is not copied up to the last index",
         "28, 36",
-        changed(Admission, "_admit_by_catch_up", "< target.last_index", "< target.last_index - 1"),
-        f"{_RECOVERY}::test_waits_for_uncommitted_entries",
+        changed(Admission, "_admit_by_joining", ">= first.last_index", ">= first.last_index - 1"),
+        (f"{_JOINING}::test_waits_for_uncommitted_entries", {"is_zmq_raft": True}),
+    ),
+    UnsimulatedMutant(
+        "admission: a bootstrap does not wait for the spares",
+        "52",
+        lambda: without(Admission, "_awaited_spares", []),
+        (f"{_SPARES}::test_wiped_founders_wait_for_slower_spares", {"listed": "1"}),
     ),
     Mutant(
         "admission: the vote is not spent",
         "28",
         changed(Raft, "admit", "self.voted_for = self.id", "pass"),
-        f"{_RECOVERY}::test_does_not_vote_in_admission_term",
+        f"{_JOINING}::test_does_not_vote_in_admission_term",
     ),
     Mutant(
         "admission: a new peer uses its own peer list as the configuration",
         "52",
         changed(Raft, "admit", "self.configurations.current_index == 0", "False"),
-        f"{_RECOVERY}::test_cluster_configuration_overrides_peer_list",
+        f"{_JOINING}::test_cluster_configuration_overrides_peer_list",
     ),
     Mutant(
         "admission: a leader adds a removed peer again",

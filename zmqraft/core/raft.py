@@ -417,9 +417,7 @@ class Raft:
         if self._vote_latency > self.timing.election_min / 2:
             self._extend_timeouts(2 * self._vote_latency, now)
         self._add_progress(now)
-        index = self.log.last_index + 1
-        self._effects.append(CheckpointToLog(index, self.current_term))
-        self.log.append(index, [(index, self.current_term)])
+        self.propose_checkpoint()
 
     def _add_progress(self, now: float) -> None:
         """Start replicating to the members that are not in `progress` yet."""
@@ -911,6 +909,14 @@ class Raft:
         if self.configurations.append(configurations):
             self._record_removals(configurations)
             self._update_progress(now)
+
+    def propose_checkpoint(self) -> None:
+        """Append a CHECKPOINT (no-op) entry to the leader's log."""
+        if not self.is_leader:
+            raise InvariantError(f"a {self.role.value} cannot propose a checkpoint")
+        index = self.log.last_index + 1
+        self._effects.append(CheckpointToLog(index, self.current_term))
+        self.log.append(index, [(index, self.current_term)])
 
     def message_to(self, peer_id: str, now: float, *, supports_notices: bool = False) -> ToPeer | None:
         """Return the next message for a peer, or None.

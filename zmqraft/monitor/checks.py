@@ -270,7 +270,10 @@ def _admission(cluster: Cluster) -> Iterator[Finding]:
             continue  # Members reject an unknown key, so this peer's view is misleading. See `_non_members`.
         down = set(awaited) - {other.id for other in cluster.reachable}
         if not awaited:
-            remedy = "It can vote once it has caught up with a leader. Do not replace another peer until then."
+            remedy = (
+                "It can vote once it has caught up with a leader that the other members follow. Do not replace "
+                "another peer until then."
+            )
         elif has_data and admission["state"] == "bootstrapping" and cluster.members.keys().isdisjoint(awaited):
             remedy = f"Restart {peer.id} with the current members as its peers: zmqraft member list {cluster.option}"
         elif down & cluster.foreign_ids:
@@ -279,7 +282,10 @@ def _admission(cluster: Cluster) -> Iterator[Finding]:
             remedy = f"Check that {peer.id} can reach {names(awaited)}, and that all have the same list of peers."
         elif admission["state"] == "bootstrapping":
             remedy = f"Start {names(down)}. Only if those peers have no data, run: zmqraft bootstrap {cluster.option}"
+        elif cluster.leader is not None and cluster.leader[0].id in awaited:
+            remedy = f"Check that {peer.id} can reach the leader, {cluster.leader[0].id}."
         elif cluster.leader is not None:
+            # Only a zmq-raft leader makes a peer wait for other members.
             remedy = (
                 f"Start {names(down)}. Only if that is permanently impossible, run: "
                 f"zmqraft member remove {cluster.option} {' '.join(sorted(down))}"

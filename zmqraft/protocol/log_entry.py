@@ -18,7 +18,7 @@ class EntryType(enum.IntEnum):
     Attributes:
         STATE: A client's update, for the state machine.
         CONFIG: A cluster configuration.
-        CHECKPOINT: The no-op entry of a new leader.
+        CHECKPOINT: A no-op entry, which a leader appends after its election, and to admit a peer.
     """
 
     STATE = 0

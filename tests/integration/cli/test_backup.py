@@ -46,6 +46,7 @@ from zmqraft.replicated import Queue, Table
 from zmqraft.replicated.store import entries
 from zmqraft.replicated.store.records import SNAPSHOT_MAGIC, Store, apply_writes
 from zmqraft.replicated.store.schema import SCHEMAS
+from zmqraft.server.engine.peers.admission import Admission
 from zmqraft.storage import lock_directory
 
 pytestmark = pytest.mark.slow
@@ -218,7 +219,9 @@ def test_refuses_restore_while_listed_peer_runs(backup: Backup, tmp_path: Path, 
     assert_fails_in_one_line(result, f"{url} (z)", "--copy")
 
 
-def test_empty_peer_explains_joining_old_cluster(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_empty_peer_explains_joining_old_cluster(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     # With five members, the old cluster keeps its quorum without a and b.
     with Cluster(tmp_path / "data", "abcde") as cluster:
         config = write_config(tmp_path, [*cluster.urls.items()], secret=cluster.options()["secret"])
@@ -229,8 +232,11 @@ def test_empty_peer_explains_joining_old_cluster(tmp_path: Path, caplog: pytest.
         for peer_id in "ab":
             shutil.rmtree(cluster.directory / peer_id)
         succeeds("restore", "--copy", "-c", config, file, "a")
+        # The old cluster loses its quorum after b has copied its data, and before b is admitted.
+        monkeypatch.setattr(Admission, "_admit_by_joining", lambda _: None)
         cluster.start(KeyValue, "b", wait=False)
         wait_for(lambda: cluster.raft("b").engine.cluster_id, "b to join the old cluster")
+        stop(cluster, "c")
         cluster.start(KeyValue, "a", wait=False)
         wait_for(lambda: "it has joined a different cluster than a." in caplog.text, "the explanation")
 
@@ -238,7 +244,6 @@ def test_empty_peer_explains_joining_old_cluster(tmp_path: Path, caplog: pytest.
             findings = map(json.loads, run_command("doctor", "--json", *options).stdout.splitlines())
             return next((each["remedy"] for each in findings if each["problem"] == "not admitted"), None)
 
-        # Removing a would admit b to the old cluster.
         wait_for(lambda: remedy() == "First resolve the peers that belong to another cluster.", "the remedy")
 
 

@@ -194,6 +194,11 @@ def test_remedies(healthy: Cluster) -> None:
     lost = {"state": "bootstrapping", "waitingFor": ["former"], "message": "waiting for former"}
     (outdated,) = findings(healthy, "a", admission=lost)
     assert "current members as its peers" in outdated.remedy
+    # Admission needs only the leader, so removing a member that is down would not help.
+    assert healthy.leader is not None
+    leader_id = healthy.leader[0].id
+    (cut_off,) = findings(healthy, "a", admission={**lost, "state": "joining", "waitingFor": [leader_id, "down"]})
+    assert f"can reach the leader, {leader_id}" in cut_off.remedy
 
 
 def test_deploy_is_not_blamed_on_slow_disks(healthy: Cluster) -> None:

@@ -76,6 +76,22 @@ def test_spare_joins_and_leaves_by_id(tmp_path: Path) -> None:
             assert change("remove") == ["web-0", "web-1"]
 
 
+def test_adds_peer_while_member_is_down(tmp_path: Path) -> None:
+    """Only the leader accepts the key of the new peer, which the new quorum needs."""
+    addresses = [f"{peer_id}=127.0.0.1:{port}" for peer_id, port in zip("abcd", free_ports(4), strict=True)]
+    assert run_command("init", tmp_path, *addresses[:3], "--spare", addresses[3]).returncode == 0
+    config = tmp_path / "cluster.yaml"
+    options = ("-c", config, "--json", "--timeout", str(WAIT_TIMEOUT_S))
+    with running_peer(config, "a"), running_peer(config, "b"):
+        with running_peer(config, "c"):
+            printed("member", "list", *options)
+            wait_for(lambda: b"not admitted" not in run_command("doctor", *options).stdout, "the bootstrap")
+        with running_peer(config, "d"):
+            result = run_command("member", "add", "d", *options)
+    assert result.returncode == 0, result.stderr
+    assert [peer_id for peer_id, _ in json.loads(result.stdout)["peers"]] == [*"abcd"]
+
+
 def test_only_client_keys_are_authorized(tmp_path: Path) -> None:
     """Peer keys are in the cluster configuration instead."""
     keys = tmp_path / "keys"

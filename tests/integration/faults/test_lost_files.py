@@ -32,7 +32,7 @@ def test_majority_with_deleted_data_stops_acknowledging(tmp_path: Path) -> None:
         shutil.rmtree(tmp_path / "data/1")
         cluster.start("1", "2")
         for peer_id in "12":
-            cluster.running[peer_id].wait_logged("is recovering: waiting for a leader")
+            cluster.running[peer_id].wait_logged("is joining: waiting for a leader")
         writer.stop()
         cluster.stop("3")
         entries = cluster.entries("3")

@@ -31,7 +31,7 @@ def test_wiped_peer_does_not_vote_until_recovered(apps: KeyValueCluster) -> None
     apps.begin("b", "c")
     apps.wait("bc", "status()")
     assert not apps.put("c", "other", timeout=REFUSED_S), "b and c elected a leader that lacks a committed write"
-    apps.wait("b", "[status()['admission'][key] for key in ('state', 'waitingFor')] == ['recovering', ['a']]")
+    apps.wait("b", "[status()['admission'][key] for key in ('state', 'waitingFor')] == ['joining', ['a']]")
 
     apps.begin("a")
     apps.wait("abc", "status()['admission'] is None and kv.get('seat') == 'sold'")

@@ -1,4 +1,4 @@
-"""Admission of peers that start without data: bootstrap, recovery, joining and promotion."""
+"""Admission of peers that start without data: bootstrap, joining and promotion."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from support.virtual_cluster import SECRET, Peer, VirtualCluster, settled, url_o
 from zmqraft import constants
 from zmqraft.protocol import ABSENT, Protocols
 from zmqraft.server import PeerAddress
+from zmqraft.storage import MemoryLog
 
 
 def empty_cluster(size: int = 3, **options: Any) -> VirtualCluster:
@@ -68,7 +69,7 @@ class TestBootstrap:
             restart(cluster.peers[peer_id], peer_list="12345")
         cluster.commit(b"first")
 
-    def test_slow_founder_skips_recovery(self) -> None:
+    def test_slow_founder_needs_no_leader(self) -> None:
         cluster = empty_cluster()
         cluster.cut = {("2", "3"), ("3", "2")}
         cluster.start()
@@ -118,12 +119,12 @@ class TestBootstrap:
         assert admission_state(one) == ("bootstrapping", ["3"])
         cluster.start("3")
         cluster.run(1.0)
-        assert "is recovering" in call(one, Protocols.BOOTSTRAP)[1]
+        assert "is joining" in call(one, Protocols.BOOTSTRAP)[1]
         cluster.run(10.0)
         assert not cluster.leaders
 
 
-class TestRecovery:
+class TestJoining:
     def test_acknowledged_write_survives_disk_wipe(self) -> None:
         cluster, (a, b, c) = running()
         cluster.crash(c.id)
@@ -133,7 +134,7 @@ class TestRecovery:
         restart(c)
         cluster.run(10.0)
         assert not cluster.leaders
-        assert admission_state(b) == ("recovering", [a.id])
+        assert admission_state(b) == ("joining", [a.id])
         assert call(b, Protocols.REQUEST_VOTE, c.id, 99, 99, 99) is None
         restart(a)
         cluster.run_until(lambda: b.role == "follower")
@@ -155,16 +156,145 @@ class TestRecovery:
         assert [peer.data for peer in peers] == [[b"first", b"more", b"more", b"more"]] * 3
         assert {peer.running.cluster_id for peer in peers} == {cluster_id}
 
-    def test_requires_all_other_members_across_restarts(self) -> None:
-        cluster, (_, wiped, down, *_) = running(5)
+    def test_needs_only_a_quorum_of_an_idle_cluster(self) -> None:
+        cluster, (leader, wiped, down, *_) = running(5)
         cluster.crash(down.id)
+        last_index = leader.log.last_index
+        restart(wiped, wiped=True)
+        cluster.run_until(lambda: wiped.role == "follower", 2.0)
+        cluster.run(5.0)
+        assert [entry.is_checkpoint for entry in leader.entries()[last_index:]] == [True]
+
+    def test_needs_a_new_commit_across_restarts(self) -> None:
+        """The leader does not know yet that it has lost its quorum. It may already have a successor."""
+        cluster, (leader, wiped, other) = running(election_timeout_min=5.0, election_timeout_max=6.0)
+        cluster.cut = {(leader.id, other.id)}
         for is_wiped in (True, False):
             restart(wiped, wiped=is_wiped)
-            cluster.run(5.0)
+            cluster.run(1.5)
             assert wiped.data == [b"first"]
-            assert admission_state(wiped) == ("recovering", [down.id])
-        cluster.change(set(cluster.ids) - {down.id})
+            assert admission_state(wiped) == ("joining", [])
+        cluster.heal()
         cluster.run_until(lambda: wiped.role == "follower")
+
+    def test_waits_until_it_holds_the_new_entry(self) -> None:
+        cluster, (leader, wiped, other) = running()
+        last_index = leader.log.last_index
+        # The leader commits the checkpoint after the peer has copied the rest, and before its next poll.
+        cluster.cut = {(leader.id, other.id)}
+        restart(wiped, wiped=True)
+        cluster.run_until(lambda: wiped.data)
+        cluster.heal()
+        cluster.run_until(lambda: wiped.running.raft.is_admitted)
+        assert wiped.log.last_index > last_index
+
+    def test_lost_vote_cannot_elect_removed_peer(self) -> None:
+        """The removed peer has the vote of a lost disk, and the request for its last vote is delayed."""
+        cluster, (leader, wiped, other, removed) = running(4)
+        cluster.request_change(leader.id, [leader.id, wiped.id, other.id])
+        cluster.run_until(lambda: " " in wiped.members)
+        cluster.cut = {(leader.id, wiped.id)}
+        cluster.run_until(lambda: removed.id not in removed.members)
+
+        # The leader stalls, and only the vote request to `other` is delayed.
+        delayed: list[list[bytes]] = []
+        deliver = cluster.deliver
+
+        def delay_vote(source: str, target: str, frames: list[bytes]) -> None:
+            is_election = removed.role == "candidate" and not removed.running.raft.in_pre_vote
+            if (source, target) == (removed.id, other.id) and is_election:
+                delayed.append(frames)
+            elif removed.id in (source, target):
+                deliver(source, target, frames)
+
+        leader.paused_until = cluster.now + 0.7
+        cluster.deliver = delay_vote
+        cluster.run_until(lambda: wiped.running.raft.voted_for == removed.id and delayed)
+        cluster.run(0.01)
+        removed.paused_until = cluster.now + 4.0
+        cluster.deliver = deliver
+        cluster.partition([leader.id, wiped.id, other.id])
+        restart(wiped, wiped=True)
+        cluster.run_until(lambda: wiped.role == "follower", 2.5)
+
+        cluster.partition([leader.id, wiped.id], [other.id, removed.id])
+        cluster.commit(b"acknowledged")
+        cluster.run(0.4)
+        deliver(removed.id, other.id, delayed[0])
+        cluster.run(removed.paused_until - cluster.now + 0.02)
+        assert removed.role != "leader"
+        cluster.heal()
+        cluster.run_until(lambda: all(b"acknowledged" in peer.data for peer in (leader, wiped, other)))
+
+    def test_new_peer_needs_only_the_leader(self) -> None:
+        """With keys, the followers refuse a new peer before the change. A quorum needs it, as one member is down."""
+        cluster, (_, follower, down) = running()
+        cluster.crash(down.id)
+        cluster.cut = {("4", follower.id)}
+        new = cluster.add("4", "123")
+        new.start()
+        cluster.change("1234")
+        assert new.role == "follower"
+
+    def test_checkpoints_have_a_rate_limit(self) -> None:
+        cluster, (leader, *_) = running()
+        last_index = leader.log.last_index
+        for _ in range(190):
+            call(leader, Protocols.POLL, "4")
+            cluster.run(0.01)
+        assert leader.log.last_index == last_index + 4
+
+    def test_status_requests_append_nothing(self) -> None:
+        cluster, (leader, follower, _) = running()
+        last_index = leader.log.last_index
+        call(leader, Protocols.REQUEST_LOG_INFO)
+        call(leader, Protocols.REQUEST_LOG_STATUS, "")
+        call(follower, Protocols.POLL, "4")
+        cluster.transfer(follower.id)
+        cluster.run(1.0)
+        assert [entry.term for entry in follower.entries()[last_index:]] == [follower.term]
+
+    def test_checkpoint_follows_waiting_updates(self) -> None:
+        """Their indexes are assigned already."""
+        cluster, (leader, *_) = running()
+        request_id = cluster.update(leader.id, b"second")
+        call(leader, Protocols.POLL, "4")
+        index = cluster.commit(b"third")
+        assert cluster.committed(request_id) == index - 2
+        assert leader.data == [b"first", b"second", b"third"]
+
+    def test_is_admitted_while_disks_are_full(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        cluster, peers = running()
+        monkeypatch.setattr(MemoryLog, "shortage", lambda *_: "0 KiB are free")
+        monkeypatch.setattr(MemoryLog, "spare_size", lambda _: 0)
+        cluster.run_until(lambda: any(peer.running.append_refusal for peer in peers))
+        wiped = next(peer for peer in peers if peer.role == "follower")
+        restart(wiped, wiped=True)
+        cluster.run_until(lambda: wiped.role == "follower")
+
+    def test_members_confirm_the_term_of_a_zmq_raft_leader(self) -> None:
+        cluster, (leader, wiped, down, *_) = running(5)
+        cluster.zmq_raft_ids = {leader.id}
+        cluster.crash(down.id)
+        last_index = leader.log.last_index
+        restart(wiped, wiped=True)
+        cluster.run(5.0)
+        assert admission_state(wiped) == ("joining", [down.id])
+        restart(down)
+        cluster.run_until(lambda: wiped.role == "follower")
+        assert leader.log.last_index == last_index
+
+    def test_majority_confirms_a_zmq_raft_leader_to_a_new_peer(self) -> None:
+        cluster, (leader, follower, down) = running()
+        cluster.zmq_raft_ids = {leader.id}
+        cluster.crash(down.id)
+        cluster.cut = {("4", follower.id)}
+        new = cluster.add("4", "123")
+        new.start()
+        cluster.run(5.0)
+        assert admission_state(new) == ("joining", sorted([follower.id, down.id]))
+        cluster.heal()
+        cluster.run_until(lambda: admission_state(new) is None)
 
     def test_does_not_vote_in_admission_term(self) -> None:
         cluster, (leader, wiped, other) = running()
@@ -173,15 +303,17 @@ class TestRecovery:
         restart(wiped)
         assert call(wiped, Protocols.REQUEST_VOTE, other.id, leader.term, 99, leader.term) == (leader.term, False)
 
-    def test_waits_for_uncommitted_entries(self) -> None:
+    @pytest.mark.parametrize("is_zmq_raft", [False, True])
+    def test_waits_for_uncommitted_entries(self, is_zmq_raft: bool) -> None:
         """The leader still counts the acknowledgment from before the wipe."""
         cluster, (leader, wiped, *others) = running(5, election_timeout_min=5.0, election_timeout_max=6.0)
+        cluster.zmq_raft_ids = {leader.id} if is_zmq_raft else set()
         cluster.cut = {(leader.id, other.id) for other in others}
         cluster.update(leader.id, b"pending")
         cluster.run(0.1)
         restart(wiped, wiped=True)
         cluster.run(2.0)
-        assert admission_state(wiped) == ("recovering", [])
+        assert admission_state(wiped) == ("joining", [])
         cluster.heal()
         cluster.run_until(lambda: wiped.role == "follower")
         assert wiped.data == [b"first", b"pending"]
@@ -215,9 +347,9 @@ class TestRecovery:
         wiped.compact(index)
         assert wiped.log.snapshot.context.peers == [(each, url_of(each)) for each in "123"]
 
-    def test_rejects_change_that_needs_recovering_member(self) -> None:
-        cluster, (leader, wiped, other) = running()
-        cluster.cut = {(wiped.id, other.id)}
+    def test_rejects_change_that_needs_unadmitted_member(self) -> None:
+        cluster, (leader, wiped, _) = running()
+        wiped.send = lambda actions: None
         restart(wiped, wiped=True)
         cluster.run(1.0)
         request_id = cluster.request_change(leader.id, [leader.id, wiped.id])
@@ -250,7 +382,7 @@ class TestSpares:
         cluster.crash("4")
         cluster.start("3")
         cluster.commit(b"first")
-        assert [admission_state(peer) for peer in cluster.alive] == [None] * 3
+        cluster.run_until(lambda: [admission_state(peer) for peer in cluster.alive] == [None] * 3, 1.0)
 
     def test_spare_with_data_prevents_bootstrap(self, cluster: VirtualCluster) -> None:
         self.grow(cluster)
@@ -258,7 +390,43 @@ class TestSpares:
         for peer_id in "123":
             restart(cluster.peers[peer_id], wiped=True)
         cluster.run(10.0)
-        assert {admission_state(cluster.peers[peer_id])[0] for peer_id in "123"} == {"recovering"}
+        assert {admission_state(cluster.peers[peer_id])[0] for peer_id in "123"} == {"joining"}
+
+    @pytest.mark.parametrize("listed", ["1", "12"])
+    def test_wiped_founders_wait_for_slower_spares(self, listed: str) -> None:
+        cluster = empty_cluster(len(listed), spares=tuple(PeerAddress(each, url_of(each)) for each in "345"))
+        for peer_id in "345":
+            cluster.add(peer_id, listed)
+        cluster.start()
+        cluster.commit(b"first")
+        cluster.change(cluster.ids)
+        cluster.run(1.0)
+        cluster.partition(listed, "345")
+        founders = [cluster.peers[peer_id] for peer_id in listed]
+        for peer in founders:
+            restart(peer, wiped=True)
+        cluster.run(1.0)
+        cluster.heal()
+        cluster.run_until(lambda: all(peer.role == "follower" and peer.data == [b"first"] for peer in founders))
+
+    @pytest.mark.parametrize(("started", "seconds"), [("1", 3.0), ("12", 1.0)])
+    def test_single_founder_waits_only_for_silent_spares(self, started: str, seconds: float) -> None:
+        cluster = empty_cluster(1, spares=(PeerAddress("2", url_of("2")),))
+        cluster.add("2", "1")
+        cluster.start(*started)
+        cluster.run_until(lambda: cluster.leaders, seconds)
+
+    def test_names_the_spare_that_prevents_bootstrap(self) -> None:
+        cluster = empty_cluster(1, spares=(PeerAddress("2", url_of("2")),))
+        founder, spare = cluster.peers["1"], cluster.add("2", "1")
+        cluster.start()
+        cluster.commit(b"first")
+        cluster.run_until(lambda: spare.data)
+        restart(founder, wiped=True)
+        cluster.run(10.0)
+        assert "only spares have data (2)" in founder.running.status(cluster.now)["admission"]["message"]
+        restart(spare, wiped=True)
+        cluster.commit(b"anew")
 
     def test_wiped_peer_finds_cluster_through_spares(self, cluster: VirtualCluster) -> None:
         self.grow(cluster)

@@ -7,6 +7,7 @@ import pytest
 from support.virtual_cluster import Peer, VirtualCluster, settled, url_of
 from zmqraft.constants import APPEND_ENTRIES
 from zmqraft.protocol import EntryType, LogEntry, decode_uint, encode_json, new_request_id
+from zmqraft.server.engine.peers.admission import Admission
 
 
 def replace_disk(peer: Peer) -> None:
@@ -23,6 +24,8 @@ def test_joins_after_recover_only_if_log_matches(lost: int, compacts: bool) -> N
     cluster.crash(survivor.id)
     for _ in range(lost):
         cluster.commit(b"lost")
+    # Under a zmq-raft leader, its admission waits for the survivor.
+    cluster.zmq_raft_ids = {leader.id}
     replace_disk(learner)
     cluster.crash(leader.id, *(peer.id for peer in others))
     alone = encode_json([[survivor.id, url_of(survivor.id)]])
@@ -43,9 +46,10 @@ def test_joins_after_recover_only_if_log_matches(lost: int, compacts: bool) -> N
     assert (learner.role, learner.applied) == ("follower", survivor.applied)
 
 
-def test_recovering_member_does_not_block_transfer() -> None:
+def test_unadmitted_member_does_not_block_transfer() -> None:
     cluster, (leader, down, *_, wiped) = settled(5, is_bootstrapped=False)
     cluster.crash(down.id)
+    wiped.send = lambda actions: None
     replace_disk(wiped)
     cluster.transfer(None)
     cluster.run(0.1)
@@ -65,10 +69,10 @@ def test_drops_report_with_lone_surrogate(valid: bytes, invalid: bytes) -> None:
         assert not peer.running.raft.removed
 
 
-def test_writes_do_not_starve_membership_change() -> None:
-    """With keys, only the leader accepts the new peer before the change. It keeps copying, but is not admitted."""
-    cluster, (leader, *followers) = settled(3, is_bootstrapped=False)
-    cluster.cut = {("4", peer.id) for peer in followers}
+def test_writes_do_not_starve_membership_change(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The new peer keeps copying, but is not admitted."""
+    cluster, (leader, *_) = settled(3, is_bootstrapped=False)
+    monkeypatch.setattr(Admission, "decide", lambda *_: None)
     cluster.add("4", "123").start()
     request_id = cluster.request_change(leader.id, "1234")
     for _ in range(20):

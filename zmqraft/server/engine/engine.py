@@ -61,6 +61,8 @@ _FRAMES_MIN = 4
 #: Maximum size of an untrusted peer id in a log message, in bytes.
 _SENDER_SIZE_MAX = 40
 _NO_LEADER = (None, 0)
+#: Minimum interval between the checkpoints that a leader appends for admission, in seconds.
+_CHECKPOINT_INTERVAL = 0.5
 #: Maximum number of frames after the secret in a message of `constants.OBJECT_TYPES`.
 _OBJECT_FRAMES_MAX = 2
 #: Handler for messages to the state machine. Arguments: (identity, message id), type, frames after the secret.
@@ -168,7 +170,7 @@ class Engine:
             self.dropped,
             limits,
             self.zmq_raft_members,
-            self._poll_report,
+            self._handle_poll,
             is_exclusive=self.is_exclusive,
         )
         #: Flow control for replies. The host sends replies through it, and also reports its own replies to it.
@@ -192,6 +194,9 @@ class Engine:
         self._snapshot_members = _members_with_extensions(log.snapshot.context)
         # Whether everything that the queued replies acknowledge is durable.
         self._is_synced = False
+        # Whether a poll in this iteration needs a checkpoint; see `_handle_poll`.
+        self._needs_checkpoint = False
+        self._next_checkpoint_at = -math.inf
         # The role, term and election phase to which in-flight requests belong; see `_after_step`.
         self._stage = (raft.role, raft.current_term, raft.in_pre_vote)
         # The state last reported by `take_changes`.
@@ -289,7 +294,14 @@ class Engine:
         """A learner's catch-up progress, or None for a member."""
         return self._catch_up.progress if self.raft.role is Role.LEARNER else None
 
-    def _poll_report(self, now: float) -> tuple[str, int, bool]:
+    def _handle_poll(self, now: float) -> tuple[str, int, bool]:
+        """Return the admission fields of a poll response. A leader also plans the new entry that admission needs.
+
+        The peer keeps polling until it is admitted, so a checkpoint may be skipped. It needs no free disk space beyond
+        the reserve, because replacing a disk is a remedy for a full one.
+        """
+        if self.raft.is_leader and now >= self._next_checkpoint_at:
+            self._needs_checkpoint = True
         return self.admission.record.encode(), self._catch_up.copied_size, self._catch_up.is_caught_up(now)
 
     def status(self, now: float) -> dict[str, Any]:
@@ -655,6 +667,7 @@ class Engine:
         self.writer.write()
         if self.raft.is_leader:
             self._propose(now)
+        self._needs_checkpoint = False
         actions = self.outbound.begin_iteration()
         if self.transfer.attempt is not None or self.raft.is_removed:
             self.transfer.advance(actions, self.link_urls, now)
@@ -704,13 +717,13 @@ class Engine:
         self.clock.accept_jump()
 
     def _propose(self, now: float) -> None:
-        """Propose the pending updates, followed by the next configuration, if any.
+        """Propose the pending updates, followed by the next configuration or a checkpoint, if any.
 
         While every link is busy, updates accumulate instead, so that they share one sync. They must precede any other
         new entry, because their indexes are already assigned.
         """
         change, is_transferring = self._next_change(now), self.transfer.attempt is not None
-        if change is None and not is_transferring and not self.outbound.can_send(now):
+        if change is None and not (is_transferring or self._needs_checkpoint or self.outbound.can_send(now)):
             return
         self.writer.proposals = proposals = self.clients.take_proposals(now)
         if proposals is not None:
@@ -718,6 +731,8 @@ class Engine:
             self.raft.propose(proposals, (), now)
         if change is not None:
             self._append_change(change, now)
+        elif self._needs_checkpoint and not is_transferring:
+            self._append_checkpoint(now)
         if is_transferring:
             self.clients.hold()
 
@@ -745,6 +760,12 @@ class Engine:
         logger.info("%s: proposing a configuration at index %d: %s", self.settings.id, index, value)
         self.raft.propose(EntryBatch.from_entries([entry]), [(index, change.configuration)], now)
         self.outbound.set_peers([*self.outbound.peers])
+        self.writer.write()
+
+    def _append_checkpoint(self, now: float) -> None:
+        self._next_checkpoint_at = now + _CHECKPOINT_INTERVAL
+        self.writer.write_proposals()
+        self.raft.propose_checkpoint()
         self.writer.write()
 
     # --- second half of an iteration: sync and send -------------------------------------------------------------------

@@ -109,7 +109,7 @@ class Promotion:
             peer_id for peer_id, progress in raft.progress.items() if now < progress.last_contact + REPORT_TTL / 2
         }
         if is_quorum({raft.id, *responsive, *admitted} - missing, change.voters):
-            # A recovering member may itself be waiting for this change, if it removes a failed member.
+            # Waiting for a peer that is a member already would not make the cluster any more available.
             return now >= self._progress_at + _GRACE_PERIOD or missing <= raft.configuration.urls.keys()
         if now < self._progress_at + _TIMEOUT:
             return False

@@ -97,7 +97,7 @@ class ClientRequests:
         dropped: Counter[str],
         limits: Limits,
         zmq_raft_members: Callable[[], list[str]],
-        report: Callable[[float], tuple[str, int, bool]],
+        handle_poll: Callable[[float], tuple[str, int, bool]],
         *,
         is_exclusive: bool,
     ) -> None:
@@ -110,7 +110,7 @@ class ClientRequests:
         self._clock = clock
         self._dropped = dropped
         # Returns the admission fields of a poll response.
-        self._report = report
+        self._handle_poll = handle_poll
         self.last_applied = last_applied
         self.replies = ReplyQueue()
         self.unread = UnreadReplies(settings.max_log_entry_data_size)
@@ -592,7 +592,7 @@ class ClientRequests:
             raft.log.last_index,
             self._log.snapshot.size,
             self._log.prune_index,
-            *(self._report(now) if peer_id else status),
+            *(self._handle_poll(now) if peer_id else status),
         )
         self._reply(identity, message_id, reply)
 

@@ -2,20 +2,21 @@
 
 Such a peer cannot tell whether it is new or has lost its disk, including votes and acknowledgments that other peers
 rely on. Until it is admitted it is a learner: it does not vote, campaign or acknowledge entries. It polls the other
-peers, and never treats a missing response as an empty log. There are three paths to admission:
+peers, and never treats a missing response as an empty log. There are two paths to admission:
 
 - **Bootstrap.** All listed peers have empty logs and the same peer list, so nothing can have been committed.
-- **Recovery.** The leader's configuration contains this peer. It collects the term of every other member, because a
-  candidate may hold its lost vote. Then it copies the log up to the leader's *last* index, because its lost
-  acknowledgments may still count towards a quorum.
-- **Joining.** The configuration does not contain this peer. Like recovery, but a majority suffices to confirm the
-  leader.
+- **Joining.** The peer holds a committed entry of the leader's term, beyond the last index in that leader's first
+  report. That entry is newer than the loss of the disk, and a quorum has it. So no candidate can still win with a lost
+  vote, and the log before it includes every entry that a lost acknowledgment can still commit.
+
+A leader appends a checkpoint when it is polled, so that this entry exists. A zmq-raft leader does not, so the members
+must confirm its term instead, which is a weaker rule.
 
 An *incarnation* is the random id of a newly created data directory. The *initial members* are the peers that
 bootstrapped the cluster (``founders`` in the stored record). The *listed* peers are those in the ``peers`` setting.
-The ``spares`` are polled too, because they may be members by now, but a bootstrap does not wait for them.
+The ``spares`` are polled too, because they may be members by now, but a bootstrap waits for them only briefly.
 
-See docs/protocol.md, "Admission", and Michael et al., "Recovering Shared Objects Without Stable Storage" (DISC 2017).
+See docs/protocol.md, "Admission", and the model in tests/model/admission.pml.
 """
 
 from __future__ import annotations
@@ -47,6 +48,8 @@ _LOG_DELAY = 3.0
 _LOG_INTERVAL = 30.0
 #: Lifetime of an operator's override of the bootstrap check, in seconds.
 _OVERRIDE_TTL = 10.0
+#: How long a bootstrap waits for a spare that has not responded, in seconds.
+_SPARE_TIMEOUT = 2.0
 
 
 class Grant(NamedTuple):
@@ -65,14 +68,14 @@ def load_record(
 ) -> AdmissionRecord:
     """Load the admission record, or create one for an empty data directory.
 
-    An empty peer that lists only itself is admitted immediately.
+    An empty peer that lists only itself, and no spares, is admitted immediately.
     """
     record = AdmissionRecord.decode(persistence.admission)
     if persistence.admission is None and log.last_index == 0 and persistence.current_term == 0:
         record = AdmissionRecord(incarnation=random.randbytes(8).hex(), is_admitted=False)
     if log.last_index == 0:
         record = replace(record, is_exclusive=is_exclusive)
-    if not record.is_admitted and log.last_index == 0 and [peer.id for peer in settings.peers] == [settings.id]:
+    if not record.is_admitted and log.last_index == 0 and [peer.id for peer in settings.known_peers] == [settings.id]:
         return replace(record, is_admitted=True, cluster_id=_cluster_id({settings.id: record.incarnation}))
     return record
 
@@ -112,8 +115,8 @@ class Admission:
         # The incarnations of the listed peers. Each must be confirmed in a poll round after `_founders_round`.
         self._founders: dict[str, str] = {}
         self._founders_round = 0
-        # The report of the leader whose log has to be copied.
-        self._target: PollResponse | None = None
+        # The first report of the latest leader.
+        self._first_report: PollResponse | None = None
         self._started_at = now
         self._override_until = -math.inf
         self._log_at = now + _LOG_DELAY
@@ -151,7 +154,7 @@ class Admission:
         leader = self._identities.calling_leader
         if leader is not None and not self._poller.reports and now >= self._started_at + REPORT_TTL:
             self._fallback = dict([leader])
-        grant = self._admit_as_initial_member() or self._admit_by_bootstrap(now) or self._admit_by_catch_up()
+        grant = self._admit_as_initial_member() or self._admit_by_bootstrap(now) or self._admit_by_joining()
         if grant is None and now >= self._log_at:
             self._log_at = now + _LOG_INTERVAL
             logger.warning("%s", self.status(now)["message"])
@@ -185,7 +188,7 @@ class Admission:
 
     def _admit_by_bootstrap(self, now: float) -> Grant | None:
         reports = self._poller.reports
-        if self._state != "bootstrapping" or self._conflicting_peers():
+        if self._state != "bootstrapping" or self._conflicting_peers() or self._awaited_spares(now):
             return None
         if now < self._override_until:
             reports = self._poller.recent(now)
@@ -226,24 +229,39 @@ class Admission:
         different = {id for id, report in self._poller.reports.items() if _addresses(report.configuration) != own}
         return sorted(different - self._spares.keys())
 
-    # --- recovery and joining -----------------------------------------------------------------------------------------
+    def _awaited_spares(self, now: float) -> list[str]:
+        """Return the spares that may yet report data. A cluster that has grown into them must not be founded again."""
+        if now >= self._started_at + _SPARE_TIMEOUT:
+            return []
+        return sorted(self._spares.keys() - self._poller.reports.keys())
 
-    def _admit_by_catch_up(self) -> Grant | None:
+    # --- joining ------------------------------------------------------------------------------------------------------
+
+    def _admit_by_joining(self) -> Grant | None:
         raft = self._raft
-        if (leader_id := self.leader_id) is not None:
-            leader = self._poller.reports[leader_id]
-            if (self._target is None or self._target.term < leader.term) and not self._unconfirmed(leader):
-                self._target = leader
-        target = self._target
-        # An entry of a later term means that another leader may have replaced the end of the target's log.
-        if target is None or raft.commit_index < target.last_index or raft.log.last_term > target.term:
+        leader = self._poller.reports.get(self.leader_id or "")
+        if leader is None:
             return None
-        if self._catch_up.matched_term < target.term:
+        if self._first_report is None or self._first_report.term != leader.term:
+            self._first_report = leader
+            # After a long wait for a leader, the polls have backed off.
+            self._poller.poll_now()
+        first = self._first_report
+        if leader.is_zmqraft:
+            # The leader itself must report the commit. A later leader could commit the same entry without its quorum.
+            is_current = min(leader.commit_index, raft.commit_index) > first.last_index
+        else:
+            is_current = raft.commit_index >= first.last_index and not self._unconfirmed(leader)
+        # An entry of a later term means that another leader may have replaced the end of this leader's log.
+        if not is_current or raft.log.last_term > leader.term or self._catch_up.matched_term < leader.term:
             return None
-        return Grant(target.term, target.configuration, {})
+        return Grant(leader.term, first.configuration, {})
 
     def _unconfirmed(self, leader: PollResponse) -> list[str]:
-        """Return the members that must still confirm that no term later than the leader's exists."""
+        """Return the members that must still confirm that no term later than a zmq-raft leader's exists.
+
+        Any member may hold a lost vote of another member. A peer that is not a member needs only a majority.
+        """
         members = leader.configuration
         confirmed = {peer_id: report for peer_id, report in self._poller.reports.items() if report.term <= leader.term}
         if self._raft.id in members:
@@ -268,10 +286,18 @@ class Admission:
 
     @property
     def _state(self) -> str:
-        members = self._members
-        if self._raft.id not in (members or self._listed):
-            return "joining"
-        return "bootstrapping" if members is None else "recovering"
+        is_founder = self._members is None and self._raft.id in self._listed
+        return "bootstrapping" if is_founder else "joining"
+
+    def _explain_spares(self) -> str:
+        """Return a remedy if only the data of spares prevents a bootstrap, or ""."""
+        with_data = {peer_id for peer_id, report in self._poller.reports.items() if report.last_index}
+        if not with_data or not with_data <= self._spares.keys():
+            return ""
+        return (
+            f"; only spares have data ({', '.join(sorted(with_data))}). If they cannot elect a leader, see zmqraft "
+            "data recover --help. To create an empty cluster instead, move their data directories away"
+        )
 
     def status(self, now: float) -> dict[str, Any]:
         """Describe what admission is waiting for; see docs/monitoring.md, "Status"."""
@@ -282,6 +308,8 @@ class Admission:
             reason = self._identities.explain_mismatch(awaited)
         elif state == "bootstrapping" and (awaited := self._conflicting_peers()):
             reason = f"the peer list differs on {', '.join(awaited)}, and a bootstrap requires identical lists"
+        elif state == "bootstrapping" and not unreachable and self._awaited_spares(now):
+            reason = "checking that the spares have no data"
         elif state == "bootstrapping":
             awaited = unreachable
             reason = (
@@ -291,10 +319,13 @@ class Admission:
         elif leader is None:
             awaited = unreachable
             reason = "waiting for a leader" + (f"; no response from {', '.join(awaited)}" if awaited else "")
+            reason += self._explain_spares()
         elif self._catch_up.matched_term < leader.term == self._catch_up.diverged_term:
             awaited, reason = [], DIVERGED
-        elif awaited := self._unconfirmed(leader):
-            reason = f"waiting for {', '.join(awaited)} to confirm the current term"
+        elif not leader.is_zmqraft and (awaited := self._unconfirmed(leader)):
+            reason = f"waiting for {', '.join(awaited)} to confirm the term, because the leader runs zmq-raft"
+        elif leader.commit_index <= self._raft.commit_index:
+            reason = f"waiting for {self.leader_id} to commit a new entry, which needs a quorum of the other members"
         else:
             reason = f"copying the log of {self.leader_id}, at entry {self._raft.commit_index} of {leader.last_index}"
         message = f"{self._raft.id} has started without data and is {state}: {reason}"

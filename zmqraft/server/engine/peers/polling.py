@@ -83,7 +83,10 @@ class PollResponse:
     round: int
     received_at: float
     is_leader: bool
+    #: False for a zmq-raft peer.
+    is_zmqraft: bool
     term: int
+    commit_index: int
     last_index: int
     configuration: ClusterConfiguration
     record: AdmissionRecord
@@ -157,7 +160,7 @@ class Poller:
                 raise RemoteProtocolError(f"invalid configuration: {error}") from None
             self._partial[peer_id] = (number, is_leader, configuration, bool(cluster_id))
             return
-        is_leader, _, term, _, _, _, last_index, _, _, record, copied_size, is_caught_up = (
+        is_leader, _, term, _, _, commit_index, last_index, _, _, record, copied_size, is_caught_up = (
             Protocols.POLL.decode_response(frames[1:])
         )
         if term > constants.TERM_JUMP_MAX:
@@ -168,7 +171,9 @@ class Poller:
                 round=number,
                 received_at=now,
                 is_leader=is_leader,
+                is_zmqraft=record is not None,
                 term=term,
+                commit_index=commit_index,
                 last_index=last_index,
                 configuration=partial[2],
                 record=AdmissionRecord.decode(record),
