@@ -18,6 +18,7 @@ from simulator.machine import KeyValueMachine
 from simulator.network import Network
 from simulator.peer import SimulatedPeer
 from simulator.protocol_invariants import ResponseTracker
+from simulator.repair import SimulatedRepair
 from simulator.trace import Trace
 from support.entries import to_append_entries
 from zmqraft import constants
@@ -126,6 +127,8 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         self.responses = ResponseTracker()
         #: Response callbacks of clients, by endpoint. Each receives the peer id and the frames.
         self.clients: dict[str, Callable[[str, list[bytes]], None]] = {}
+        #: The stopped peers that are repairing their logs, by id.
+        self.repairs: dict[str, SimulatedRepair] = {}
         self._endpoints = itertools.count(1)
         self._crash_random = Random(f"{seed} crash")
         self._refusal_random = Random(f"{seed} refusal")
@@ -185,6 +188,8 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         """
         for peer_id in ids or self.ids:
             peer = self.peers[peer_id]
+            if peer_id in self.repairs:
+                self.kill(peer_id)
             self.trace.note(self.now, f"{peer_id} starts")
             try:
                 peer.start()
@@ -235,6 +240,7 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
         if peer.engine is not None:
             self.invariants.before_stop(peer)
             peer.stop()
+        self.repairs.pop(peer_id, None)
         self.trace.note(self.now, f"{peer_id} {how}")
         self._disconnect(peer_id)
 
@@ -348,6 +354,8 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
             self.network.send(peer.id, action.peer_id, message, keep=action.keep)
 
     def _routing_id(self, source: str, target: str) -> bytes | None:
+        if source in self.repairs:
+            return self.repairs[source].routing_id(target)
         return self.peers[source].running.routing_id(target) if source in self.peers else None
 
     def _on_link_break(self, source: str, target: str) -> None:
@@ -371,6 +379,8 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
 
     def _on_request(self, target: str, frames: list[bytes]) -> None:
         peer = self.peers.get(target)
+        if target in self.repairs:
+            self.repairs[target].on_request(frames)
         if peer is None or peer.engine is None:
             return
         self.trace.note(self.now, target, frames)
@@ -395,7 +405,9 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
     def _on_reply(self, source: str, target: str, frames: list[bytes]) -> None:
         """Deliver a response to the DEALER socket of ``source``."""
         self.trace.note(self.now, f"{source} < {target}", frames)
-        if source in self.peers:
+        if source in self.repairs:
+            self.repairs[source].on_reply(target, frames)
+        elif source in self.peers:
             self.peers[source].deliver(target, frames)
         elif (client := self.clients.get(source)) is not None:
             client(target, frames)

@@ -17,19 +17,20 @@ from random import Random
 from simulator.applications import Applications
 from simulator.clients import SimulatedClient
 from simulator.cluster import SimulatedCluster
-from simulator.disk import DISK_SIZE, PowerCut, SimulatedDisk
+from simulator.disk import DISK_SIZE, SECTOR_SIZE, PowerCut, SimulatedDisk
 from simulator.environment import Violation
 from simulator.fault_plan import Fault
 from simulator.peer import SimulatedPeer
+from simulator.repair import SimulatedRepair
 from zmqraft.constants import ENTRY_HEADER_SIZE
 from zmqraft.core.quorum import is_quorum
-from zmqraft.errors import CorruptionError, StorageError
+from zmqraft.errors import RESYNC_REMEDY, ConfigurationError, CorruptionError, StorageError
 from zmqraft.server.engine.peers.polling import REPORT_TTL
-from zmqraft.server.engine.peers.snapshot_transfer import requests_up_to
-from zmqraft.server.runtime.repair import begin_snapshot
+from zmqraft.server.engine.repair import stored_members
+from zmqraft.storage.log.checksum_segment import MARK_DURABLE, mark_of
 from zmqraft.storage.log.directory import LogDirectory
 from zmqraft.storage.log.index_file import TABLE_OFFSET, IndexFile
-from zmqraft.storage.recovery.repair import CorruptEntries, find_corrupt_entries, repair_entries
+from zmqraft.storage.log.torn_tail import SuspectEntryError
 
 __all__ = ["Faults"]
 
@@ -64,8 +65,8 @@ class Faults:
         self._optional: set[str] = set()
         # By sustained fault kind: the number of responses on the network when it last began.
         self._replies_before: dict[str, int] = {}
-        # The index of the corrupted entry, by peer id.
-        self._corrupted: dict[str, int] = {}
+        # The kind of fault that has damaged a peer's disk, until that peer runs again.
+        self._damaged: dict[str, str] = {}
         self._failures: dict[str, int] = {}
         self._wipes_voter = False
         # The members that the operator has requested last.
@@ -354,10 +355,9 @@ class Faults:
     def _start(self, peer_id: str) -> None:
         self._cluster.start(peer_id)
         peer = self._cluster.peers[peer_id]
-        if peer.engine is not None and self._corrupted.pop(peer.id, None) is not None:
-            # The peer has repaired the entry locally or from other peers, and `Invariants.on_log_open` found nothing
-            # missing.
-            self.delivered["bit flip"] += 1
+        if peer.engine is not None and (kind := self._damaged.pop(peer.id, None)) is not None:
+            # `Invariants.on_log_open` has found nothing missing.
+            self.delivered[kind] += 1
 
     def _on_crash(self, peer: SimulatedPeer, failure: BaseException) -> None:
         if isinstance(failure, PowerCut):
@@ -376,51 +376,43 @@ class Faults:
         return has_increased and isinstance(failure, StorageError)
 
     def _on_start_failure(self, peer: SimulatedPeer, failure: BaseException) -> None:
-        if isinstance(failure, CorruptionError) and self._is_expected_corruption(peer, failure):
+        if isinstance(failure, CorruptionError) and (
+            peer.id in self._damaged or isinstance(failure, SuspectEntryError)
+        ):
             self._repair(peer, failure)
+        elif isinstance(failure, ConfigurationError) and peer.id in self._damaged:
+            self._resync(peer, failure)
         elif self._is_injected_failure(peer, failure):
             self._start_later(peer.id, 0.3)
         else:
             raise Violation("startup failure", f"{peer.id} failed to start: {failure}") from failure
 
-    def _is_expected_corruption(self, peer: SimulatedPeer, failure: CorruptionError) -> bool:
-        """Return whether a flipped bit, or a torn write that resembles it, explains the corruption."""
-        return peer.id in self._corrupted or not self._cluster.invariants.holds(peer.id, failure.index or 0)
+    def _repair(self, peer: SimulatedPeer, corruption: CorruptionError) -> None:
+        def on_end(failure: BaseException | None) -> None:
+            if isinstance(failure, OSError):
+                # As in `open_repaired`.
+                failure = StorageError(str(failure))
+            if failure is None:
+                self.delivered["repair"] += 1
+                self._start_later(peer.id, 0.0)
+            else:
+                self._on_crash(peer, failure)
 
-    def _repair(self, peer: SimulatedPeer, failure: CorruptionError) -> None:
-        """Repair the log like `open_repaired`, from another peer's committed entries or snapshot."""
-        corrupt = find_corrupt_entries(failure, fs=peer.disk)
-        if corrupt is None:
-            raise Violation("startup failure", f"{peer.id} cannot be repaired: {failure}") from failure
-        others = [other for other in self._cluster.alive if self._cluster.invariants.holds(other.id, corrupt.last)]
-        if others:
-            # After a disk error, the next start retries the repair.
-            with contextlib.suppress(StorageError, OSError):
-                self._repair_from(others[0], peer, corrupt)
-        # The next start also retries if the bit corrupted two entries, or if no peer has the data yet.
-        self._start_later(peer.id, 0.1)
+        try:
+            SimulatedRepair(self._cluster, peer, corruption, on_end)
+        except CorruptionError as refusal:
+            self._resync(peer, refusal)
+        except (PowerCut, StorageError) as failure:
+            peer.disk.kill()
+            on_end(failure)
 
-    def _repair_from(self, other: SimulatedPeer, peer: SimulatedPeer, corrupt: CorruptEntries) -> None:
-        if other.log.first_index <= corrupt.first:
-            is_repaired = False
-            try:
-                is_repaired = repair_entries(
-                    corrupt.path, other.log.read(corrupt.first, corrupt.last, 1 << 20), fs=peer.disk
-                )
-            finally:
-                if not is_repaired:
-                    self._cluster.invariants.on_repair(peer.id)
-            return
-        self._cluster.invariants.on_repair(peer.id)
-        snapshot = other.log.snapshot
-        peers = None if snapshot.context.peers is None else (snapshot.context.peers_index, snapshot.context.peers)
-        requests = requests_up_to(other.log, snapshot.index, in_full=True)
-        writer = begin_snapshot(
-            peer.settings.data, peer.persistence, snapshot.index, snapshot.term, peers, requests, fs=peer.disk
-        )
-        for chunk in snapshot.chunks():
-            writer.write(chunk)
-        writer.finish().close()
+    def _resync(self, peer: SimulatedPeer, refusal: Exception) -> None:
+        """Follow the advice of a peer that refuses to start."""
+        if self._damaged.get(peer.id) != "disk damage" or RESYNC_REMEDY not in str(refusal):
+            raise Violation("startup failure", f"{peer.id} cannot be repaired: {refusal}") from refusal
+        self.delivered[self._damaged.pop(peer.id)] += 1
+        self.delivered["resync"] += 1
+        self._erase(peer, 0.0)
 
     def _pause(self, fault: Fault, random: Random) -> None:
         victim = self._victim(random)
@@ -496,6 +488,15 @@ class Faults:
         cluster.call_at(cluster.now + random.uniform(0.0, 0.006), wipe)
 
     def _wipe(self, victim: SimulatedPeer, seconds: float) -> bool:
+        if not self._can_lose_disk(victim):
+            return False
+        self._list_other_members(victim)
+        self._erase(victim, seconds)
+        self.delivered["disk wipe"] += 1
+        return True
+
+    def _can_lose_disk(self, victim: SimulatedPeer) -> bool:
+        """Return whether the other peers would still be a quorum, in every configuration that may matter."""
         cluster, invariants = self._cluster, self._cluster.invariants
         rest = [peer_id for peer_id in cluster.ids if peer_id != victim.id and invariants.is_admitted(peer_id)]
         configs = [invariants.configurations[peer_id] for peer_id in cluster.ids if invariants.is_admitted(peer_id)]
@@ -503,25 +504,49 @@ class Faults:
         # A leader may still promote a learner on a report from before its wipe, and no protocol can rule that out.
         wiped = {victim.id, *(id for id, when in self._wiped_at.items() if cluster.now < when + REPORT_TTL)}
         is_change_pending = self.operator is not None and not self.operator.is_idle
-        if (
+        return not (
             self._is_healed
-            or self._corrupted
+            or self._damaged
+            or cluster.repairs
             or victim.engine is None
             or (is_change_pending and not is_quorum(rest, [set(self._requested_members)]))
             or not all(is_quorum(rest, config.voters) and min(map(len, config.voters)) > 1 for config in configs)
             or not all(is_quorum(rest, [wiped.union(config.voters[-1])]) for config in configs)
-        ):
-            return False
+        )
+
+    def _list_other_members(self, victim: SimulatedPeer) -> None:
+        """A peer that lists only itself could not rejoin without its data."""
+        if len(victim.settings.peers) == 1:
+            self._cluster.set_peer_list(victim.id, sorted({victim.id, *victim.running.raft.configuration.urls}))
+
+    def _erase(self, victim: SimulatedPeer, seconds: float) -> None:
+        cluster = self._cluster
         self._wiped_at[victim.id] = cluster.now
         if any(peer.running.raft.is_reconfiguring for peer in cluster.alive if peer.running.raft.is_leader):
             self.delivered["disk wipe during a membership change"] += 1
-        if len(victim.settings.peers) == 1:
-            # A peer that lists only itself could not rejoin.
-            cluster.set_peer_list(victim.id, sorted({victim.id, *victim.running.raft.configuration.urls}))
         cluster.wipe(victim.id)
-        self.delivered["disk wipe"] += 1
         self._start_later(victim.id, seconds)
-        return True
+
+    def _disk_damage(self, fault: Fault, random: Random) -> None:
+        """Stop a peer, damage one sector or file, and restart it. If it refuses to start, the operator resyncs it."""
+        cluster = self._cluster
+        victim = self._victim(random)
+        is_busy = victim.in_iteration or victim.log.is_syncing or victim.disk.is_faulty
+        is_busy = is_busy or victim.disk.cut_after is not None
+        if is_busy or not victim.log.last_index or not self._can_lose_disk(victim):
+            self._retry(fault)
+            return
+        self._list_other_members(victim)
+        is_killed = fault.value < 0.5
+        if is_killed:
+            cluster.kill(victim.id)
+        else:
+            cluster.close(victim.id)
+        cluster.trace.note(cluster.now, f"*** {victim.id}: {_damage(victim, random, is_killed=is_killed)}")
+        self._damaged[victim.id] = fault.kind
+        # The repair may outlast the faults.
+        self._optional.add(fault.kind)
+        self._start(victim.id)
 
     @property
     def _all_are_admitted(self) -> bool:
@@ -610,30 +635,34 @@ class Faults:
         self._start_later(victim.id, fault.duration)
 
     def _bit_flip(self, fault: Fault, random: Random) -> None:
-        """Kill a peer, and flip a bit in the data, checksum or offset of a fully replicated entry."""
+        """Kill one peer or all of them, and flip a bit in the data, checksum or offset of a different entry on each."""
         cluster = self._cluster
+        victims = [self._victim(random)] if fault.value < 0.5 else cluster.alive
         committed = len(cluster.invariants.committed)
-        victim = self._victim(random)
-        # Corruption before the snapshot is harmless, so choose a later entry.
-        index = random.randint(min(victim.log.first_index, max(committed, 1)), max(committed, 1))
-        others = [peer for peer in cluster.peers.values() if peer is not victim]
-        location = victim.log.locate(index)
-        if (
-            self._corrupted
-            or location is None
-            or len(others) < 2
-            # The leader may already have counted the victim's uncommitted entries.
-            or len(cluster.invariants.logs[victim.id]) > committed
-            or not all(cluster.invariants.holds(peer.id, index) for peer in cluster.peers.values())
-        ):
+        # Corruption before the snapshot is harmless, so choose later entries.
+        first = min(victim.log.first_index for victim in victims)
+        indexes = random.sample(range(first, committed + 1), min(len(victims), max(committed + 1 - first, 0)))
+        targets = [pair for pair in zip(victims, indexes, strict=False) if self._can_repair(*pair)]
+        if self._damaged or not targets:
             self._retry(fault)
             return
-        path, start, stop = location
-        offsets = random.choice([range(start, stop), *victim.log.metadata_ranges(index)])
-        cluster.kill(victim.id)
-        victim.disk.flip(path, random.choice(offsets), random.randrange(8))
-        self._corrupted[victim.id] = index
-        self._start_later(victim.id, fault.duration)
+        for victim, index in targets:
+            path, start, stop = victim.log.locate(index) or ("", 0, 0)
+            offsets = random.choice([range(start, stop), *victim.log.metadata_ranges(index)])
+            cluster.kill(victim.id)
+            victim.disk.flip(path, random.choice(offsets), random.randrange(8))
+            self._damaged[victim.id] = fault.kind
+            self._start_later(victim.id, fault.duration * random.random())
+        self._optional.add(fault.kind)
+
+    def _can_repair(self, victim: SimulatedPeer, index: int) -> bool:
+        """Return whether the peer has an entry on disk, and any other member could send it a copy."""
+        cluster = self._cluster
+        return (
+            victim.log.locate(index) is not None
+            and len(stored_members(victim.settings, victim.persistence)) > 1
+            and all(cluster.invariants.holds(peer_id, index) for peer_id in cluster.ids)
+        )
 
     # --- clocks -------------------------------------------------------------------------------------------------------
 
@@ -755,6 +784,7 @@ class Faults:
         if (
             not is_reconfiguring
             and not is_only_contact
+            and not (self._damaged or cluster.repairs)
             and self._all_are_admitted
             and not self.delivered["peer list change"]
             and all(is_quorum(rest, configuration.voters) for configuration in configs)
@@ -804,6 +834,45 @@ class Faults:
     def undelivered(self) -> list[str]:
         """The fault kinds that have begun, but had no effect."""
         return sorted(self._begun - self._optional - {kind for kind, count in self.delivered.items() if count})
+
+
+def _damage(peer: SimulatedPeer, random: Random, *, is_killed: bool) -> str:
+    """Damage a sector or a file of a stopped peer, and describe that. Avoid what docs/concepts.md calls undetectable."""
+    data = peer.settings.data
+    disk = peer.disk
+    log_paths = [path for _, path in LogDirectory(disk, str(data.log_path)).index_files()]
+    while True:
+        path = random.choice([str(data.raft_path), str(data.snapshot_path), *3 * log_paths[-3:]])
+        size = len(disk.content(path))
+        kind = random.choice(("deleted", "emptied", "cut short", *4 * ("zeroed", "junk")))
+        start = random.randrange(size)
+        if kind in ("zeroed", "junk"):
+            start -= start % SECTOR_SIZE
+        span = range(start, size if kind == "cut short" else min(start + SECTOR_SIZE, size))
+        if kind in ("deleted", "emptied") or path == str(data.snapshot_path):
+            break
+        if path in log_paths and not (is_killed and _hits_last_groups(disk, path, span)):
+            break
+    if kind == "deleted":
+        disk.unlink(path)
+    elif kind in ("emptied", "cut short"):
+        disk.cut(path, 0 if kind == "emptied" else start)
+    else:
+        disk.put(path, start, bytes(len(span)) if kind == "zeroed" else random.randbytes(len(span)))
+    return f"{path} is {kind}" if kind in ("deleted", "emptied") else f"{path} is {kind}: {span}"
+
+
+def _hits_last_groups(disk: SimulatedDisk, path: str, span: range) -> bool:
+    """Return whether bytes of a file hold data or checksums that no later mark shows to be durable."""
+    with contextlib.closing(IndexFile.open(path, fs=disk, writable=False)) as file:
+        if not file.may_be_torn or not file.count:
+            return False
+        marks = [mark_of(checksum) for checksum in file.checksums(0, file.count)]
+        first = file.first_index + max((at for at, mark in enumerate(marks) if mark == MARK_DURABLE), default=0)
+        checksums = range(file.metadata_ranges(first)[1].start, file.metadata_ranges(file.last_index)[1].stop)
+        entries = range(file.file_offset(first), file.file_offset(file.last_index + 1))
+        has_header = span.start < file.checksums_offset < span.stop
+    return not has_header and any(span.start < part.stop and part.start < span.stop for part in (checksums, entries))
 
 
 def _simulate_zmq_raft_crash(disk: SimulatedDisk, log_path: str, capacity: int, random: Random) -> bool:

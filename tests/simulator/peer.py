@@ -29,6 +29,7 @@ from zmqraft.server.engine.clients.router import ReplyQueue
 from zmqraft.server.engine.engine import Changes, Engine
 from zmqraft.server.engine.peers.outbound import LinkAction
 from zmqraft.server.engine.queues import Wakeup
+from zmqraft.server.engine.repair import settings_for_log
 from zmqraft.server.runtime.host import Host, HostedMachine, Route, ThreadName
 from zmqraft.server.runtime.local_updates import InternalClient
 from zmqraft.storage import FileLog, RaftPersistence
@@ -284,6 +285,7 @@ class SimulatedPeer:
     def _open(self) -> None:
         data, disk = self.settings.data, self.disk
         self.persistence = RaftPersistence.open(data.raft_path, peer_id=self.id, cluster=self.settings.secret, fs=disk)
+        settings = settings_for_log(self.settings, self.persistence)
         log = SimulatedLog.open(
             data.log_path,
             data.snapshot_path,
@@ -292,7 +294,8 @@ class SimulatedPeer:
             request_id_ttl=self.settings.request_id_ttl,
             request_id_cache_max=self.settings.request_id_cache_max,
             allocation_size=_ALLOCATION_SIZE,
-            must_exist=self.persistence.current_term > 0,
+            must_exist=settings.has_state,
+            is_only_member=settings.is_only_member,
             fs=disk,
         )
         if not isinstance(log, SimulatedLog):

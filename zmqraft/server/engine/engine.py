@@ -818,7 +818,7 @@ class Engine:
     def _update_cluster_id(self, actions: list[LinkAction], now: float) -> None:
         """Bind the cluster id after the first commit, and reconnect the links whose routing ids are outdated."""
         identities = self._identities
-        if identities.cluster_id and not identities.is_bound and self.raft.commit_index:
+        if identities.cluster_id and not identities.is_bound and min(self.raft.commit_index, self.raft.synced_index):
             self._persistence.update_cluster_id(identities.cluster_id)
             identities.is_bound = True
         if identities.cluster_id != self._link_cluster_id:

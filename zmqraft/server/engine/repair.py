@@ -176,6 +176,11 @@ class Repair:
         self.is_done = False
         logger.error("%s: %s: %s; repairing it automatically", settings.id, error.path, corruption_detail(error))
 
+    @property
+    def is_restored(self) -> bool:
+        """Whether copies have restored all entries of the range."""
+        return self._next_index > self._last_index
+
     def close(self) -> None:
         """Close the snapshot, and discard an unfinished download."""
         if self._download is not None:
@@ -294,7 +299,7 @@ class Repair:
 
     def _advance(self, count: int) -> None:
         self._next_index += count
-        if self._next_index > self._last_index:
+        if self.is_restored:
             self._finish()
 
     def _finish(self) -> None:
