@@ -837,7 +837,7 @@ class Faults:
 
 
 def _damage(peer: SimulatedPeer, random: Random, *, is_killed: bool) -> str:
-    """Damage a sector or a file of a stopped peer, and describe that. Avoid what docs/concepts.md calls undetectable."""
+    """Damage a sector or a file of a stopped peer, and describe that. Avoid what is documented as undetectable."""
     data = peer.settings.data
     disk = peer.disk
     log_paths = [path for _, path in LogDirectory(disk, str(data.log_path)).index_files()]

@@ -1,63 +1,79 @@
-"""Corrupt logs that cannot be repaired. Successful repairs are in `tests/integration/server/test_repair.py`."""
+"""Corrupt logs that cannot be repaired. Successful repairs are in `tests/simulation/test_repair.py`."""
 
 from __future__ import annotations
 
+import contextlib
+import shutil
+from pathlib import Path
+
 import pytest
 
-from support.virtual_cluster import settings_of
-from zmqraft.api import LogBase
+from support.local_cluster import free_ports
+from support.logs import entries
+from support.zmq_raft_files import file, make_log, patch
 from zmqraft.errors import ClosedError, ConfigurationError, CorruptionError, StorageError
-from zmqraft.server.config.settings import Settings
-from zmqraft.server.runtime import repair
-from zmqraft.storage import MemoryPersistence
-from zmqraft.storage.recovery.repair import CorruptEntries
-
-CORRUPTION = CorruptionError("corrupt", path="/log/0.rlog", index=7)
+from zmqraft.server import Settings, build_peer
+from zmqraft.server.engine import repair
+from zmqraft.storage import MemoryLog, MemoryPersistence, RaftPersistence
 
 
-def try_repair(error: Exception, ids: str = "123", state: MemoryPersistence | None = None) -> None:
-    """Open a log that fails with ``error``, and cancel the repair at the third check."""
-
-    def open_log(_: Settings) -> LogBase:
-        raise error
-
-    stopped = iter([False, False, True])
-    repair.open_repaired(settings_of("1", ids), open_log, state or MemoryPersistence(), lambda: next(stopped))
+def settings_of(path: Path, ids: str) -> Settings:
+    ports = free_ports(len(ids))
+    peers = [{"id": each, "url": f"tcp://127.0.0.1:{port}"} for each, port in zip(ids, ports, strict=True)]
+    return Settings.from_mapping({"id": "1", "peers": peers, "data": {"path": str(path)}})
 
 
-@pytest.fixture
-def corrupt_entries(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(repair, "find_corrupt_entries", lambda _: CorruptEntries("/log/0.rlog", 7, 8))
+def corrupt_peer(path: Path, ids: str, members: str) -> Settings:
+    """Write the data of a peer whose last entry is corrupt."""
+    settings = settings_of(path, ids)
+    make_log(path, entries(1, 3))
+    patch(file(path, 1), file(path, 1).stat().st_size - 1, b"!")
+    with contextlib.closing(RaftPersistence.open(path / "raft.pers", peer_id="1", cluster=b"")) as state:
+        state.update_vote(1, None)
+        state.update_peers([peer for peer in settings.peer_urls if peer[0] in members], None, None)
+    return settings
 
 
-@pytest.mark.parametrize("error", [CorruptionError("corrupt", path="/snap"), ConfigurationError("something else")])
-def test_propagates_unrepairable_errors(error: Exception) -> None:
-    with pytest.raises(type(error)) as caught:
-        try_repair(error)
-    assert caught.value is error
+def test_refuses_corrupt_snapshot(tmp_path: Path) -> None:
+    settings = corrupt_peer(tmp_path, "123", "123")
+    patch(tmp_path / "snap", 12, b"\1")
+    with pytest.raises(CorruptionError, match="the snapshot of index 1 does not match its checksum"):
+        build_peer(settings)
 
 
-@pytest.mark.usefixtures("corrupt_entries")
-def test_repair_requires_other_members() -> None:
+@pytest.mark.parametrize("ids", ["1", "123"])
+def test_repair_requires_other_members(tmp_path: Path, ids: str) -> None:
     """The stored configuration takes precedence over the settings."""
-    alone = MemoryPersistence()
-    alone.update_peers([("1", "tcp://127.0.0.1:8000")], None, None)
-    for ids, state in (("1", None), ("123", alone)):
-        with pytest.raises(CorruptionError) as caught:
-            try_repair(CORRUPTION, ids, state)
-        assert caught.value is CORRUPTION
+    with pytest.raises(CorruptionError, match="entry 3 at offset"):
+        build_peer(corrupt_peer(tmp_path, ids, "1"))
 
 
-def test_disk_failure_raises_storage_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail(_: object) -> None:
+def test_disk_failure_raises_storage_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*_: object, **__: object) -> None:
         raise OSError(5, "Input/output error")
 
     monkeypatch.setattr(repair, "find_corrupt_entries", fail)
-    with pytest.raises(StorageError, match=r"cannot repair /log/0\.rlog: Input/output error"):
-        try_repair(CORRUPTION)
+    with pytest.raises(StorageError, match=r"cannot repair .*\.rlog: Input/output error"):
+        build_peer(corrupt_peer(tmp_path, "123", "123"))
 
 
-@pytest.mark.usefixtures("corrupt_entries")
-def test_repair_can_be_cancelled() -> None:
+def test_repair_can_be_cancelled(tmp_path: Path) -> None:
+    stopped = iter([False, False, True])
     with pytest.raises(ClosedError, match="was stopped before its log was repaired"):
-        try_repair(CORRUPTION)
+        build_peer(corrupt_peer(tmp_path, "123", "123"), stopped=lambda: next(stopped))
+
+
+def test_custom_persistence_reveals_lost_log(tmp_path: Path) -> None:
+    state = MemoryPersistence()
+    state.update_vote(1, None)
+    make_log(tmp_path, entries(1, 3))
+    shutil.rmtree(tmp_path / "log")
+    with pytest.raises(ConfigurationError, match=r"the log .* is missing"):
+        build_peer(settings_of(tmp_path, "123"), persistence=lambda _: state)
+
+
+def test_persistence_reveals_lost_custom_log(tmp_path: Path) -> None:
+    state = MemoryPersistence()
+    state.update_cluster_id("0123456789abcdef")
+    with pytest.raises(ConfigurationError, match="the log of peer '1' is empty, although it has had entries"):
+        build_peer(settings_of(tmp_path, "123"), persistence=lambda _: state, log=lambda _: MemoryLog())

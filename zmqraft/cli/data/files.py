@@ -49,7 +49,7 @@ _VERIFY_STATES = """\b
 File states:
   ok       all checksums match
   unknown  well-formed, but written by zmq-raft without checksums
-  torn     has an unacknowledged partial write; the next start repairs it
+  torn     has a partial write or minor damage; the next start repairs it
   bad      corrupt; the exit status is 1"""
 
 path_argument = click.argument("path", type=click.Path(exists=True), callback=lambda _, __, path: str(PurePath(path)))
