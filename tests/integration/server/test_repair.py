@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-import socket
+import json
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from support.command import WAIT_TIMEOUT_S
+from support.command import WAIT_TIMEOUT_S, run_command
 from support.local_cluster import wait_for
 from support.logs import batch_of, make_entry
 from support.process_cluster import SECRET, ProcessCluster
@@ -77,26 +77,40 @@ def test_fetches_corrupt_entries_from_peers(tmp_path: Path) -> None:
             assert cluster.entries(peer_id)[: len(expected)] == expected
 
 
-def test_corrupt_peer_does_not_vote(tmp_path: Path) -> None:
-    """The corrupt peer withholds its vote, and is repaired only once two healthy peers elect a leader."""
-    # Without pre-votes, every election raises the term.
-    with cluster_of(tmp_path, 3, 100, preventSpiralElections=False) as (cluster, expected):
+def test_every_member_has_another_corrupt_entry(tmp_path: Path) -> None:
+    with cluster_of(tmp_path, 3, 100, has_keys=True) as (cluster, expected):
+        for peer_id, index in (("1", 20), ("2", 50), ("3", 80)):
+            corrupt(cluster, peer_id, index)
+        cluster.start()
+        cluster.wait_applied(cluster.client().request_update(None, b"after that"))
+        cluster.stop()
+        for peer_id in cluster.ids:
+            assert cluster.entries(peer_id)[: len(expected)] == expected
+
+
+def test_doctor_says_what_repair_waits_for(tmp_path: Path) -> None:
+    """Both running members have lost the same entry, so neither may vote until the third one is back."""
+    with cluster_of(tmp_path, 3, 100) as (cluster, expected):
         corrupt(cluster, "1", 50)
-        cluster.begin("1")
-        cluster.start("2")
-        waiting = cluster.running["1"]
-        waiting.wait_logged("fetching entries 50 to 50")
-        with cluster.peer_client("2") as client:
-            term = expected[-1].term
-            wait_for(lambda: client.request_log_info(timeout=WAIT_TIMEOUT_S).term > term, "an election")
-            info = client.request_log_info(timeout=WAIT_TIMEOUT_S)
-            assert not info.is_leader
-        with socket.socket() as probe:
-            assert probe.connect_ex(("127.0.0.1", cluster.ports["1"])) != 0
-        assert not waiting.output
+        corrupt(cluster, "2", 50)
+        cluster.begin("1", "2")
+        findings: dict[tuple[str, ...], dict[str, Any]] = {}
+
+        def is_explained() -> bool:
+            result = run_command("doctor", "--json", "-c", cluster.config)
+            for finding in map(json.loads, result.stdout.splitlines()):
+                findings[finding["problem"], *finding["peers"]] = finding
+            return "2 has no such entry" in findings.get(("repairing", "1"), {}).get("message", "")
+
+        wait_for(is_explained, "the diagnosis")
+        message = findings["repairing", "1"]["message"]
+        assert "fetching entries 50 to 50" in message
+        assert "3 has not responded" in message
+        assert findings["no quorum", "1", "2", "3"]["remedy"] == "Restart 3 with the existing data."
         cluster.start("3")
-        waiting.wait_ready()
-        cluster.client().request_update(None, b"after that")
+        cluster.running["1"].wait_ready()
+        cluster.running["2"].wait_ready()
+        cluster.wait_applied(cluster.client().request_update(None, b"after that"))
         cluster.stop()
         assert cluster.entries("1")[: len(expected)] == expected
 
@@ -112,22 +126,26 @@ def test_ignores_entries_of_other_cluster(tmp_path: Path) -> None:
         cluster.start("2", "3")
         cluster.begin("1")
         process = cluster.running["1"]
-        process.wait_logged("ignoring a peer of another cluster")
+        process.wait_logged("2 rejects this peer: wrong cluster")
         cluster.stop("1")
         assert path.read_bytes() == content
 
 
-def test_falls_back_to_leader_snapshot(tmp_path: Path) -> None:
+def context_at(cluster: ProcessCluster, log: FileLog, index: int) -> SnapshotContext:
+    return SnapshotContext(list(cluster.urls.items()), 0, log.packed_requests(index))
+
+
+def test_falls_back_to_snapshot(tmp_path: Path) -> None:
     """The snapshot replaces the corrupt entries. Later entries and the configuration are preserved."""
     with cluster_of(tmp_path, 3, 200) as (cluster, expected):
         for peer_id in ("2", "3"):
             with contextlib.closing(cluster.log(peer_id)) as log:
-                snapshot = log.begin_snapshot(120, SnapshotContext())([b"state", b" at 120"])
+                snapshot = log.begin_snapshot(120, context_at(cluster, log, 120))([b"state", b" at 120"])
                 log.begin_compaction(snapshot)()
                 log.compact(snapshot)
         corrupt(cluster, "1", 5, 70, 71, 150)
         cluster.start("2", "3", "1")
-        assert cluster.running["1"].has_logged("receiving its snapshot up to entry 120")
+        assert cluster.running["1"].has_logged("replaced the entries with the snapshot of ")
         cluster.wait_applied(cluster.client().request_update(None, b"after that"))
         cluster.stop()
         with contextlib.closing(cluster.log("1")) as log:
@@ -151,7 +169,7 @@ def test_snapshot_beyond_log_includes_configuration(tmp_path: Path) -> None:
         cluster.stop()
         for peer_id in ("2", "3"):
             with contextlib.closing(cluster.log(peer_id)) as log:
-                snapshot = log.begin_snapshot(last, SnapshotContext())([b"state"])
+                snapshot = log.begin_snapshot(last, context_at(cluster, log, last))([b"state"])
                 log.begin_compaction(snapshot)()
                 log.compact(snapshot)
         corrupt(cluster, "1", 5)
@@ -163,7 +181,7 @@ def test_snapshot_beyond_log_includes_configuration(tmp_path: Path) -> None:
 
 
 def test_repairs_corruption_at_runtime(tmp_path: Path) -> None:
-    """The next leader repairs the old one, and the reader resumes from the new leader."""
+    """The other members repair the leader, and the reader resumes from the new leader."""
     with cluster_of(tmp_path, 3, 500) as (cluster, expected):
         cluster.start()
         client = cluster.client()

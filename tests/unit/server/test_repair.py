@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from support.local_cluster import free_ports
+from support.command import free_ports
 from support.logs import entries
 from support.zmq_raft_files import file, make_log, patch
 from zmqraft.errors import ClosedError, ConfigurationError, CorruptionError, StorageError

@@ -262,6 +262,8 @@ class Repair:
         try:
             if response[0] == constants.REJECTED:
                 _, reason, _ = Protocols.REJECTION.decode_response(response)
+                if peer_id not in self._reasons:
+                    self._log_at = -math.inf
                 self._reasons[peer_id] = f"rejects this peer: {reason}"
             elif response[0] == constants.DENIED:
                 self._reasons[peer_id] = "does not accept the key of this peer"

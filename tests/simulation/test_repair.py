@@ -1,0 +1,136 @@
+"""Peers repair corrupt entries from each other, in virtual time. The simulator checks that nothing durable is lost."""
+
+from __future__ import annotations
+
+from random import Random
+
+from simulator.clients import SimulatedClient
+from simulator.cluster import SimulatedCluster
+from simulator.peer import SimulatedPeer
+from simulator.repair import SimulatedRepair
+from support.logs import request_id_at
+from zmqraft.constants import REQUEST_UPDATE
+from zmqraft.errors import CorruptionError
+
+
+class Scenario:
+    """Three peers that have committed some updates. Each repairs its log when it starts."""
+
+    def __init__(self) -> None:
+        self.cluster = cluster = SimulatedCluster(3, 1, index_file_capacity=64)
+        cluster.on_start_failure = self._repair
+        cluster.start()
+        self.client = SimulatedClient(cluster, "c", Random(1))
+        self.client.stop()
+        self.update(10)
+        self.wait_for_equal_logs()
+
+    def _repair(self, peer: SimulatedPeer, error: BaseException) -> None:
+        assert isinstance(error, CorruptionError), error
+        SimulatedRepair(self.cluster, peer, error, lambda _: self.cluster.start(peer.id))
+
+    def update(self, count: int = 1) -> None:
+        for _ in range(count):
+            expected = len(self.client.acknowledged) + 1
+            self.client.update()
+            self.cluster.run_until(lambda expected=expected: len(self.client.acknowledged) == expected)
+
+    def wait_for_equal_logs(self) -> None:
+        cluster = self.cluster
+        cluster.run_until(lambda: len(cluster.alive) == 3 and cluster.invariants.logs_are_equal(cluster.ids))
+
+    def corrupt(self, peer_id: str, index: int) -> None:
+        """Stop a peer, and flip a bit in one of its entries."""
+        peer = self.cluster.peers[peer_id]
+        location = peer.log.locate(index)
+        assert location is not None
+        self.cluster.close(peer_id)
+        peer.disk.flip(location[0], location[2] - 1, 0)
+
+    def write_alone(self, count: int) -> tuple[SimulatedPeer, list[str]]:
+        """Make the leader store entries that no other peer gets. Return it, and the ids of the others."""
+        cluster = self.cluster
+        leader = cluster.leader()
+        assert leader is not None
+        others = [peer_id for peer_id in cluster.ids if peer_id != leader.id]
+        for peer_id in others:
+            cluster.close(peer_id)
+        last_index = leader.log.last_index + count
+        for number in range(count):
+            request_id = request_id_at(int(leader.wall_seconds()), number)
+            leader.deliver("", [b"client", request_id, REQUEST_UPDATE, leader.settings.secret, b"never committed"])
+        cluster.run_until(lambda: leader.running.raft.synced_index == last_index)
+        return leader, others
+
+
+def test_copy_needs_no_leader() -> None:
+    scenario = Scenario()
+    cluster = scenario.cluster
+    scenario.corrupt("1", 5)
+    cluster.close("2")
+    cluster.close("3")
+    cluster.start("1", "2")
+    scenario.update()
+
+
+def test_members_repair_each_other() -> None:
+    scenario = Scenario()
+    scenario.corrupt("1", 5)
+    scenario.corrupt("2", 7)
+    scenario.cluster.close("3")
+    scenario.cluster.start("1", "2")
+    assert scenario.cluster.repairs.keys() == {"1", "2"}
+    scenario.update()
+
+
+def test_snapshot_needs_no_leader() -> None:
+    scenario = Scenario()
+    cluster = scenario.cluster
+    compacted = cluster.peers["2"]
+    compacted.host.compactor.request(force=True, install=False)
+    compacted.wake()
+    cluster.run_until(lambda: compacted.log.snapshot.index > 5)
+    scenario.corrupt("1", 5)
+    cluster.close("2")
+    cluster.close("3")
+    cluster.start("1", "2")
+    scenario.update()
+    assert cluster.peers["1"].log.snapshot.index == compacted.log.snapshot.index
+
+
+def test_missing_copy_proves_nothing() -> None:
+    """The member that is down may have committed the entry together with the corrupt one."""
+    scenario = Scenario()
+    cluster = scenario.cluster
+    cluster.close("2")
+    scenario.update(2)
+    index = cluster.peers["1"].log.last_index
+    scenario.corrupt("1", index)
+    cluster.close("3")
+    cluster.start("1", "2")
+    started_at = cluster.now
+    cluster.run_until(lambda: cluster.now > started_at + 5)
+    assert "1" in cluster.repairs
+    cluster.start("3")
+    scenario.wait_for_equal_logs()
+    assert cluster.peers["1"].log.last_index >= index
+
+
+def test_idle_leader_proves_that_entry_was_never_committed() -> None:
+    """Its log ends before the entry, so it has nothing to send."""
+    scenario = Scenario()
+    leader, others = scenario.write_alone(3)
+    scenario.corrupt(leader.id, leader.log.last_index)
+    scenario.cluster.start()
+    scenario.wait_for_equal_logs()
+    assert scenario.cluster.peers[others[0]].log.last_index == leader.log.last_index
+
+
+def test_other_committed_entry_proves_that_entry_was_never_committed() -> None:
+    scenario = Scenario()
+    leader, others = scenario.write_alone(3)
+    scenario.corrupt(leader.id, leader.log.last_index - 1)
+    scenario.cluster.start(*others)
+    scenario.update(5)
+    scenario.cluster.start(leader.id)
+    scenario.wait_for_equal_logs()
