@@ -142,6 +142,9 @@ def test_reader_and_writer_permissions(peer: ZmqRaft, keys: Path) -> None:
             reader.request_update(None, b"data")
         with pytest.raises(AccessDeniedError):
             reader.request_message(b"custom")
+        # The leader would append an entry for it.
+        with pytest.raises(AccessDeniedError, match="may poll"):
+            reader.request(Protocols.POLL, "2")
 
 
 def test_read_budget_covers_reads_between_writes(peer: ZmqRaft, keys: Path, monkeypatch: pytest.MonkeyPatch) -> None:

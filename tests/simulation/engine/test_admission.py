@@ -416,6 +416,14 @@ class TestSpares:
         cluster.start(*started)
         cluster.run_until(lambda: cluster.leaders, seconds)
 
+    def test_wait_for_spares_begins_with_the_first_iteration(self) -> None:
+        cluster = empty_cluster(1, spares=(PeerAddress("2", url_of("2")),))
+        founder = cluster.peers["1"]
+        founder.paused_until = cluster.now + 5.0
+        cluster.start("1")
+        cluster.run(6.0)
+        assert not founder.running.raft.is_admitted
+
     def test_names_the_spare_that_prevents_bootstrap(self) -> None:
         cluster = empty_cluster(1, spares=(PeerAddress("2", url_of("2")),))
         founder, spare = cluster.peers["1"], cluster.add("2", "1")

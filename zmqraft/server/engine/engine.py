@@ -31,7 +31,7 @@ from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.core.raft import Role
 from zmqraft.errors import InvariantError, LocalProtocolError, RemoteProtocolError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, encode_json
-from zmqraft.protocol.keys import ANONYMOUS, Caller
+from zmqraft.protocol.keys import ANONYMOUS, Caller, KeyRole
 from zmqraft.server.config.settings import Limits, Settings
 from zmqraft.server.engine.clients._router import split_entries
 from zmqraft.server.engine.clients.backpressure import COUNTED_SIZE_MIN
@@ -81,6 +81,11 @@ class Changes(NamedTuple):
     configuration: bool
     #: `Engine.link_urls`.
     links: bool
+
+
+def _is_poll(frames: Sequence[bytes]) -> bool:
+    """Return whether a message is a RequestLogInfo with the id of a peer."""
+    return frames[2] == constants.REQUEST_LOG_INFO and any(frames[_FRAMES_MIN : _FRAMES_MIN + 1])
 
 
 def _members_with_extensions(context: SnapshotContext) -> Collection[str]:
@@ -499,6 +504,9 @@ class Engine:
                 self._pass_on(self._on_request, frames, caller)
         elif message_type in constants.OBJECT_TYPES:
             self.deny(frames[:3], f"the cluster of {self.raft.id} has no replicated objects; check the addresses")
+        elif _is_poll(frames) and (caller is None or caller.role < KeyRole.WRITER):
+            # A leader appends an entry for it.
+            self.deny(frames[:3], "only a member or a learner may poll a peer")
         elif message_type == constants.BOOTSTRAP:
             reason = self.admission.override(now)
             response = Protocols.BOOTSTRAP.encode_response(reason is None, reason)

@@ -117,7 +117,8 @@ class Admission:
         self._founders_round = 0
         # The first report of the latest leader.
         self._first_report: PollResponse | None = None
-        self._started_at = now
+        # The time of the first iteration. An application may start its peer long after it has created it.
+        self._started_at = math.inf
         self._override_until = -math.inf
         self._log_at = now + _LOG_DELAY
         raft.removed.update(record.removed)
@@ -149,6 +150,7 @@ class Admission:
 
     def decide(self, now: float) -> Grant | None:
         """Return a grant if this peer may be admitted now. The log must be synced."""
+        self._started_at = min(self._started_at, now)
         self._choose_cluster()
         # The peer list may name only former members. It takes precedence, because the caller may be another cluster.
         leader = self._identities.calling_leader
@@ -296,7 +298,8 @@ class Admission:
             return ""
         return (
             f"; only spares have data ({', '.join(sorted(with_data))}). If they cannot elect a leader, see zmqraft "
-            "data recover --help. To create an empty cluster instead, move their data directories away"
+            "data recover --help. To create an empty cluster instead, move their data directories away, and "
+            "restart this peer"
         )
 
     def status(self, now: float) -> dict[str, Any]:
