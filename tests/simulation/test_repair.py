@@ -83,6 +83,20 @@ def test_members_repair_each_other() -> None:
     scenario.update()
 
 
+def test_asks_listed_peers_that_have_replaced_the_members() -> None:
+    scenario = Scenario()
+    cluster = scenario.cluster
+    scenario.corrupt("1", 5)
+    cluster.add("4", "123")
+    cluster.start("4")
+    cluster.run_until(lambda: cluster.invariants.logs_are_equal("234"))
+    cluster.close("2")
+    cluster.close("3")
+    cluster.set_peer_list("1", "14")
+    cluster.start("1")
+    cluster.run_until(lambda: cluster.peers["1"].engine)
+
+
 def test_snapshot_needs_no_leader() -> None:
     scenario = Scenario()
     cluster = scenario.cluster

@@ -295,6 +295,7 @@ class SimulatedPeer:
             request_id_cache_max=self.settings.request_id_cache_max,
             allocation_size=_ALLOCATION_SIZE,
             must_exist=settings.has_state,
+            follows_zmq_raft=settings.follows_zmq_raft,
             is_only_member=settings.is_only_member,
             fs=disk,
         )

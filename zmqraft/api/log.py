@@ -348,6 +348,9 @@ class LogBase(ABC):
             StorageFailedError: A write failed. Every later write fails too.
         """
 
+    def maintain(self) -> None:
+        """Do periodic work. The peer calls this a few times per second."""
+
     def shortage(self, snapshot_size: int = 0) -> str | None:
         """Check for low disk space. The peer calls this several times per second.
 

@@ -57,8 +57,8 @@ class PersistenceBase(ABC):
         return False
 
     @property
-    def is_term_from_zmq_raft(self) -> bool:
-        """Whether zmq-raft has stored the current term. Unlike ours, its terms may be behind those in the log."""
+    def is_from_zmq_raft(self) -> bool:
+        """Whether zmq-raft has written the last update. The next `update_vote` must end that, even without a change."""
         return False
 
     @abstractmethod

@@ -6,15 +6,17 @@ import contextlib
 import shutil
 from pathlib import Path
 
+import msgpack
 import pytest
 
-from support.command import free_ports
+from support.command import WAIT_TIMEOUT_S, free_ports
 from support.logs import entries
 from support.zmq_raft_files import file, make_log, patch
 from zmqraft.errors import ClosedError, ConfigurationError, CorruptionError, StorageError
 from zmqraft.server import Settings, build_peer
 from zmqraft.server.engine import repair
-from zmqraft.storage import MemoryLog, MemoryPersistence, RaftPersistence
+from zmqraft.server.runtime.builder import open_log
+from zmqraft.storage import FileLog, MemoryLog, MemoryPersistence, RaftPersistence
 
 
 def settings_of(path: Path, ids: str) -> Settings:
@@ -61,6 +63,27 @@ def test_repair_can_be_cancelled(tmp_path: Path) -> None:
     stopped = iter([False, False, True])
     with pytest.raises(ClosedError, match="was stopped before its log was repaired"):
         build_peer(corrupt_peer(tmp_path, "123", "123"), stopped=lambda: next(stopped))
+
+
+def test_peer_ends_the_evidence_that_zmq_raft_has_run(tmp_path: Path) -> None:
+    """Its own torn writes would otherwise pass for entries of zmq-raft."""
+    settings = settings_of(tmp_path, "123")
+    make_log(tmp_path, entries(1, 3))
+    with contextlib.closing(RaftPersistence.open(tmp_path / "raft.pers", peer_id="1", cluster=b"")) as state:
+        state.update_peers(settings.peer_urls, None, None)
+    with (tmp_path / "raft.pers").open("ab") as content:
+        content.write(msgpack.packb({"currentTerm": 1}))
+    seen = []
+
+    def open_and_record(settings: Settings) -> FileLog:
+        seen.append(settings.follows_zmq_raft)
+        return open_log(settings)
+
+    for _ in range(2):
+        with build_peer(settings, log=open_and_record) as peer:
+            peer.status().result(WAIT_TIMEOUT_S)
+            peer.status().result(WAIT_TIMEOUT_S)
+    assert seen == [True, False]
 
 
 def test_custom_persistence_reveals_lost_log(tmp_path: Path) -> None:

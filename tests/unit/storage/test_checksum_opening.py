@@ -30,6 +30,7 @@ from zmqraft.errors import CorruptionError
 from zmqraft.protocol import EntryBatch, LogEntry
 from zmqraft.storage import FileLog, IndexFile, SnapshotFile
 from zmqraft.storage.checksums import crc32c
+from zmqraft.storage.log.checksum_segment import FileState, Record
 
 
 def flip(path: Path, offset: int) -> None:
@@ -263,6 +264,35 @@ def test_zmq_raft_appends_after_zmqraft_crash(tmp_path: Path) -> None:
     make_log(path, entries(1, 9), closed=False)
     append_as_zmq_raft(file(path, 8), *entries(10, 12, 2))
     assert_opens(path, entries(1, 9) + entries(10, 12, 2))
+
+
+@pytest.mark.parametrize("kind", ["checkpoint", "zeros"])
+def test_zeros_in_entries_of_zmq_raft_after_zmqraft_crash(tmp_path: Path, kind: str) -> None:
+    """A checkpoint is never mistaken for a torn write. For other zeros, that takes the evidence of the state file."""
+    make_log(tmp_path / "probe", entries(1, 1))
+    padding = -(entry_offset(file(tmp_path / "probe", 1), 1) + 20 + 5) % SECTOR + SECTOR
+    with_zeros = LogEntry.checkpoint(3, 2) if kind == "checkpoint" else make_entry(3, 2, bytes(2 * SECTOR))
+    theirs = [make_entry(2, 1, b"x" * padding), with_zeros, make_entry(4, 2)]
+    path = tmp_path / "log"
+    make_log(path, entries(1, 1), closed=False)
+    append_as_zmq_raft(file(path, 1), *theirs)
+    with contextlib.closing(FileLog.open(path / "log", path / "snap", follows_zmq_raft=kind == "zeros")) as log:
+        assert read_all(log) == entries(1, 1) + theirs
+
+
+def test_maintenance_protects_last_entries_of_open_file(tmp_path: Path) -> None:
+    """Without their checksums and marks, the zeros in these entries would look like a torn write."""
+    written = entries(1, 5, 1, bytes(2 * SECTOR))
+    with contextlib.closing(open_log(tmp_path / "running")) as log:
+        log.append(EntryBatch.from_entries(written))
+        log.maintain()
+        assert log._files[-1].record == Record(FileState.OPEN)
+        log.sync()
+        log.maintain()
+        shutil.copytree(tmp_path / "running", tmp_path / "killed")
+    path = file(tmp_path / "killed", 1)
+    patch(path, checksum_offset(path, 0), bytes(4 * 5))
+    assert_opens(tmp_path / "killed", written)
 
 
 def test_detects_corruption_before_zmq_raft_entries(tmp_path: Path) -> None:

@@ -395,7 +395,8 @@ def test_adds_identity_to_zmq_raft_file(tmp_path: Path) -> None:
     state.update_vote(6, None)
     state.update_vote(7, None)
     state.close()
-    assert records((tmp_path / "raft.pers").read_bytes())[1:] == [{**IDENTITY, "currentTerm": 6}, {"currentTerm": 7}]
+    first = {**IDENTITY, "currentTerm": 6, "votedFor": None}
+    assert records((tmp_path / "raft.pers").read_bytes())[1:] == [first, {"currentTerm": 7}]
 
 
 # --- failures --------------------------------------------------------------------------------------------------------

@@ -402,6 +402,7 @@ class Settings(Section):
         moved_urls: Internal. Maps the stored URLs of members that have moved to their new URLs, until the cluster
             configuration has been updated.
         has_state: Internal. Whether the persistence shows that this peer has had a log.
+        follows_zmq_raft: Internal. Whether zmq-raft has run on the data since zmqraft last did.
         is_only_member: Internal. Whether the stored configuration has no other member.
 
     Raises:
@@ -444,6 +445,7 @@ class Settings(Section):
     prevent_spiral_elections: bool = setting(True, flag)
     moved_urls: dict[str, str] = field(default_factory=dict, repr=False, compare=False, metadata={"internal": True})
     has_state: bool = field(default=False, repr=False, compare=False, metadata={"internal": True})
+    follows_zmq_raft: bool = field(default=False, repr=False, compare=False, metadata={"internal": True})
     is_only_member: bool = field(default=False, repr=False, compare=False, metadata={"internal": True})
 
     def __post_init__(self) -> None:

@@ -75,6 +75,9 @@ class LogWriter:
     def store_vote(self, record: AdmissionRecord) -> None:
         """Persist the admission record, the term and the vote, if they have changed."""
         raft, stored = self._raft, self._persistence
+        if stored.is_from_zmq_raft and raft.current_term:
+            # Otherwise, the next start would take this peer's torn writes for entries of zmq-raft.
+            stored.update_vote(raft.current_term, raft.voted_for)
         # The record goes first: without it, a term or an entry would look like the data of an admitted peer.
         if record is not self._stored_record and record != self._stored_record:
             stored.update_admission(record.encode())

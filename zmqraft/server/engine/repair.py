@@ -72,7 +72,9 @@ def settings_for_log(settings: Settings, state: PersistenceBase) -> Settings:
     # A peer stores any of these only after it has created its log.
     has_state = state.current_term > 0 or state.admission is not None or state.peers is not None
     is_only_member = stored_members(settings, state).keys() == {settings.id}
-    return replace(settings, has_state=has_state, is_only_member=is_only_member)
+    return replace(
+        settings, has_state=has_state, follows_zmq_raft=state.is_from_zmq_raft, is_only_member=is_only_member
+    )
 
 
 def encode_copy(entries: EntryBatch | None, snapshot: SnapshotBase) -> list[bytes]:
@@ -145,6 +147,8 @@ class Repair:
         corrupt = find_corrupt_entries(error, fs=fs)
         if corrupt is None or not self.urls:
             raise error
+        # All of those may have been replaced since.
+        self.urls |= {peer.id: peer.url for peer in settings.known_peers if peer.id not in (settings.id, *self.members)}
         self._snapshot = SnapshotFile.open(settings.data.snapshot_path, fs=fs)
         if corrupt.last <= self._snapshot.index:
             # Only the structure of a file is needed below the snapshot, and no newer snapshot would restore that.
@@ -335,7 +339,7 @@ class Repair:
             drop_uncommitted(self._path, self._next_index, fs=self._fs)
             self.is_done = True
         elif first_index > self._next_index:
-            self._reasons[peer_id] = f"has compacted them. If it runs zmq-raft: {RESYNC_REMEDY}"
+            self._reasons[peer_id] = f"has compacted them. If no snapshot arrives: {RESYNC_REMEDY}"
         elif last_applied >= self._next_index:
             self._request_committed(peer_id)
 
@@ -367,10 +371,11 @@ class Repair:
         if (index, term, size) != (writer.index, writer.term, download.size) or offset + len(chunk) > size:
             # The member has taken a newer snapshot.
             download.abort()
-        else:
-            writer.write(chunk)
+            self._request_chunk(download)
+            return
+        writer.write(chunk)
         download.active_at = now
-        if download.writer is None or download.offset < size:
+        if download.offset < size:
             self._request_chunk(download)
             return
         writer.finish().close()

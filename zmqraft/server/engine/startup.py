@@ -41,7 +41,7 @@ def open_raft(
         )
     current_term, voted_for = persistence.current_term, persistence.voted_for
     if current_term < log.last_term:
-        if not persistence.is_term_from_zmq_raft:
+        if not persistence.is_from_zmq_raft:
             raise lost_term_error(str(settings.data.raft_path), current_term, log.last_term)
         # A vote is valid only in the term in which it was cast.
         current_term, voted_for = log.last_term, None

@@ -65,6 +65,7 @@ def open_log(settings: Settings, **options: Any) -> FileLog:
         request_id_ttl=settings.request_id_ttl,
         request_id_cache_max=settings.request_id_cache_max,
         must_exist=settings.has_state,
+        follows_zmq_raft=settings.follows_zmq_raft,
         is_only_member=settings.is_only_member,
         **options,
     )

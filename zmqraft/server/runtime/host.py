@@ -505,6 +505,7 @@ class Host:
         ):
             self.maintained_progress, self.prune_index = progress, log.prune_index
             self.busy_at, self.idle_at, self._tick_at = now + _BUSY_INTERVAL, now + _IDLE_INTERVAL, now
+            log.maintain()
             engine.check_disk(now, self.compactor.reserved_size)
             self._maintain_at = min(self.compactor.tick(now), now + _INTERVAL_MAX)
         if now >= self._tick_at:

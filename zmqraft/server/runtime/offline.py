@@ -28,6 +28,7 @@ from zmqraft.protocol import EntryBatch, EntryType, LogEntry, encode_json, new_r
 from zmqraft.protocol.url import parse_url, split_key
 from zmqraft.server.config.settings import DataSettings, PeerAddress, Settings
 from zmqraft.server.engine.peers.polling import AdmissionRecord
+from zmqraft.server.engine.repair import settings_for_log
 from zmqraft.server.engine.startup import recover_configurations
 from zmqraft.server.runtime.builder import RESTORING, changed_addresses, move_marker, open_log, open_persistence
 from zmqraft.server.runtime.compaction import configuration_at, rechunk
@@ -171,7 +172,8 @@ def compact_offline(
     _check_log(settings.data)
     with contextlib.ExitStack() as stack:
         stack.enter_context(lock_directory(settings.data.directory))
-        log = stack.enter_context(contextlib.closing(open_log(settings)))
+        with contextlib.closing(open_persistence(settings)) as state:
+            log = stack.enter_context(contextlib.closing(open_log(settings_for_log(settings, state))))
         machine = stack.enter_context(contextlib.closing(make_machine()))
         commit_index = _last_committed(settings, log, machine) if index is None else index
         if not log.snapshot.index <= commit_index <= log.last_index:
@@ -319,7 +321,7 @@ def _plan_recovery(settings: Settings, fs: FileSystem, random: Random) -> Recove
     try:
         with (
             contextlib.closing(_open_with_any_secret(settings, overlay)) as state,
-            contextlib.closing(open_log(settings, fs=overlay, allocation_size=0)) as log,
+            contextlib.closing(open_log(settings_for_log(settings, state), fs=overlay, allocation_size=0)) as log,
         ):
             if log.last_index == 0:
                 raise ConfigurationError(f"the log at {log.path} is empty, so there is nothing to recover")
@@ -375,7 +377,7 @@ def _execute_recovery(settings: Settings, plan: RecoveryPlan, fs: FileSystem, ra
     cluster_id = random.randbytes(8).hex()
     with (
         contextlib.closing(open_persistence(settings, fs=fs)) as state,
-        contextlib.closing(open_log(settings, fs=fs)) as log,
+        contextlib.closing(open_log(settings_for_log(settings, state), fs=fs)) as log,
     ):
         # The id comes first, so that no crash leaves a peer that leads alone under the old one.
         state.update_cluster_id(cluster_id)

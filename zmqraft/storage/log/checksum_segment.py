@@ -17,22 +17,23 @@ has one of these marks, and the other entries have ``NONE``:
 The *status record* identifies the last writer. Its count and end describe a prefix of the entries: their number, and
 their end offset from the start of the data.
 
-- ``OPEN``: zmqraft opened the file for writing, and the prefix was durable at that point.
+- ``OPEN``: zmqraft has the file open for writing, and the prefix is durable. A peer advances it periodically.
 - ``CLOSED``: zmqraft finished the file. It held exactly this prefix, all of it durable.
 - ``CONTINUED``: like CLOSED, and the next file existed. Without this, the loss of the newest file would go unnoticed.
 - ``TRUNCATING``: zmqraft is removing the entries after the prefix, which is durable.
 
-A record is written only once its claims are durable, and is itself durable before the next append or truncation. It
-shares one sector with the head of its segment. So it is never torn, and if that sector is lost, the file does not open.
+A record is written only once its claims are durable, and a new state is itself durable before the next append or
+truncation. It shares one sector with the head of its segment. So it is never torn, and if that sector is lost, the file
+does not open.
 
 zmq-raft never modifies this segment. The entries that it appends have the checksum 0, and those that it overwrites keep
 a stale one. If the offsets of a closed file disagree with its record, mismatching entries at the end are attributed to
 zmq-raft; see ``torn_tail``.
 
-Some cases are ambiguous. These actions of zmq-raft are reported as corruption: replacing zmqraft's entries after
-zmqraft crashed, replacing the last entries of a closed file with the same number of entries of the same total size, and
-deleting a file without appending again. Conversely, corruption in the last entries of a file goes undetected if
-zmq-raft appends before zmqraft reopens it.
+Some cases are ambiguous. Two actions of zmq-raft are reported as corruption: replacing zmqraft's entries after zmqraft
+crashed, and replacing the last entries of a closed file with the same number of entries of the same total size.
+Conversely, corruption in the last entries of a file goes undetected if zmq-raft appends before zmqraft reopens it. And
+if zmq-raft appends to an open file without writing a state record, an entry with a sector of zeros looks torn.
 """
 
 from __future__ import annotations

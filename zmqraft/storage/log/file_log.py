@@ -165,6 +165,7 @@ class FileLog(IndexedLog):
         allocation_size: int = _ALLOCATION_SIZE,
         old_snapshots_max: int = ROTATED_FILES_MAX,
         must_exist: bool = False,
+        follows_zmq_raft: bool = False,
         is_only_member: bool = False,
         fs: FileSystem = OS_FILE_SYSTEM,
     ) -> FileLog:
@@ -184,6 +185,8 @@ class FileLog(IndexedLog):
             allocation_size: Preallocation step in bytes. 0 disables preallocation.
             old_snapshots_max: Number of replaced snapshots to keep. The same limit applies to replaced logs.
             must_exist: Fail instead of creating a new log.
+            follows_zmq_raft: Whether zmq-raft has run since this class last had the log open. Entries without a
+                checksum are then zmq-raft's, and not the remains of a crash.
             is_only_member: Whether no other peer has a copy of this log. An entry that either a crash or a bit flip
                 may have damaged then counts as torn, so that the peer starts after any power failure.
             fs: The file system to use.
@@ -211,7 +214,7 @@ class FileLog(IndexedLog):
             snapshot = snapshots.open()
             stack.callback(snapshot.close)
             requests = RequestIndex(request_id_ttl, request_id_cache_max, fs.now_seconds)
-            findings = Findings(is_only_member=is_only_member)
+            findings = Findings(follows_zmq_raft=follows_zmq_raft, is_only_member=is_only_member)
             contents = open_log(directory, directory.index_files(), snapshot, capacity, requests, findings)
             stack.callback(contents.close)
             if not contents.files:
@@ -488,6 +491,11 @@ class FileLog(IndexedLog):
         if self._dirty:
             self._files[-1].sync()
             self._dirty = False
+
+    def maintain(self) -> None:
+        if not (self._dirty or self._syncing.locked()):
+            with self.writing("record the durable entries"):
+                self._files[-1].record_durable()
 
     def shortage(self, snapshot_size: int = 0) -> str | None:
         with self.writing("check free space"):

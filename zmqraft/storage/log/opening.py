@@ -194,7 +194,7 @@ def _check_gaps(files: list[IndexFile], findings: Findings) -> None:
             message = f"begins with entry {file.first_index}, but {previous.path} ends with entry"
             message += f" {previous.last_index}: entries are missing or duplicated"
             findings.on_corruption(corruption_error(file.path, message, 16))
-    if files and files[-1].is_continued:
+    if files and files[-1].is_continued and not findings.follows_zmq_raft:
         message = f"the next file of the log, which begins with entry {files[-1].last_index + 1}, is missing"
         findings.on_corruption(corruption_error(files[-1].path, message))
 

@@ -13,6 +13,7 @@ fault: one crash, or damage to one sector or file.
    tell: see `SuspectEntryError`. An entry that lacks only its checksum is kept.
 4. **Only entries show that zmq-raft has written to a closed file** (`_ends_with_foreign_entry`). It replaces what it
    truncates, and stores no checksums. For its entries, the evidence is the size of the file (`_count_written`).
+   In an open file, they look like entries whose checksums a crash has lost, so there it takes a state record.
 
 Rule 3 has a price: after a crash, a zeroed sector with data or checksums of the last sync groups looks exactly like a
 torn write.
@@ -26,7 +27,7 @@ from itertools import groupby
 from typing import Final
 
 from zmqraft._logging import get_logger
-from zmqraft.constants import ENTRY_HEADER_SIZE, INTEGER_MAX, REQUEST_ID_SIZE
+from zmqraft.constants import CHECKPOINT_DATA, ENTRY_HEADER_SIZE, INTEGER_MAX, REQUEST_ID_SIZE
 from zmqraft.errors import CorruptionError
 from zmqraft.protocol import EntryType
 from zmqraft.storage.checksums import find_end
@@ -64,10 +65,12 @@ class Findings:
     `zmqraft.storage.recovery.verification` subclasses it to collect all findings and continue past corruption.
 
     Args:
+        follows_zmq_raft: Whether the state file shows that zmq-raft has run since the log was last open here.
         is_only_member: Whether no other peer has a copy of the log; see `SuspectEntryError`.
     """
 
-    def __init__(self, *, is_only_member: bool = False) -> None:
+    def __init__(self, *, follows_zmq_raft: bool = False, is_only_member: bool = False) -> None:
+        self.follows_zmq_raft = follows_zmq_raft
         self.is_only_member = is_only_member
         #: Whether any corruption has been found.
         self.is_corrupt = False
@@ -266,8 +269,10 @@ def _count_durable(file: IndexFile) -> int:
 
 def _count_before_torn(file: IndexFile, durable: int, snapshot_index: int, findings: Findings) -> int:
     """Return how many entries of an open file precede the first torn one, or raise CorruptionError."""
-    kept = file.count
+    kept = _count_written(file) if findings.follows_zmq_raft else file.count
     for position, checksum in file.all_unmatched():
+        if not checksum and (findings.follows_zmq_raft or _is_checkpoint(file, position)):
+            continue
         lost = _lost_parts(file, position) if position >= durable else []
         is_needed = file.first_index + position > snapshot_index
         if not lost:
@@ -281,6 +286,16 @@ def _count_before_torn(file: IndexFile, durable: int, snapshot_index: int, findi
                 raise _suspect_error(file, position)
             kept = position
     return kept
+
+
+def _is_checkpoint(file: IndexFile, position: int) -> bool:
+    """Return whether an entry is a complete checkpoint, whose request id is all zeros by design."""
+    start = file.start_of(position)
+    if file.ends[position] - start != ENTRY_HEADER_SIZE + len(CHECKPOINT_DATA):
+        return False
+    data = file.entry_bytes(position)
+    is_complete = _is_header(data) and data[ENTRY_HEADER_SIZE:] == CHECKPOINT_DATA
+    return is_complete and data[REQUEST_ID_SIZE] == EntryType.CHECKPOINT
 
 
 def _lost_parts(file: IndexFile, position: int) -> list[range]:

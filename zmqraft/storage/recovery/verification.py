@@ -41,6 +41,8 @@ from zmqraft.storage.state.records import StateRecord, TornRecord
 
 #: Maximum number of verification passes. A running peer's writes can cause transient findings.
 _ATTEMPTS: Final = 3
+#: The beginnings of the names in a data directory, unless the settings choose others.
+_STANDARD_NAMES: Final = ("log", "snap", "raft.pers", "state.pers", "compact", "owner", "moved", "lost+found")
 
 
 class Severity(Enum):
@@ -149,7 +151,9 @@ def _verify_once(fs: FileSystem, path: str) -> list[FileReport]:
     state = _RaftState()
     state_reports = [_verify_state(fs, file.path, state) for file in files if file.kind is PathKind.STATE]
     index_files = [(file.first_index, file.path) for file in files if file.first_index is not None]
-    collector = _Collector((file for _, file in index_files), is_only_member=state.member_count == 1)
+    collector = _Collector(file for _, file in index_files)
+    collector.follows_zmq_raft = state.is_from_zmq_raft
+    collector.is_only_member = state.member_count == 1
     if index_files:
         if snapshot is None and kind is PathKind.DATA and not reports:
             snapshot = MemorySnapshot()
@@ -170,7 +174,7 @@ class _RaftState:
 
     has_records: bool = False
     term: int = 0
-    is_term_verified: bool = True
+    is_from_zmq_raft: bool = False
     member_count: int = 0
 
 
@@ -178,11 +182,16 @@ def _compare_state_and_log(
     fs: FileSystem, path: str, state: _RaftState, log: _Collector, reports: list[FileReport]
 ) -> None:
     """Report a log or a state file that has lost data which the other one shows that it had."""
-    if state.has_records and not log.has_files and not LogDirectory(fs, f"{path}/log").is_being_replaced():
+    has_other_names = any(not name.startswith(_STANDARD_NAMES) for name in fs.listdir(path))
+    if has_other_names and None in (fs.kind(f"{path}/log"), fs.kind(f"{path}/raft.pers")):
+        report = FileReport(PathKind.DATA, path)
+        report.add(FileProblem(Severity.UNKNOWN, "no log or no raft.pers; if it has another name, verify that, too"))
+        reports.append(report)
+    elif state.has_records and not log.has_files and not LogDirectory(fs, f"{path}/log").is_being_replaced():
         report = FileReport(PathKind.LOG, f"{path}/log")
         report.add(FileProblem(Severity.BAD, "the log is missing, although this peer has been a cluster member"))
         reports.append(report)
-    elif state.term < log.last_term and state.is_term_verified:
+    elif state.term < log.last_term and not state.is_from_zmq_raft:
         state_path = f"{path}/raft.pers"
         if state_path not in [report.path for report in reports]:
             reports.append(FileReport(PathKind.STATE, state_path))
@@ -230,9 +239,9 @@ def _verify_state(fs: FileSystem, path: str, state: _RaftState) -> FileReport:
 def _collect_state(records: list[StateRecord], state: _RaftState) -> None:
     for record in records:
         state.has_records = True
+        state.is_from_zmq_raft = not record.has_checksum
         if "currentTerm" in record.values:
             state.term = record.values["currentTerm"]
-            state.is_term_verified = record.has_checksum
         if record.values.get("peers"):
             state.member_count = len(ClusterConfiguration.from_value(record.values["peers"]).urls)
 
@@ -243,8 +252,8 @@ def _collect_state(records: list[StateRecord], state: _RaftState) -> None:
 class _Collector(Findings):
     """Collects the findings from opening a log into per-file reports."""
 
-    def __init__(self, paths: Iterable[str], *, is_only_member: bool = False) -> None:
-        super().__init__(is_only_member=is_only_member)
+    def __init__(self, paths: Iterable[str]) -> None:
+        super().__init__()
         #: Whether the log has a usable file, and the term of its last entry.
         self.has_files = False
         self.last_term = 0

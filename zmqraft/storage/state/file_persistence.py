@@ -82,8 +82,8 @@ class FilePersistence(FailStop):
         self._fs = fs
         self._fields = fields
         self._values: dict[str, Any] = {key: field.default for key, field in fields.items()}
-        # The keys whose values come from records without a checksum.
-        self._unverified_keys: set[str] = set()
+        # Whether the last record has no checksum.
+        self._is_unverified = False
         self._identity = identity or {}
         self._identity_stored = False
         self._size_max = size_max
@@ -145,10 +145,7 @@ class FilePersistence(FailStop):
             else:
                 self._check_identity(item.content)
                 self._values.update(item.values)
-                if item.has_checksum:
-                    self._unverified_keys.difference_update(item.values)
-                else:
-                    self._unverified_keys.update(item.values)
+                self._is_unverified = not item.has_checksum
 
     def _check_identity(self, record: dict[Any, Any]) -> None:
         for key, expected in self._identity.items():
@@ -181,7 +178,7 @@ class FilePersistence(FailStop):
         changed: dict[str, Any] = {}
         record: dict[str, Any] = {}
         for key, value in changes.items():
-            if value != self._values[key]:
+            if value != self._values[key] or self._is_unverified:
                 record[key] = self._encode(key, value)
                 changed[key] = value
         with self.writing(f"store {', '.join(changed)}" if changed else "sync"):
@@ -192,6 +189,7 @@ class FilePersistence(FailStop):
                 self._fs.check_at(self._handle, self.path)
                 self._dirty = False
         self._values.update(changed)
+        self._is_unverified = False
 
     def rotate(self) -> None:
         """Start a new file with only the current values, keeping the old file under a timestamped name.

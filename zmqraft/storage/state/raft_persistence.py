@@ -131,8 +131,8 @@ class RaftPersistence(FilePersistence, PersistenceBase):
         return self._has_secret and self._identity_stored
 
     @property
-    def is_term_from_zmq_raft(self) -> bool:
-        return "currentTerm" in self._unverified_keys
+    def is_from_zmq_raft(self) -> bool:
+        return self._is_unverified
 
     @property
     def current_term(self) -> int:
