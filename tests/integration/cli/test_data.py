@@ -114,7 +114,7 @@ def test_inspect_file_table(data: Path) -> None:
     assert rows[0] == ["file", "state", "first", "last", "entries", "data", "bytes", "file", "bytes"]
     assert [row[:5] for row in rows[1:]] == [
         ["snap", "ok", "-", "-", "-"],
-        ["log/00000/00/00/00000000000003.rlog", "closed", "3", "7", "5"],
+        ["log/00000/00/00/00000000000003.rlog", "continued", "3", "7", "5"],
         [INDEX_FILE, "closed", "8", "12", "5"],
         ["raft.pers", "ok", "-", "-", "-"],
     ]
@@ -128,7 +128,7 @@ def test_inspect_file_states(data: Path) -> None:
     with open(data / "raft.pers", "ab") as file:
         file.write(b"\x82\xa5")
     states = [record["state"] for record in objects("inspect", data, status=1)[2:]]
-    assert states == ["CORRUPT", "closed", "CORRUPT", "torn"]
+    assert states == ["CORRUPT", "continued", "CORRUPT", "torn"]
     assert {record["state"] for record in objects("inspect", COMPAT / "multifile")[2:]} == {"unknown"}
 
 
@@ -216,15 +216,16 @@ def test_dump_reports_empty_ranges(data: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("lost_size", "indexes", "repair"), [(19, [1, 2], b"restoring the term"), (120, [1], b"removing")]
+    ("lost_size", "indexes", "repair"), [(19, [1, 2], b"restoring one bit"), (120, [1], b"removing")]
 )
 def test_dump_shows_what_the_next_start_keeps(
     tmp_path: Path, lost_size: int, indexes: list[int], repair: bytes
 ) -> None:
     """A crash has lost the term of the last entry, which looks like a bit flip, or all of that entry."""
     log = FileLog.open(tmp_path / "log", tmp_path / "snap", capacity=8)
-    for index in (1, 2):
-        log.append(batch_of(LogEntry(index, 4, EntryType.STATE, bytes(12), b"%d" % index * 100)))
+    # The second entry starts 19 bytes before the end of a sector.
+    for index, size in ((1, 301), (2, 100)):
+        log.append(batch_of(LogEntry(index, 4, EntryType.STATE, bytes(12), b"%d" % index * size)))
         log.sync()
     (path,) = (tmp_path / "log").rglob("*.rlog")
     content = bytearray(path.read_bytes())
@@ -330,13 +331,14 @@ def test_verify_locates_all_corruption(data: Path) -> None:
 
 def test_verify_zmq_raft_files_are_unknown(tmp_path: Path) -> None:
     data = shutil.copytree(COMPAT / "multifile", tmp_path / "data")
+    shutil.copy(COMPAT / "raft.pers", data)
     data.chmod(0o755)
     result = run_command("data", "verify", data)
     assert (result.returncode, f"{data} is world-readable;" in result.stderr.decode()) == (0, True)
     data.chmod(0o700)
     lines = output_lines("verify", data)
     assert all(": unknown: offset " in line for line in lines)
-    assert len(lines) == 5
+    assert len(lines) == 6
 
 
 # --- all commands ---------------------------------------------------------------------------------------------------

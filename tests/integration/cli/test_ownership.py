@@ -67,7 +67,7 @@ def test_data_belongs_to_service(home: Path) -> None:
     wait_for(lambda: not listening([*cluster.urls.values()]), "the port to close")
     shutil.rmtree(home / "data")
     assert b"chown" not in run("restore", "-c", config, home / "backup", "a")
-    run("data", "recover", "-c", config, "--yes", "--peers", f"{cluster.urls['a']}/a,127.0.0.1:1/b", "a")
+    run("data", "recover", "-c", config, "--yes", "a")
     assert foreign(home) == [config.name]
 
     shutil.rmtree(home / "data")

@@ -563,6 +563,8 @@ def test_observer_follows_recovery(cluster: Cluster) -> None:
     assert result.returncode == 0, result
     peer, shop = cluster.start(ids="a")
     assert peer.apply(shop.add) == 2
+    # The observer switches to the new cluster once that has a majority of the old members.
+    cluster.start(ids="b", data_dir=cluster.directory / "empty")
     wait_for(lambda: observed.total == 2, "the recovered state")
     replace_lost_session(observer, observed)
     assert observer.apply(observed.add) == observed.total == 3

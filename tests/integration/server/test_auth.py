@@ -114,6 +114,8 @@ def test_required_role_per_message_type() -> None:
             b"$",
             b"zmqraft.append",
             b"zmqraft.commit",
+            b"zmqraft.copy",
+            b"zmqraft.copy-snapshot",
             b"zmqraft.disk",
             b"zmqraft.fragment",
             b"zmqraft.ping",

@@ -511,6 +511,7 @@ def test_starts_with_snapshot_configuration(settings: Settings) -> None:
     log.append(EntryBatch.from_entries([make_entry(11), config_entry(12, "1", "2", "4")]))
     log.sync()
     persistence = MemoryPersistence()
+    persistence.update_vote(log.last_term, None)
     persistence.update_peers(configuration("1", "2", "4").to_value(), bytes(12), 12)
     raft = open_raft(settings, log, persistence, 10, 0.0, Random(1), is_admitted=True)
     assert raft.configuration == configuration("1", "2", "4")

@@ -242,9 +242,13 @@ def test_first_election_timeout_is_longer() -> None:
         assert 0.2 <= raft.next_deadline(cluster.now) - cluster.now <= 0.3
 
 
-def test_startup_raises_term_to_log_term_and_clears_vote() -> None:
-    """See docs/protocol.md, "Startup", and tests/faults.md, row W27."""
+def test_startup_raises_term_to_log_term_and_clears_vote(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only zmq-raft can leave a state file that is behind its log.
+
+    See docs/protocol.md, "Startup", and tests/faults.md, row W27.
+    """
     cluster = VirtualCluster(3)
+    monkeypatch.setattr(type(cluster.peers["1"].persistence), "is_from_zmq_raft", True)
     cluster.peers["1"].set_log(1, 4, term=4)
     cluster.peers["1"].persistence = type(cluster.peers["1"].persistence)()
     cluster.peers["1"].persistence.update_vote(2, "3")

@@ -47,6 +47,8 @@ REQUESTS = {
     "PEER_STATUS": (b"zmqraft.status", b"secret"),
     "READ_INDEX": (b"zmqraft.read", b"secret"),
     "SNAPSHOT_REQUESTS": (b"zmqraft.requests", b"secret"),
+    "COPY_ENTRIES": (b"zmqraft.copy", b"secret", 7, 9),
+    "COPY_SNAPSHOT": (b"zmqraft.copy-snapshot", b"secret", 4096),
     "DISK_NOTICE": (b"zmqraft.disk", b"secret", "01"),
     "UPDATES": (b"zmqraft.updates", b"secret", b"table", b"data"),
     "STATE_BROADCAST": (b"secret", 5, 1235, [ENTRY]),

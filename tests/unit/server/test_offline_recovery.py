@@ -259,7 +259,7 @@ def test_recovers_zmq_raft_files(tmp_path: Path, name: str) -> None:
 
 def test_rejects_log_with_interrupted_install() -> None:
     """The peer crashed after a leader's snapshot was in place, but before the old log was replaced."""
-    disk = disk_with()
+    disk = disk_with(term=9)
     with SnapshotWriter("/data/snap", 50, 9, fs=disk, kept_max=0) as writer:
         writer.write(b"state")
         writer.finish().close()

@@ -39,6 +39,7 @@ _COLUMNS = {
 _INSPECT_STATES = """\b
 File states:
   ok, closed  intact
+  continued   intact, and followed by another file
   open        being written, or left open by a crash
   truncating  the peer was removing entries
   torn        a crash interrupted a write

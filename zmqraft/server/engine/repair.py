@@ -16,20 +16,21 @@ from __future__ import annotations
 import contextlib
 import hmac
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from random import Random
 from typing import Any, Final
 
 from zmqraft import constants
 from zmqraft._logging import get_logger
-from zmqraft.api import PersistenceBase, SnapshotBase
+from zmqraft.api import PersistenceBase
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.errors import RESYNC_REMEDY, CorruptionError, RemoteProtocolError
 from zmqraft.protocol import EntryBatch, Protocols
 from zmqraft.protocol.entries_flow import encode_position
-from zmqraft.protocol.packing import pack, unpack
+from zmqraft.protocol.packing import unpack
 from zmqraft.server.config.settings import Settings
+from zmqraft.server.engine.peers.copies import COPY_SIZE_MAX, encode_copy, encode_snapshot_copy
 from zmqraft.server.engine.peers.identities import NONCE_SIZE, Identities, is_peer_connection, routing_id
 from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.storage import OS_FILE_SYSTEM, FileSystem, SnapshotFile, SnapshotWriter
@@ -41,12 +42,10 @@ from zmqraft.storage.recovery.repair import (
     repair_entries,
     restore_entries,
 )
-from zmqraft.storage.snapshot.context import encode_context, parse_context, validate_incoming
+from zmqraft.storage.snapshot.context import parse_context, validate_incoming
 
 logger = get_logger(__name__)
 
-#: The bytes of entries, or of a snapshot, per response.
-COPY_SIZE_MAX: Final = 256 << 10
 #: Seconds between rounds of requests.
 _ROUND_INTERVAL: Final = 0.5
 #: Seconds without a chunk after which another member's snapshot may replace the download.
@@ -75,23 +74,6 @@ def settings_for_log(settings: Settings, state: PersistenceBase) -> Settings:
     return replace(
         settings, has_state=has_state, follows_zmq_raft=state.is_from_zmq_raft, is_only_member=is_only_member
     )
-
-
-def encode_copy(entries: EntryBatch | None, snapshot: SnapshotBase) -> list[bytes]:
-    """Return the response to a `Protocols.COPY_ENTRIES` request."""
-    if entries is None:
-        return Protocols.COPY_ENTRIES.encode_response(snapshot.index, 0, b"", b"")
-    return Protocols.COPY_ENTRIES.encode_response(snapshot.index, entries.first_index, *pack(entries))
-
-
-def encode_snapshot_copy(snapshot: SnapshotBase, offset: int, removed: Collection[str]) -> list[bytes]:
-    """Return the response to a `Protocols.COPY_SNAPSHOT` request."""
-    context = b""
-    if offset == 0:
-        context = encode_context(replace(snapshot.context, requests_expired_until=snapshot.requests_expired_until))
-    chunk = snapshot.read(offset, COPY_SIZE_MAX)
-    values = (snapshot.index, snapshot.term, snapshot.size, offset, context, chunk, sorted(removed))
-    return Protocols.COPY_SNAPSHOT.encode_response(*values)
 
 
 @dataclass(slots=True)

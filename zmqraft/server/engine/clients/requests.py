@@ -27,9 +27,9 @@ from zmqraft.server.engine.clients.log_readers import LogReaders
 from zmqraft.server.engine.clients.quotas import ClientQuotas
 from zmqraft.server.engine.clients.router import ReplyQueue, RequestReader, WaitingUpdates
 from zmqraft.server.engine.clients.wall_clock import WallClock
+from zmqraft.server.engine.peers.copies import COPY_SIZE_MAX, encode_copy, encode_snapshot_copy
 from zmqraft.server.engine.peers.identities import Identities, is_peer_connection
 from zmqraft.server.engine.peers.snapshot_transfer import requests_up_to
-from zmqraft.server.engine.repair import COPY_SIZE_MAX, encode_copy, encode_snapshot_copy
 from zmqraft.storage.fs.token_file import iso_date
 
 logger = get_logger(__name__)
