@@ -295,6 +295,21 @@ def test_maintenance_protects_last_entries_of_open_file(tmp_path: Path) -> None:
     assert_opens(tmp_path / "killed", written)
 
 
+def test_maintenance_protects_entries_while_syncs_never_pause(tmp_path: Path) -> None:
+    written = entries(1, 5, 1, bytes(2 * SECTOR))
+    with contextlib.closing(open_log(tmp_path / "running")) as log:
+        for entry in written:
+            log.append(EntryBatch.from_entries([entry]))
+            sync = log.begin_sync()
+            assert sync is not None
+            log.maintain()
+            sync()
+        shutil.copytree(tmp_path / "running", tmp_path / "killed")
+    path = file(tmp_path / "killed", 1)
+    patch(path, checksum_offset(path, 0), bytes(4 * 5))
+    assert_opens(tmp_path / "killed", written[:-1])
+
+
 def test_detects_corruption_before_zmq_raft_entries(tmp_path: Path) -> None:
     make_log(tmp_path, entries(1, 11))
     flip(file(tmp_path, 8), entry_offset(file(tmp_path, 8), 1) + 20)

@@ -371,6 +371,8 @@ def _execute_recovery(settings: Settings, plan: RecoveryPlan, fs: FileSystem, ra
             SnapshotFile.create(path, snapshot.index, snapshot.term, snapshot.chunks(), fs=fs, context=context).close()
     if plan.has_new_secret:
         with contextlib.closing(_open_with_any_secret(settings, fs)) as old_state:
+            # Changing the secret ends the evidence that zmq-raft has written last, so the log must use it first.
+            open_log(settings_for_log(settings, old_state), fs=fs).close()
             old_state.change_secret(settings.secret)
     peers = plan.new.to_value()
     request_id = new_request_id(fs.now_seconds())

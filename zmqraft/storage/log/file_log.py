@@ -133,6 +133,8 @@ class FileLog(IndexedLog):
         self._dirty = False
         # Held from `begin_sync` until the sync has returned.
         self._syncing = threading.Lock()
+        #: The last index that a background sync has made durable, or 0 if the log may have changed otherwise since.
+        self._background_index = 0
         self._tail = TailCache(limits.tail_cache_size_max)
         # LRU list of open files, excluding the newest.
         self._recent: OrderedDict[int, IndexFile] = OrderedDict()
@@ -464,11 +466,13 @@ class FileLog(IndexedLog):
         # Entries that are appended from here on belong to the next sync.
         self._dirty = False
         file = self._files[-1]
+        last_index = self.last_index
 
         def sync() -> None:
             try:
                 with self.writing("sync"):
                     file.sync()
+                self._background_index = last_index
             finally:
                 self._syncing.release()
 
@@ -477,6 +481,8 @@ class FileLog(IndexedLog):
     def _wait_for_sync(self) -> None:
         """Wait for the sync from `begin_sync`, if any. Raises StorageFailedError if it failed."""
         with self._syncing:
+            # The caller may go on to remove entries.
+            self._background_index = 0
             self.check_writable()
 
     def sync(self) -> None:
@@ -493,9 +499,13 @@ class FileLog(IndexedLog):
             self._dirty = False
 
     def maintain(self) -> None:
-        if not (self._dirty or self._syncing.locked()):
+        file = self._files[-1]
+        count = file.count
+        if self._dirty or self._syncing.locked():
+            count = self._background_index + 1 - file.first_index
+        if count > 0:
             with self.writing("record the durable entries"):
-                self._files[-1].record_durable()
+                file.record_durable(count)
 
     def shortage(self, snapshot_size: int = 0) -> str | None:
         with self.writing("check free space"):

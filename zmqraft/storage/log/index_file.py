@@ -577,12 +577,12 @@ class IndexFile:
         self._write_record(record)
         self._fs.fdatasync(self.handle)
 
-    def record_durable(self) -> None:
-        """Let the status record count all entries, which must be synced. This write itself needs no sync.
+    def record_durable(self, count: int) -> None:
+        """Let the status record count the first entries, which must be synced. This write itself needs no sync.
 
         The marks say the same, but a damaged sector of checksums takes up to a thousand of them with it.
         """
-        record = Record(FileState.OPEN, self.count, self.data_size)
+        record = Record(FileState.OPEN, count, self.start_of(count))
         if self.has_checksums and record != self.record:
             self._write_record(record)
 
