@@ -9,6 +9,7 @@ import sys
 import threading
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future
+from itertools import islice
 
 import click
 
@@ -125,8 +126,8 @@ def read(
         # This fails if the cluster is unreachable at the start. With --follow, later outages only cause a delay.
         last_applied = entries.request_log_info(timeout=cluster.timeout).last_applied
         last_index = math.inf if follow else last_applied
-        if last_term is not None and last_applied < first - 1:
-            # The log lacks the last entry. Wait for the subscriber to report that.
+        if last_term is not None and not _may_contain(entries, first - 1, last_term, last_applied, cluster.timeout):
+            # Wait for the subscriber to report that.
             last_index = max(last_index, first)
         if count is not None:
             last_index = min(last_index, first - 1 + count)
@@ -148,6 +149,14 @@ def _print_entry(output: Output, entry: LogEntry, as_json: bool, raw: bool) -> N
         output.write(entry.data)
     else:
         output.line(entry.data)
+
+
+def _may_contain(client: ZmqRaftClient, index: int, term: int, last_applied: int, timeout: float) -> bool:
+    """Return False if the log lacks an entry, and has no later one whose delivery would reveal that."""
+    if index == 0 or index != last_applied:
+        return index <= last_applied
+    with client.request_entries(index - 1, count=1, timeout=timeout) as items:
+        return all(item.term == term for item in islice(items, 1))
 
 
 def _print_chunk(output: Output, chunk: SnapshotChunk, as_json: bool) -> None:

@@ -69,6 +69,8 @@ def test_log_read_resumes_only_in_same_history(survivor: Path) -> None:
         read = partial(run_command, "log", "read", "-c", survivor, "--last-term", "3")
         assert read("--from", "5").stdout == b"5\nnew\n"
         assert_fails_in_one_line(read("-f", "--from", "7"), "does not contain entry 6 of term 3")
+        last = leader.last_applied
+        assert_fails_in_one_line(read("--from", str(last + 1)), f"does not contain entry {last} of term 3")
         assert_fails_in_one_line(read("--from", "100"), "does not contain entry 99 of term 3")
 
 
