@@ -105,7 +105,7 @@ ADMISSION = (
     Mutant(
         "admission: a leader adds a removed peer again",
         "36",
-        changed(Promotion, "_listed_non_members", ", *raft.removed", ""),
+        changed(Promotion, "listed_non_members", ", *raft.removed", ""),
         f"{_GROWTH}::test_removed_peer_is_not_promoted_again",
     ),
 )

@@ -333,13 +333,7 @@ RAFT = (
     Mutant(
         "a new leader appends no checkpoint",
         "W9, 31",
-        changed(
-            Raft,
-            "become_leader",
-            "    self._effects.append(CheckpointToLog(index, self.current_term))\n"
-            "    self.log.append(index, [(index, self.current_term)])\n",
-            "",
-        ),
+        changed(Raft, "become_leader", "self.propose_checkpoint()", "pass"),
         f"{_PAPER}::test_checkpoint_commits_entries_of_earlier_terms",
     ),
     Mutant(
