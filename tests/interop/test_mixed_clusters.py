@@ -103,6 +103,9 @@ def append(cluster: MixedCluster, peer_id: str, entries: list[LogEntry]) -> None
     """Write entries to the log of a stopped peer, using its own implementation."""
     data = cluster.data(peer_id)
     if cluster.kinds[peer_id] == PYTHON:
+        file = data / "raft.pers"
+        with contextlib.closing(RaftPersistence.open(file, peer_id=peer_id, cluster=SECRET.encode())) as state:
+            state.update_vote(max(state.current_term + 1, entries[-1].term), None)
         with contextlib.closing(FileLog.open(data / "log", data / "snap")) as log:
             log.append(EntryBatch.from_entries(entries))
             log.sync()

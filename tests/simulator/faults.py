@@ -656,10 +656,14 @@ class Faults:
         self._optional.add(fault.kind)
 
     def _can_repair(self, victim: SimulatedPeer, index: int) -> bool:
-        """Return whether the peer has an entry on disk, and any other member could send it a copy."""
+        """Return whether the peer needs an entry on its disk, and any other member could send it a copy.
+
+        Damage before the snapshot is never repaired, so it would add up to more than the fault model allows.
+        """
         cluster = self._cluster
         return (
-            victim.log.locate(index) is not None
+            index >= victim.log.first_index
+            and victim.log.locate(index) is not None
             and len(stored_members(victim.settings, victim.persistence)) > 1
             and all(cluster.invariants.holds(peer_id, index) for peer_id in cluster.ids)
         )
