@@ -36,8 +36,8 @@ from zmqraft.protocol.keys import Keys
 from zmqraft.protocol.packing import pack
 from zmqraft.replicated.node import messages
 from zmqraft.replicated.store.codec import Codec
+from zmqraft.server.builder import build_peer
 from zmqraft.server.config.settings import Settings
-from zmqraft.server.runtime.builder import build_peer
 from zmqraft.server.runtime.host import Host
 from zmqraft.server.transport import connection_limits, sockets
 

@@ -18,8 +18,8 @@ from zmqraft.client.arguments import Bytes
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol import EntryBatch
 from zmqraft.server.config.settings import Settings
-from zmqraft.server.runtime.builder import make_state_machine, open_log, open_parts, open_persistence
 from zmqraft.server.runtime.host import report_failed_message
+from zmqraft.server.runtime.parts import make_state_machine, open_log, open_parts, open_persistence
 from zmqraft.server.runtime.peer import PeerProperties
 from zmqraft.server.runtime.peer import ZmqRaft as ThreadedPeer
 

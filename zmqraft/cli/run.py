@@ -26,8 +26,8 @@ from zmqraft.cli.output import notice
 from zmqraft.errors import ClosedError, CorruptionError, PeerFailedError, StorageError, ZmqRaftError
 from zmqraft.monitor import web_monitor
 from zmqraft.monitor.source import PeerHealth
+from zmqraft.server.builder import build_peer
 from zmqraft.server.config.settings import Settings
-from zmqraft.server.runtime.builder import build_peer
 from zmqraft.server.runtime.peer import ZmqRaft
 from zmqraft.storage import OS_FILE_SYSTEM, DiskSpace, is_disk_full
 

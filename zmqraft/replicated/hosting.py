@@ -30,12 +30,13 @@ from zmqraft.replicated.node.worker import ThreadWorker
 from zmqraft.replicated.owner import Candidate, code_digest
 from zmqraft.replicated.store.catalog import Catalog, Objects, named
 from zmqraft.replicated.store.locks import LOCKS, Locks
+from zmqraft.server.builder import build_peer
 from zmqraft.server.config.settings import (
     ObjectLimits,
     Settings,
 )
-from zmqraft.server.runtime.builder import build_peer, open_log
 from zmqraft.server.runtime.local_updates import PrivateContext
+from zmqraft.server.runtime.parts import open_log
 from zmqraft.server.runtime.peer import ZmqRaft
 
 logger = get_logger(__name__)

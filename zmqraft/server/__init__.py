@@ -15,7 +15,7 @@ from zmqraft.server.config.settings import (
 )
 
 if TYPE_CHECKING:
-    from zmqraft.server.runtime.builder import build_peer
+    from zmqraft.server.builder import build_peer
     from zmqraft.server.runtime.peer import ZmqRaft
     from zmqraft.server.transport.broadcast import BroadcastStateMachine
     from zmqraft.server.transport.rpc_socket import ZmqRpcSocket
@@ -45,7 +45,7 @@ _MODULES = {
     "RaftPersistence": "zmqraft.storage",
     "ZmqRaft": "zmqraft.server.runtime.peer",
     "ZmqRpcSocket": "zmqraft.server.transport.rpc_socket",
-    "build_peer": "zmqraft.server.runtime.builder",
+    "build_peer": "zmqraft.server.builder",
 }
 
 

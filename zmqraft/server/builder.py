@@ -1,6 +1,52 @@
 """`build_peer` and `Settings`, at the path of zmq-raft's ``server.builder``."""
 
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from random import Random
+
+from zmqraft.api import LogBase, PersistenceBase, StateMachineBase
 from zmqraft.server.config.settings import Settings
-from zmqraft.server.runtime.builder import build_peer
+from zmqraft.server.runtime.host import HostedMachine
+from zmqraft.server.runtime.parts import make_state_machine, open_log, open_parts, open_persistence
+from zmqraft.server.runtime.peer import ZmqRaft
 
 __all__ = ["Settings", "build_peer"]
+
+
+def build_peer(
+    settings: Settings,
+    *,
+    state_machine: Callable[[Settings], StateMachineBase | HostedMachine] = make_state_machine,
+    persistence: Callable[[Settings], PersistenceBase] = open_persistence,
+    log: Callable[[Settings], LogBase] = open_log,
+    random: Random | None = None,
+    stopped: Callable[[], bool] = lambda: False,
+    while_locked: contextlib.AbstractContextManager[object] | None = None,
+) -> ZmqRaft:
+    """Open the data directory and create a peer.
+
+    Each factory is called with the settings, and the peer takes ownership of the result. If log entries are corrupt,
+    this call blocks until it has fetched them from the other peers.
+
+    Args:
+        settings: The peer settings.
+        state_machine: Creates the state machine. The default only broadcasts entries, if a broadcast URL is set.
+        persistence: Opens the storage for the term, vote and configuration. The default is `RaftPersistence`.
+        log: Opens the log. The default is `FileLog`.
+        random: The random generator, used for election timeouts, for example.
+        stopped: Polled during a log repair, which it aborts by returning True.
+        while_locked: A context that is entered once the data directory is locked, and left before it is unlocked.
+
+    Returns:
+        A peer that has not been started.
+
+    Raises:
+        ConfigurationError: The data directory is unusable, or belongs to another peer or cluster.
+        CorruptionError: The data is corrupt and cannot be repaired.
+        StorageError: The data cannot be read or written.
+        ClosedError: ``stopped`` returned True.
+    """
+    parts = open_parts(settings, state_machine, persistence, log, stopped, while_locked)
+    return ZmqRaft(settings, parts, random=random)

@@ -31,7 +31,8 @@ from zmqraft.replicated.store.catalog import Catalog, Objects, named
 from zmqraft.replicated.store.objects import path_of, source_of
 from zmqraft.replicated.store.view import View
 from zmqraft.server.config.settings import DataSettings, ObjectLimits, PeerAddress, Settings
-from zmqraft.server.runtime.peer import Parts, ZmqRaft
+from zmqraft.server.runtime.parts import Parts
+from zmqraft.server.runtime.peer import ZmqRaft
 from zmqraft.storage.memory import MemoryLog, MemoryPersistence
 
 _O = TypeVar("_O", bound=PeerBase)

@@ -86,7 +86,7 @@ def test_watchdog_stops_while_peer_hangs(one: Path, monkeypatch: pytest.MonkeyPa
             assert systemd.recv(100) == b"WATCHDOG=1"
 
 
-@pytest.mark.parametrize("module", ["click", "zmqraft.server.runtime.builder"])
+@pytest.mark.parametrize("module", ["click", "zmqraft.server.runtime.parts"])
 def test_sigterm_during_imports(one: Path, module: str) -> None:
     command = [sys.executable, "-X", "importtime", "-m", "zmqraft", "run", "-c", str(one), "a"]
     with Process(*command) as process:

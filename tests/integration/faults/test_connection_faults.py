@@ -28,8 +28,8 @@ from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient, ZmqRaftSubscriber
 from zmqraft.errors import RequestTimeoutError
 from zmqraft.monitor.checks import run_checks
 from zmqraft.server import ZmqRpcSocket
+from zmqraft.server.builder import build_peer
 from zmqraft.server.config.settings import BroadcastSettings, DataSettings, PeerAddress, Settings
-from zmqraft.server.runtime.builder import build_peer
 from zmqraft.server.transport import binding
 
 pytestmark = [

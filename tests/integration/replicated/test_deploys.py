@@ -31,7 +31,7 @@ from zmqraft import (
 )
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, new_request_id
 from zmqraft.server import DataSettings, PeerAddress, Settings
-from zmqraft.server.runtime.builder import open_log, open_persistence
+from zmqraft.server.runtime.parts import open_log, open_persistence
 
 
 class Old(Replicated):

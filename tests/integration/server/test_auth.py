@@ -29,8 +29,8 @@ from zmqraft.errors import AccessDeniedError, ConfigurationError, PeerFailedErro
 from zmqraft.protocol import FramesProtocol, Protocols
 from zmqraft.protocol.keys import AUTHORIZED_NAME, KeyRole, Keys, connect
 from zmqraft.protocol.url import split_key, with_key
+from zmqraft.server.builder import build_peer
 from zmqraft.server.config.settings import BroadcastSettings, Settings
-from zmqraft.server.runtime.builder import build_peer
 from zmqraft.server.runtime.peer import ZmqRaft
 from zmqraft.server.transport.auth import REJECTIONS_MAX, Access, ZapAuthenticator, role_for
 from zmqraft.server.transport.read_scheduler import ReadScheduler

@@ -19,8 +19,8 @@ from zmqraft.api import PeerHandle, StateMachineBase
 from zmqraft.client import ZmqRaftClient, ZmqRaftSubscriber
 from zmqraft.errors import RequestTimeoutError
 from zmqraft.protocol import Protocols, encode_uint
+from zmqraft.server.builder import build_peer
 from zmqraft.server.engine.clients import backpressure
-from zmqraft.server.runtime.builder import build_peer
 from zmqraft.server.transport import connection_limits
 from zmqraft.server.transport.broadcast import BroadcastStateMachine
 

@@ -19,10 +19,10 @@ from zmqraft import KeyValue, Peer
 from zmqraft.constants import REQUEST_UPDATE
 from zmqraft.protocol import decode_json
 from zmqraft.protocol.outgoing import ConnectionState
+from zmqraft.server.builder import build_peer
 from zmqraft.server.config.settings import BroadcastSettings, DataSettings, PeerAddress, Settings
 from zmqraft.server.engine.peers.identities import NONCE_SIZE, Identities, routing_id
 from zmqraft.server.runtime import compaction, host
-from zmqraft.server.runtime.builder import build_peer
 
 pytestmark = pytest.mark.skipif(COMPILED not in BUILDS, reason="needs the compiled modules")
 

@@ -31,10 +31,10 @@ from zmqraft.errors import (
     StorageFailedError,
 )
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, encode_json, new_request_id
+from zmqraft.server.builder import build_peer
 from zmqraft.server.config.settings import CompactSettings, Settings
 from zmqraft.server.engine.engine import Engine
 from zmqraft.server.engine.startup import open_raft
-from zmqraft.server.runtime.builder import build_peer
 from zmqraft.server.runtime.compaction import Compactor, configuration_at, rechunk
 from zmqraft.server.runtime.peer import ZmqRaft
 from zmqraft.storage import FileLog, MemoryLog, MemoryPersistence, MemorySnapshot, RaftPersistence, SnapshotFile

@@ -20,9 +20,9 @@ from support.virtual_cluster import SECRET as VIRTUAL_SECRET
 from support.virtual_cluster import VirtualCluster
 from zmqraft.client import ZmqRaftClient, ZmqRaftSubscriber
 from zmqraft.protocol import new_request_id
+from zmqraft.server.builder import build_peer
 from zmqraft.server.config.loading import load_settings
 from zmqraft.server.config.settings import Settings
-from zmqraft.server.runtime.builder import build_peer
 
 COUNT = 3000
 #: Allowed memory growth per 3,000 messages: a third of their total size, and well above noise.

@@ -12,8 +12,8 @@ from support.local_cluster import RELAXED_TIMEOUTS, SECRET, RawClient, admitted,
 from zmqraft.api import SnapshotBase, StateMachineBase
 from zmqraft.errors import PeerFailedError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, encode_uint, new_request_id
+from zmqraft.server.builder import build_peer
 from zmqraft.server.config.settings import Settings
-from zmqraft.server.runtime.builder import build_peer
 
 
 class Recorder(StateMachineBase):

@@ -22,8 +22,8 @@ from zmqraft.core.configuration import ClusterConfiguration, ConfigurationHistor
 from zmqraft.errors import ConfigurationError, RequestError
 from zmqraft.protocol import Protocols
 from zmqraft.protocol.url import with_key
+from zmqraft.server.builder import build_peer
 from zmqraft.server.config.settings import BroadcastSettings, PeerAddress, Settings
-from zmqraft.server.runtime.builder import build_peer
 from zmqraft.server.runtime.peer import ZmqRaft
 
 pytestmark = pytest.mark.slow

@@ -30,8 +30,8 @@ from zmqraft.errors import (
     StorageFailedError,
 )
 from zmqraft.protocol import EntryBatch, new_request_id
+from zmqraft.server.builder import build_peer
 from zmqraft.server.config.settings import DataSettings, PeerAddress, Settings
-from zmqraft.server.runtime.builder import build_peer
 from zmqraft.server.runtime.peer import ZmqRaft
 from zmqraft.server.transport import rpc_socket
 from zmqraft.server.transport.sockets import IoThreads

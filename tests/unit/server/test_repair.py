@@ -15,7 +15,7 @@ from support.zmq_raft_files import file, make_log, patch
 from zmqraft.errors import ClosedError, ConfigurationError, CorruptionError, StorageError
 from zmqraft.server import Settings, build_peer
 from zmqraft.server.engine import repair
-from zmqraft.server.runtime.builder import open_log
+from zmqraft.server.runtime.parts import open_log
 from zmqraft.storage import FileLog, MemoryLog, MemoryPersistence, RaftPersistence
 
 

@@ -30,9 +30,9 @@ from zmqraft.server.config.settings import DataSettings, PeerAddress, Settings
 from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.server.engine.repair import settings_for_log
 from zmqraft.server.engine.startup import recover_configurations
-from zmqraft.server.runtime.builder import RESTORING, changed_addresses, move_marker, open_log, open_persistence
 from zmqraft.server.runtime.compaction import configuration_at, rechunk
 from zmqraft.server.runtime.host import check_data
+from zmqraft.server.runtime.parts import RESTORING, changed_addresses, move_marker, open_log, open_persistence
 from zmqraft.storage import (
     OS_FILE_SYSTEM,
     FileLog,

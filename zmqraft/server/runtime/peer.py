@@ -16,11 +16,11 @@ from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError
 from queue import SimpleQueue
 from random import Random
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, TypeVar
 
 from zmqraft._accel import EXTENSIONS, EXTENSIONS_DISABLED, PURE_REASON, env_flag
 from zmqraft._logging import LOG_QUEUE, get_logger
-from zmqraft.api import LogBase, PersistenceBase, ReadyEmitter, StateMachineBase
+from zmqraft.api import ReadyEmitter
 from zmqraft.client.arguments import Bytes, check_integer
 from zmqraft.client.io.io_thread import check_interpreter, check_native_threads, join
 from zmqraft.constants import PEER_STATUS, REQUEST_BROADCAST_URL, VERSION
@@ -31,8 +31,9 @@ from zmqraft.server.config.settings import Limits, Settings
 from zmqraft.server.engine.clients.router import ReplyQueue
 from zmqraft.server.engine.engine import Changes, Engine
 from zmqraft.server.engine.queues import Wakeup
-from zmqraft.server.runtime.host import Host, HostedMachine, Route, ThreadName
+from zmqraft.server.runtime.host import Host, Route, ThreadName
 from zmqraft.server.runtime.local_updates import InternalClient
+from zmqraft.server.runtime.parts import Parts
 from zmqraft.server.transport.auth import exposed_files
 from zmqraft.server.transport.broadcast import BroadcastStateMachine
 from zmqraft.server.transport.connection_limits import raise_descriptor_limit
@@ -67,17 +68,6 @@ def _warn_if_pure_python() -> None:
             "install with a C compiler. If pure Python is intended, set ZMQRAFT_NO_EXTENSIONS=1.",
             PURE_REASON,
         )
-
-
-class Parts(NamedTuple):
-    """What a peer consists of, once its data directory is open."""
-
-    settings: Settings
-    log: LogBase
-    persistence: PersistenceBase
-    state_machine: StateMachineBase | HostedMachine
-    #: Closes all of these.
-    resources: contextlib.ExitStack
 
 
 class PeerProperties(ABC):

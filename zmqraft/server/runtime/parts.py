@@ -1,4 +1,4 @@
-"""Builds a peer from its settings. Every component is replaceable.
+"""Opens the parts of a peer from its settings. Every part is replaceable.
 
 The data directory is locked before anything in it is opened. If a later step fails, everything is closed again.
 """
@@ -11,8 +11,7 @@ import os
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
-from random import Random
-from typing import Any
+from typing import Any, NamedTuple
 
 from zmqraft._logging import get_logger
 from zmqraft.api import LogBase, PersistenceBase, SnapshotBase, StateMachineBase
@@ -22,7 +21,6 @@ from zmqraft.protocol import EntryBatch
 from zmqraft.protocol.url import split_key
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.runtime.host import HostedMachine
-from zmqraft.server.runtime.peer import Parts, ZmqRaft
 from zmqraft.server.runtime.repair import open_repaired
 from zmqraft.server.transport.broadcast import BroadcastStateMachine
 from zmqraft.storage import OS_FILE_SYSTEM, FileLog, FileSystem, RaftPersistence, StatePersistence, lock_directory
@@ -36,6 +34,17 @@ _COPY_ADVICE = (
     "If the data is a copy of a cluster that still runs, as for staging, use zmqraft backup and zmqraft restore --copy "
     "instead. If the list of peers is outdated, correct it"
 )
+
+
+class Parts(NamedTuple):
+    """What a peer consists of, once its data directory is open."""
+
+    settings: Settings
+    log: LogBase
+    persistence: PersistenceBase
+    state_machine: StateMachineBase | HostedMachine
+    #: Closes all of these.
+    resources: contextlib.ExitStack
 
 
 class _NoStateMachine(StateMachineBase):
@@ -76,43 +85,6 @@ def make_state_machine(settings: Settings) -> StateMachineBase:
     if settings.broadcast.url is None:
         return _NoStateMachine()
     return BroadcastStateMachine.from_settings(settings, StatePersistence.open(settings.data.state_path))
-
-
-def build_peer(
-    settings: Settings,
-    *,
-    state_machine: Callable[[Settings], StateMachineBase | HostedMachine] = make_state_machine,
-    persistence: Callable[[Settings], PersistenceBase] = open_persistence,
-    log: Callable[[Settings], LogBase] = open_log,
-    random: Random | None = None,
-    stopped: Callable[[], bool] = lambda: False,
-    while_locked: contextlib.AbstractContextManager[object] | None = None,
-) -> ZmqRaft:
-    """Open the data directory and create a peer.
-
-    Each factory is called with the settings, and the peer takes ownership of the result. If log entries are corrupt,
-    this call blocks until it has fetched them from the other peers.
-
-    Args:
-        settings: The peer settings.
-        state_machine: Creates the state machine. The default only broadcasts entries, if a broadcast URL is set.
-        persistence: Opens the storage for the term, vote and configuration. The default is `RaftPersistence`.
-        log: Opens the log. The default is `FileLog`.
-        random: The random generator, used for election timeouts, for example.
-        stopped: Polled during a log repair, which it aborts by returning True.
-        while_locked: A context that is entered once the data directory is locked, and left before it is unlocked.
-
-    Returns:
-        A peer that has not been started.
-
-    Raises:
-        ConfigurationError: The data directory is unusable, or belongs to another peer or cluster.
-        CorruptionError: The data is corrupt and cannot be repaired.
-        StorageError: The data cannot be read or written.
-        ClosedError: ``stopped`` returned True.
-    """
-    parts = open_parts(settings, state_machine, persistence, log, stopped, while_locked)
-    return ZmqRaft(settings, parts, random=random)
 
 
 def open_parts(
