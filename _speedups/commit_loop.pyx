@@ -133,7 +133,8 @@ cdef list CONSTANTS = [*vars(constants).values()]
 cdef Span APPEND = span_of(constants.APPEND_ENTRIES), PACKED_APPEND = span_of(constants.PACKED_APPEND)
 cdef Span NOTICE = span_of(constants.COMMIT_NOTICE), NOTICE_ID = span_of(b"\0"), SUCCESS = span_of(b"\x01")
 cdef Span UPDATE = span_of(constants.REQUEST_UPDATE), UPDATES = span_of(constants.UPDATES)
-cdef Span CALL = span_of(constants.OBJECT_CALL), QUERY = span_of(constants.OBJECT_QUERY)
+cdef Span APPLY = span_of(constants.APPLY), QUERY = span_of(constants.QUERY)
+cdef Span CALL = span_of(constants.OBJECT_CALL), OBJECT_QUERY = span_of(constants.OBJECT_QUERY)
 cdef Span READ_INDEX = span_of(constants.READ_INDEX)
 
 
@@ -266,6 +267,8 @@ cdef class CommitLoop:
     cdef ApplyQueue _applier
     cdef LoopConfig _config
     cdef bint _is_stepped, _is_inline, _is_exclusive
+    # The message type of the state machine's queries.
+    cdef Span _query_type
     #: Whether the loop owns the state.
     cdef readonly bint is_active
     #: The number of entries that the loop has written to the log.
@@ -345,6 +348,7 @@ cdef class CommitLoop:
         self._config, self._io, self._is_stepped = config, io, is_stepped
         self._applier, self._apply_inline = host.apply_queue, host.apply_inline
         self._is_inline, self._is_exclusive = host.machine.is_inline, host.machine.is_exclusive
+        self._query_type = OBJECT_QUERY if self._is_exclusive else QUERY
 
     def __dealloc__(self):
         free(self._scratch)
@@ -608,7 +612,7 @@ cdef class CommitLoop:
         cdef Span call[CALL_FRAMES]
         if not message.is_from_known_client:
             return False
-        if is_equal(frames[TYPE], QUERY) or is_equal(frames[TYPE], READ_INDEX):
+        if is_equal(frames[TYPE], self._query_type) or is_equal(frames[TYPE], READ_INDEX):
             return self._on_read(message, now)
         if message.role < ROLE_WRITER:
             return False
@@ -620,7 +624,7 @@ cdef class CommitLoop:
         if frames[IDENTITY].size > IDENTITY_SIZE_MAX:
             return False
         self._limit_updates()
-        if is_equal(frames[TYPE], UPDATES):
+        if is_equal(frames[TYPE], UPDATES) or is_equal(frames[TYPE], APPLY):
             return message.count == PAYLOAD + 2 and self._reader.offer_many(frames, True)
         return (
             is_equal(frames[TYPE], UPDATE)
@@ -642,7 +646,7 @@ cdef class CommitLoop:
                 self._budgeted_index, self._budgeted_until = self._last_index, now + self._config.write_window
             if now < self._budgeted_until:
                 return False
-        if is_equal(frames[TYPE], QUERY):
+        if is_equal(frames[TYPE], self._query_type):
             if message.count != PAYLOAD + 2 or self._reads is None or not self._reads.is_query(frames[PAYLOAD]):
                 return False
             read[:] = [frames[IDENTITY], frames[MESSAGE_ID], message.key, frames[PAYLOAD], frames[PAYLOAD + 1]]
@@ -1196,6 +1200,11 @@ cdef class CommitLoop:
                 Span(&index[0], pack_index(index, update.index)),
             ]
             self._io.send(ROUTER, frames, 4, True)
+        if self._reader.waiting.has_due:
+            self._io.touch_router()
+            with gil:
+                self._host.send_results()
+                self._is_unread_low = self._engine.unread.is_low
         return 0
 
     # --- from the engine ----------------------------------------------------------------------------------------------

@@ -669,7 +669,7 @@ cdef list replies_of(Read *item):
 
 @cython.final
 cdef class ReadQueue:
-    """The linearizable reads of an exclusive state machine during one term, from their arrival until their replies.
+    """The linearizable reads of a state machine during one term, from their arrival until their replies.
 
     Args:
         term: The leader's term. One of its entries must be committed.

@@ -10,7 +10,7 @@ and the route to its client is stored in a ring buffer by entry index.
 
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING
-from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t, uint16_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc, realloc
 from libc.string cimport memcmp, memcpy, memset, strcmp
 
@@ -74,7 +74,8 @@ cdef bytes _OK = b"\x01"
 
 cdef bytes LOCAL_IDENTITY = constants.LOCAL_IDENTITY
 cdef bytes UPDATES = constants.UPDATES
-cdef Span LOCAL = span_of(LOCAL_IDENTITY), UPDATES_TYPE = span_of(UPDATES)
+cdef bytes APPLY = constants.APPLY
+cdef Span LOCAL = span_of(LOCAL_IDENTITY), UPDATES_TYPE = span_of(UPDATES), APPLY_TYPE = span_of(APPLY)
 cdef Py_ssize_t UPDATES_MAX = constants.UPDATES_MAX
 
 
@@ -217,6 +218,8 @@ cdef class WaitingUpdates:
 
     def __cinit__(self):
         self._others = {}
+        self._due = ReplyQueue()
+        self._other_due = []
         self._slots = <Route *> calloc(RING_SIZE_MIN, sizeof(Route))
         if self._slots is NULL:
             raise MemoryError()
@@ -257,7 +260,9 @@ cdef class WaitingUpdates:
             self._slot(self._base + self._length - 1).identity_size = 0
         return 0
 
-    cdef int add_route(self, int64_t index, Span identity, Span request_id, Py_ssize_t size) except -1 nogil:
+    cdef int add_route(
+        self, int64_t index, Span identity, Span request_id, Py_ssize_t size, uint16_t result_count
+    ) except -1 nogil:
         cdef Route *slot
         cdef bint fits = 0 < identity.size <= IDENTITY_SIZE_MAX
         if self._length and not self._base <= index <= self._base + self._length + GAP_MAX:
@@ -265,7 +270,7 @@ cdef class WaitingUpdates:
         if not fits or self.other_count:
             with gil:
                 if not fits or index in self._others:
-                    return self._add_other(index, bytes_of(identity), bytes_of(request_id), size)
+                    return self._add_other(index, bytes_of(identity), bytes_of(request_id), size, result_count)
         self._extend_to(index)
         slot = self._slot(index)
         if slot.identity_size == 0:
@@ -273,11 +278,14 @@ cdef class WaitingUpdates:
             self.size += size
             self.live_count += 1
         slot.identity_size = <uint8_t> identity.size
+        slot.result_count = result_count
         memcpy(slot.identity, identity.start, identity.size)
         memcpy(slot.request_id, request_id.start, REQUEST_ID_SIZE)
         return 0
 
-    cdef int _add_other(self, int64_t index, bytes identity, bytes request_id, Py_ssize_t size) except -1:
+    cdef int _add_other(
+        self, int64_t index, bytes identity, bytes request_id, Py_ssize_t size, uint16_t result_count
+    ) except -1:
         cdef Route *slot
         known = self._others.get(index)
         if known is not None:
@@ -289,18 +297,39 @@ cdef class WaitingUpdates:
             self.live_count -= 1
         else:
             self.size += size
-        self._others[index] = (identity, request_id, size)
+        self._others[index] = (identity, request_id, size, result_count)
         self.other_count = len(self._others)
         return 0
 
-    def add(self, int64_t index, bytes identity not None, bytes request_id not None, Py_ssize_t size):
+    def add(
+        self,
+        int64_t index,
+        bytes identity not None,
+        bytes request_id not None,
+        Py_ssize_t size,
+        uint16_t result_count=0,
+    ):
         """Register a client for the entry at ``index``, which has ``size`` bytes.
 
-        It replaces any earlier client for this index, but the original size is kept.
+        It replaces any earlier client for this index, but the original size is kept. With a ``result_count``, it waits
+        for the results of that many entries up to ``index``, and is passed to `take_due` instead of being acknowledged.
         """
         if len(request_id) != REQUEST_ID_SIZE:
             raise LocalProtocolError(f"a request id must have {REQUEST_ID_SIZE} bytes, not {len(request_id)}")
-        self.add_route(index, span_of(identity), span_of(request_id), size)
+        self.add_route(index, span_of(identity), span_of(request_id), size, result_count)
+
+    def take_due(self):
+        """Remove the clients that can get their results, and return each as (identity, message id, index, count)."""
+        cdef Acknowledgement *one
+        cdef Py_ssize_t position
+        cdef list due = self._other_due
+        for position in range(self._due.count):
+            one = &self._due.acknowledgements[position]
+            due.append((*frames_of(&one.route), one.index, one.route.result_count))
+        self._other_due = []
+        self._due.count = 0
+        self.has_due = False
+        return due
 
     def applied(self, int64_t first, int64_t last, ReplyQueue replies not None):
         """Acknowledge the applied entries from ``first`` to ``last``, and remove their clients."""
@@ -320,7 +349,10 @@ cdef class WaitingUpdates:
             for index in range(max(first, self._base), min(last, self._base + self._length - 1) + 1):
                 slot = self._slot(index)
                 if slot.identity_size:
-                    if not is_local(slot):
+                    if is_applied and slot.result_count:
+                        self._due.acknowledge(slot, index)
+                        self.has_due = True
+                    elif not is_local(slot):
                         replies.acknowledge(slot, index if is_applied else 0)
                     if is_applied:
                         self._release(slot)
@@ -330,14 +362,20 @@ cdef class WaitingUpdates:
     cdef int _answer_with_others(self, int64_t first, int64_t last, ReplyQueue replies, bint is_applied) except -1:
         for index in self._indexes(first, last):
             reply = [*self._route(index), _OK]
+            result_count = 0
             if is_applied:
                 reply.append(packed_index(index))
                 if index in self._others:
-                    self.size -= self._others.pop(index)[2]
+                    _, _, size, result_count = self._others.pop(index)
+                    self.size -= size
                     self.other_count -= 1
                 else:
+                    result_count = self._slot(index).result_count
                     self._release(self._slot(index))
-            if reply[0] != LOCAL_IDENTITY:
+            if result_count:
+                self._other_due.append((*reply[:2], index, result_count))
+                self.has_due = True
+            elif reply[0] != LOCAL_IDENTITY:
                 replies.append(reply)
         return 0
 
@@ -500,7 +538,7 @@ cdef class RequestReader:
             and self._is_new(request_id.start)
         ):
             return False
-        self._add(identity, request_id, request_id, data)
+        self._add(identity, request_id, request_id, data, 0)
         return True
 
     cdef bint offer_many(self, const Span *frames, bint stops_early) except -1 nogil:
@@ -509,7 +547,8 @@ cdef class RequestReader:
         cdef const uint8_t *entry
         cdef Span update
         cdef uint64_t type_and_term
-        cdef bint all_taken = True, is_last
+        cdef bint all_taken = True
+        cdef uint16_t result_count = <uint16_t> count if is_equal(frames[2], APPLY_TYPE) else 0
         if not (
             self._is_open
             and message_id.size == REQUEST_ID_SIZE
@@ -546,11 +585,15 @@ cdef class RequestReader:
                 # Consume the rest anyway, so that the client's later messages cannot overtake it.
                 all_taken = False
                 continue
-            is_last = all_taken and position == count - 1
-            self._add(identity if is_last else LOCAL, message_id, Span(entry, REQUEST_ID_SIZE), update)
+            if all_taken and position == count - 1:
+                self._add(identity, message_id, Span(entry, REQUEST_ID_SIZE), update, result_count)
+            else:
+                self._add(LOCAL, message_id, Span(entry, REQUEST_ID_SIZE), update, 0)
         return all_taken
 
-    cdef int _add(self, Span identity, Span message_id, Span request_id, Span data) except -1 nogil:
+    cdef int _add(
+        self, Span identity, Span message_id, Span request_id, Span data, uint16_t result_count
+    ) except -1 nogil:
         cdef int64_t index = self._first_index + self.batch.count
         if 2 * self.batch.count >= self._table_size:
             self._grow()
@@ -558,12 +601,12 @@ cdef class RequestReader:
         self._table[self._bucket_of(request_id.start)] = <uint32_t> self.batch.count
         self._count_left -= 1
         self._size_left -= data.size
-        return self.waiting.add_route(index, identity, message_id, data.size)
+        return self.waiting.add_route(index, identity, message_id, data.size, result_count)
 
     cdef int64_t add_local(self, Span data) except -1 nogil:
         cdef uint8_t no_id[REQUEST_ID_SIZE]
         memset(no_id, 0, REQUEST_ID_SIZE)
-        self._add(LOCAL, Span(&no_id[0], REQUEST_ID_SIZE), Span(&no_id[0], REQUEST_ID_SIZE), data)
+        self._add(LOCAL, Span(&no_id[0], REQUEST_ID_SIZE), Span(&no_id[0], REQUEST_ID_SIZE), data, 0)
         return self._first_index + self.batch.count - 1
 
     def offer(self, frames):
@@ -572,7 +615,7 @@ cdef class RequestReader:
         The fallback never consumes any. The compiled module returns False if it consumed only some of the updates.
         """
         cdef Span spans[UPDATES_FRAMES]
-        if len(frames) == UPDATES_FRAMES and frames[2] == UPDATES:
+        if len(frames) == UPDATES_FRAMES and frames[2] in (UPDATES, APPLY):
             for position in range(UPDATES_FRAMES):
                 spans[position] = span_of(frames[position])
             return self.offer_many(spans, False)
@@ -591,7 +634,7 @@ cdef class RequestReader:
                 f"an update needs an id of {REQUEST_ID_SIZE} bytes and some data, not {len(request_id)} and "
                 f"{len(data)} bytes"
             )
-        self._add(span_of(identity), span_of(request_id), span_of(request_id), span_of(data))
+        self._add(span_of(identity), span_of(request_id), span_of(request_id), span_of(data), 0)
 
     def take(self):
         """Return the entries since the last call as a batch, or None. The next update gets the index after them."""
@@ -825,7 +868,9 @@ cdef bint _is_type(zmqraft_msg_t *message, uint8_t character) noexcept:
 
 cdef bint _is_updates(zmqraft_msg_t *parts, int count) noexcept:
     """Return whether a message is a batch of updates with an offset table."""
-    return count >= UPDATES_FRAMES and is_equal(content_of(&parts[2]), UPDATES_TYPE)
+    if count < UPDATES_FRAMES:
+        return False
+    return is_equal(content_of(&parts[2]), UPDATES_TYPE) or is_equal(content_of(&parts[2]), APPLY_TYPE)
 
 
 cdef bytes _frame(zmqraft_msg_t *message):

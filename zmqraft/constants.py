@@ -84,6 +84,12 @@ TRANSFER_NOTICE: Final = b"zmqraft.transfer"
 
 #: Extension: a batch of updates, from a client to a known zmqraft leader.
 UPDATES: Final = b"zmqraft.updates"
+#: Extension: like UPDATES, but the response has the state machine's results.
+APPLY: Final = b"zmqraft.apply"
+#: Extension: a batch of linearizable queries of the state machine.
+QUERY: Final = b"zmqraft.query"
+#: The maximum size of the result of an update or a query, in bytes.
+RESULT_SIZE_MAX: Final = 8 * 1024 * 1024
 #: The maximum number of updates in a batch. Larger batches would defeat pipelining between clients and peers.
 UPDATES_MAX: Final = 512
 #: The placeholder client identity for updates that need no response: all but the last update of a batch, and the

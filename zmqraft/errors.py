@@ -183,16 +183,16 @@ class RequestTimeoutError(RequestError, TimeoutError):
 
 
 class ResultForgottenError(RequestError):
-    """An update was applied, but its result is no longer available.
+    """An update is committed and applied, but its result is not available.
 
-    This happens if the update is retried after it was applied, or if the peer received it as part of a snapshot.
+    Peers keep only recent results, and have none for the entries of a snapshot. A zmq-raft leader has none at all.
 
     Attributes:
         index: The log index of the update.
     """
 
     def __init__(self, index: int) -> None:
-        super().__init__(f"entry {index} was applied, but its result is no longer known")
+        super().__init__(f"the update is committed as entry {index}, but its result is no longer known")
         self.index = index
 
     def __reduce__(self) -> tuple[object, ...]:
@@ -211,10 +211,14 @@ class ClosedError(RequestError):
 
 
 class CommandError(ZmqRaftError):
-    """A command or query failed, and nothing was changed.
+    """A command or query failed.
 
-    Either the leader refused or aborted the call, or it raised an exception that this process cannot represent.
-    Only a `DecodeError` about a result can follow a call that has succeeded, and then it says so.
+    With replicated objects, nothing was changed. Either the leader refused or aborted the call, or it raised an
+    exception that this process cannot represent. Only a `DecodeError` about a result can follow a call that has
+    succeeded, and then it says so.
+
+    A state machine raises it in ``apply`` or ``query`` to send its message to the caller. Nothing is rolled back: the
+    entry stays in the log, and whatever ``apply`` has changed stays changed.
     """
 
 

@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol
 from simulator.network import Network
 from zmqraft.client.io.driver import Command
 from zmqraft.client.session.entries_request import ReadIndexRequest
-from zmqraft.client.session.requests import Request, UpdateRequest
+from zmqraft.client.session.requests import Request
 from zmqraft.client.session.session import ClientSession
 from zmqraft.errors import ClosedError
 
@@ -178,9 +178,11 @@ class SimulatedConnection:
         self._session = session
         self._driver = driver
 
-    def submit_update(self, data: bytes, *, request_id: bytes, timeout: float | None = None) -> Future[int]:
-        """See `ZmqRaftClient.submit_update`."""
-        return self._start(UpdateRequest(self._session.secret, request_id, bytes(data)), timeout)
+    def attach(self, local: object) -> None:
+        """Do nothing, because only reads use this connection."""
+
+    def stop(self) -> None:
+        """Do nothing, because the connection ends with its process."""
 
     def submit_read_index(self, *, timeout: float | None = None) -> Future[int]:
         """See `InternalClient.submit_read_index`."""

@@ -30,8 +30,9 @@ from zmqraft.server.engine.engine import Changes, Engine
 from zmqraft.server.engine.peers.outbound import LinkAction
 from zmqraft.server.engine.queues import Wakeup
 from zmqraft.server.engine.repair import settings_for_log
+from zmqraft.server.runtime.adapter import hosted
 from zmqraft.server.runtime.host import Host, HostedMachine, Route, ThreadName
-from zmqraft.server.runtime.local_updates import InternalClient
+from zmqraft.server.runtime.local_updates import InternalClient, InternalClientBase
 from zmqraft.storage import FileLog, RaftPersistence
 
 __all__ = ["Clock", "SimulatedLog", "SimulatedPeer"]
@@ -234,7 +235,9 @@ class SimulatedPeer:
         self._open()
         self.machine, self.random = self._make_machine(), Random(self._random.random())
         self.peer_wakeup, self.applier_wakeup = self._new_wakeup(self._notify), self._new_wakeup(self._wake_applier)
-        host = self.host = Host(self.settings, self.log, self.persistence, self.machine, self, self._cluster.limits)
+        host = self.host = Host(
+            self.settings, self.log, self.persistence, hosted(self.machine), self, self._cluster.limits
+        )
         self._observe(host.machine)
         self.engine = host.engine
         if EXTENSIONS and self._cluster.uses_commit_loop:
@@ -454,6 +457,12 @@ class SimulatedPeer:
     def wall_seconds(self) -> float:
         return self.clock.wall(self._cluster.now)
 
+    def call_in_applier(self, function: Callable[[], Any]) -> Any:
+        return function()
+
+    def in_applier_thread(self) -> bool:
+        return False
+
     def in_peer_thread(self) -> bool:
         return self._in_peer_thread
 
@@ -543,7 +552,7 @@ class SimulatedPeer:
         for frames in replies:
             self._cluster.reply(self, frames)
 
-    def connect(self, peers: list[tuple[str, str]]) -> InternalClient:
+    def connect(self, peers: list[tuple[str, str]], kind: type[InternalClientBase]) -> InternalClientBase:
         session = ClientSession(peers, secret=self.settings.secret, timeout=0.5, grace_delay_s=0.1)
         driver = SimulatedDriver(cast(ClientNetwork, self._cluster), self, self.id, session, Random(self.incarnation))
         return cast(InternalClient, SimulatedConnection(session, driver))

@@ -113,7 +113,7 @@ class AsyncMachine(zmqraft.asyncio.StateMachineBase):
 def results(peer: ZmqRaft) -> int:
     assert_type(peer.wait_applied(5), Future[int])
     assert_type(peer.read_index(timeout=1.0), Future[int])
-    return int(peer.update(b"data").result())
+    return int(peer.apply(b"data") or b"0")
 
 
 async def in_asyncio(settings: Settings) -> None:

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
 from zmqraft.api.snapshot import SnapshotBase
-from zmqraft.errors import ConfigurationError
-from zmqraft.protocol import EntryBatch
+from zmqraft.errors import CommandError, ConfigurationError
+from zmqraft.protocol import EntryBatch, LogEntry
 
 #: The address of a reply: the client's routing id, and the message id.
 Route = tuple[bytes, bytes]
@@ -26,31 +25,33 @@ class PeerHandle(Protocol):
         """The cluster secret."""
 
     def call_soon(self, callback: Callable[[], None]) -> None:
-        """Schedule ``callback`` in the peer's thread. Thread-safe."""
+        """Schedule ``callback`` in the state machine's thread. Thread-safe. An exception there stops the peer."""
 
     def send(self, route: tuple[bytes, bytes], frames: Sequence[bytes]) -> None:
         """Reply to a client message. Thread-safe.
 
         Args:
             route: The route passed to `StateMachineBase.on_message`.
-            frames: The frames of the reply, after the message id.
+            frames: The frames of the reply, after the message id, as a list of bytes.
+
+        Raises:
+            TypeError: An argument has another type.
         """
 
 
-class StateMachineBase(ABC):
-    """Base class of state machines. Subclasses must implement `apply_entries`.
+class StateMachineBase:
+    """Base class of state machines. Subclasses implement `apply`, and usually `query`, `snapshot` and `restore`.
 
-    `apply_entries` must be deterministic, because every peer derives its state from the same entries. Do not depend on
-    the clock, random numbers or the iteration order of a set.
+    `apply` must be deterministic, because every peer derives its state from the same entries. Do not depend on the
+    clock, random numbers or the iteration order of a set.
 
-    The other methods are optional. Implement `snapshot` and `restore` to enable log compaction.
-
-    The peer calls one method at a time. `start`, `on_message`, `on_role_change`, `tick` and `close` run in the peer's
-    thread, so they must return quickly. `apply_entries` and `snapshot` run in a separate thread, unless ``inline`` is
-    set. The initial `restore` runs in the thread that creates the peer.
+    One thread runs all methods, one at a time, so they need no locks. It is not the thread that runs Raft, so they may
+    block. But each delays all others, and one that hangs is not interrupted. A method cannot wait for its own peer:
+    such a call raises RuntimeError.
 
     Attributes:
-        inline: Whether to apply entries in the peer's thread. Set this only if `apply_entries` never blocks.
+        inline: Whether to run in Raft's thread instead, which saves a thread switch. Set this only if no method ever
+            blocks, because that would delay heartbeats.
     """
 
     inline = False
@@ -71,34 +72,75 @@ class StateMachineBase(ABC):
             peer: A handle for replying to messages and scheduling callbacks.
         """
 
-    @abstractmethod
-    def apply_entries(self, entries: EntryBatch, term: int) -> Sequence[Any] | None:
-        """Apply a batch of committed entries.
+    def apply(self, entry: LogEntry) -> bytes | None:
+        """Apply one committed update. Every peer calls this once for each, in log order.
 
-        An exception stops the peer, because its state would have a gap. Clients can append arbitrary data, so handle
-        invalid entries without raising. An entry that fails at every start stops the peer until the code is fixed.
+        Any exception other than `~zmqraft.errors.CommandError` stops the peer, because its state would have a gap.
+        Clients can append arbitrary data, so reject it with that error. An entry that fails at every start stops the
+        peer until the code is fixed.
+
+        Args:
+            entry: The entry. Its ``data`` is what the caller has passed.
+
+        Returns:
+            The result for the caller, at most 8 MiB. Any other value fails only the caller's request.
+
+        Raises:
+            CommandError: The caller gets this error, with its message. Nothing is rolled back, so raise it before you
+                change the state.
+        """
+        raise NotImplementedError
+
+    def apply_entries(self, entries: EntryBatch, term: int) -> Sequence[bytes | CommandError | None] | None:
+        """Apply a batch of committed entries. By default, this calls `apply` for each update.
+
+        Override it to do something once per batch, such as a database transaction. Any exception stops the peer.
 
         Args:
             entries: Consecutive entries of all types. Batch boundaries differ between peers and across restarts.
             term: The peer's current term.
 
         Returns:
-            One result per entry, in order, or None if there are no results. `ZmqRaft.update` delivers the results of
-            updates submitted through this peer.
+            One result or error per entry, in order, or None if all results are None.
         """
+        results: list[bytes | CommandError | None] = []
+        for entry in entries:
+            try:
+                results.append(self.apply(entry) if entry.is_state else None)
+            except CommandError as error:
+                results.append(error)
+            except Exception as error:
+                error.add_note(f"while applying entry {entry.index}")
+                raise
+        return results
+
+    def query(self, data: bytes) -> bytes | None:
+        """Answer a linearizable query, on the leader. It must not change the state.
+
+        An exception fails only this query. Unless it is a `~zmqraft.errors.CommandError`, the peer logs it, and the
+        caller gets a `~zmqraft.errors.RequestError` that names only its type.
+
+        Args:
+            data: What the caller has passed. Any client that may read can send anything.
+
+        Returns:
+            The result for the caller, at most 8 MiB.
+
+        Raises:
+            CommandError: The caller gets this error, with its message.
+        """
+        raise CommandError(f"{type(self).__name__} does not implement query()")
 
     def snapshot(self) -> bytes | Iterable[bytes] | None:
         """Capture the state after the last applied entry.
 
-        This runs between calls to `apply_entries`, in the same thread, so it must return quickly. The chunks are
-        consumed later, once, in another thread, while more entries are applied. They must therefore not depend on
-        anything that `apply_entries` mutates. The options are:
+        Return a small state as bytes. For a large one, write a generator that captures the state and then yields
+        chunks. It runs in the state machine's thread up to its first ``yield``. The rest runs in another thread, while
+        more entries are applied, so it must not use anything that `apply` changes. Before the first ``yield``:
 
-        - Serialize a small state immediately.
-        - Make shallow copies of containers whose values are never mutated: generate the chunks from
-          ``dict(self.values)``, not from ``self.values``.
-        - Read from a database transaction.
-        - Fork a process.
+        - Make shallow copies of containers whose values are never mutated: ``dict(self.values)``.
+        - Or begin a database transaction on another connection.
+        - Or fork a process.
 
         The format is opaque to the peer: it may be compressed, and may differ between peers. `restore` must also be
         able to read the snapshots of earlier versions. If this method or the iterator raises, the snapshot is abandoned
@@ -131,9 +173,9 @@ class StateMachineBase(ABC):
     def on_message(self, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes]) -> None:
         """Handle a client message of an application-defined type. Reply with `PeerHandle.send`.
 
-        Any client with the secret can send a message, so validate it. If this method raises, the exception is logged,
-        and a zmqraft client gets a `RequestError` that names only its type. A zmq-raft client gets no reply.
-        Only a `ZmqRaftError` other than `RemoteProtocolError` stops the peer.
+        Unlike a query, a message is not linearizable, and any peer may receive it. Any client that may write can send
+        one, so validate it. If this method raises, the exception is logged, and a zmqraft client gets a `RequestError`
+        that names only its type. A zmq-raft client gets no reply.
 
         Args:
             route: ``(routing id, message id)``, which addresses the reply.
@@ -144,7 +186,7 @@ class StateMachineBase(ABC):
     def status(self) -> Mapping[str, Any]:
         """Report on the state machine for operators.
 
-        This runs in the peer's thread, possibly concurrently with `apply_entries`, and must return quickly.
+        The peer calls this a few times per second, and reports the last result, so it must return quickly.
 
         Returns:
             JSON-serializable fields to add to the peer's status.
@@ -154,13 +196,16 @@ class StateMachineBase(ABC):
     def on_role_change(self, role: str, term: int) -> None:
         """Handle a change in the peer's role or term.
 
+        A new leader reports its role only after it has applied all entries of earlier terms. By then, or at any later
+        time, another peer may be the leader.
+
         Args:
             role: "follower", "candidate", "leader" or "client".
             term: The current term.
         """
 
     def tick(self, now: float) -> float | None:
-        """Run periodic work in the peer's thread.
+        """Run periodic work. It must not change the replicated state: submit an update instead.
 
         Args:
             now: The current `time.monotonic`.

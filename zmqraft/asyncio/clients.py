@@ -105,7 +105,7 @@ class RaftRequests(ZmqProtocolSocket):
         Returns:
             The log index of the entry.
         """
-        index: int = await (await self._submit(request_id, data, timeout))
+        index: int = await (await self._submit(self._updates, request_id, data, timeout))
         return index
 
     async def submit_update(
@@ -118,7 +118,7 @@ class RaftRequests(ZmqProtocolSocket):
         Returns:
             A future of the log index. As with any future, asyncio logs an exception that is never retrieved.
         """
-        return cast("asyncio.Future[int]", await self._submit(request_id, data, timeout))
+        return cast("asyncio.Future[int]", await self._submit(self._updates, request_id, data, timeout))
 
     def request_updates(
         self,
@@ -249,10 +249,47 @@ class ZmqRaftClient(ClusterClientBase, RaftRequests):
     It is bound to the current event loop and is not thread-safe. Use it with ``async with``, or await `close`::
 
         async with ZmqRaftClient(["10.0.0.1", "10.0.0.2"], secret="demo", timeout=10) as client:
-            index = await client.request_update(None, b"hello")
+            print(await client.apply(b"tea"))
 
     The arguments and errors are those of `zmqraft.client.ZmqRaftClient`. It needs a running event loop.
     """
+
+    async def apply(
+        self, data: Bytes, *, request_id: bytes | None = None, timeout: float | None = None
+    ) -> bytes | None:
+        """Append an entry to the log, and return the state machine's result for it.
+
+        The arguments and errors are those of `zmqraft.client.ZmqRaftClient.apply`. If the call is cancelled, the entry
+        may still be committed.
+
+        Returns:
+            What the state machine has returned.
+        """
+        result: bytes | None = await (await self._submit(self._applies, request_id, data, timeout))
+        return result
+
+    async def submit(
+        self, data: Bytes, *, request_id: bytes | None = None, timeout: float | None = None
+    ) -> asyncio.Future[bytes | None]:
+        """Wait for in-flight capacity, and begin an `apply` without waiting for it.
+
+        The arguments and errors are those of `zmqraft.client.ZmqRaftClient.submit`.
+
+        Returns:
+            A future of the result.
+        """
+        return cast("asyncio.Future[bytes | None]", await self._submit(self._applies, request_id, data, timeout))
+
+    async def query(self, data: Bytes, *, timeout: float | None = None) -> bytes | None:
+        """Run a linearizable query on the leader's state machine, and return its result.
+
+        The arguments and errors are those of `zmqraft.client.ZmqRaftClient.query`.
+
+        Returns:
+            What the state machine has returned.
+        """
+        result: bytes | None = await (await self._submit(self._queries, None, data, timeout))
+        return result
 
 
 class ZmqRaftSubscriber(SubscriberBase, ZmqRaftClient):

@@ -7,30 +7,34 @@ heartbeats. The lifecycle is that of `zmqraft.server.ZmqRaft`, whose blocking me
 from __future__ import annotations
 
 import asyncio
-from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+import inspect
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Any, TypeVar
 
 import zmqraft.api
 from zmqraft.api import LogBase, PeerHandle, PersistenceBase, SnapshotBase
+from zmqraft.asyncio.clients import ZmqRaftClient
 from zmqraft.client.arguments import Bytes
-from zmqraft.errors import ConfigurationError
-from zmqraft.protocol import EntryBatch
+from zmqraft.errors import ClosedError, CommandError, ConfigurationError
+from zmqraft.protocol import EntryBatch, LogEntry
 from zmqraft.server.config.settings import Settings
-from zmqraft.server.runtime.host import report_failed_message
-from zmqraft.server.runtime.parts import make_state_machine, open_log, open_parts, open_persistence
+from zmqraft.server.runtime.adapter import MachineAdapter, QueryBatch, overrides, primed
+from zmqraft.server.runtime.local_updates import InternalClientBase, own_machine_error
+from zmqraft.server.runtime.parts import make_state_machine, open_log, open_parts, open_persistence, peer_settings
 from zmqraft.server.runtime.peer import PeerProperties
 from zmqraft.server.runtime.peer import ZmqRaft as ThreadedPeer
 
 _Result = TypeVar("_Result")
 
 
-class StateMachineBase(ABC):
-    """Base class for state machines whose methods are coroutines. Subclasses must implement `apply_entries`.
+class StateMachineBase:
+    """Base class for state machines whose methods are coroutines. `zmqraft.api.StateMachineBase` has the contract.
 
-    The methods run in the peer's event loop, so other coroutines can read the state without locks. They can also
-    see a partial update at any ``await``. `zmqraft.api.StateMachineBase` describes the contract in detail.
+    The methods run in the peer's event loop, one at a time: while one awaits, no other begins. So a method must not
+    await its own peer; it can create a task for that. Other coroutines can read the state without locks, but see a
+    partial update if `apply` awaits in the middle of one.
     """
 
     @property
@@ -38,20 +42,60 @@ class StateMachineBase(ABC):
         """The index of the last entry that a persistent state machine has stored, or 0 if it starts empty."""
         return 0
 
-    @abstractmethod
-    async def apply_entries(self, entries: EntryBatch, term: int) -> Sequence[Any] | None:
-        """Apply committed entries. Calls never overlap. If a call raises or is cancelled, the peer stops.
+    async def apply(self, entry: LogEntry) -> bytes | None:
+        """Apply one committed update. Any exception other than `~zmqraft.errors.CommandError` stops the peer.
+
+        Args:
+            entry: The entry. Its ``data`` is what the caller has passed.
+
+        Returns:
+            The result for the caller.
+
+        Raises:
+            CommandError: The caller gets this error. Nothing is rolled back.
+        """
+        raise NotImplementedError
+
+    async def apply_entries(self, entries: EntryBatch, term: int) -> Sequence[bytes | CommandError | None] | None:
+        """Apply a batch of committed entries. By default, this calls `apply` for each update.
 
         Args:
             entries: Consecutive entries of all types.
             term: The peer's current term.
 
         Returns:
-            One result per entry, for `ZmqRaft.update` to return, or None.
+            One result or error per entry, or None if all results are None.
         """
+        results: list[bytes | CommandError | None] = []
+        for entry in entries:
+            try:
+                results.append(await self.apply(entry) if entry.is_state else None)
+            except CommandError as error:
+                results.append(error)
+            except Exception as error:
+                error.add_note(f"while applying entry {entry.index}")
+                raise
+        return results
+
+    async def query(self, data: bytes) -> bytes | None:
+        """Answer a linearizable query, on the leader. An exception fails only this query.
+
+        Args:
+            data: What the caller has passed.
+
+        Returns:
+            The result for the caller.
+
+        Raises:
+            CommandError: The caller gets this error.
+        """
+        raise CommandError(f"{type(self).__name__} does not implement query()")
 
     async def snapshot(self) -> bytes | Iterable[bytes] | None:
-        """Return a point-in-time snapshot of the state, for log compaction.
+        """Capture the state after the last applied entry, for log compaction.
+
+        This may also be a generator or an async generator. Either runs without interruption by other methods up to its
+        first ``yield``, so it must copy the state before that. An async generator continues in the event loop.
 
         Returns:
             The state as bytes or as an iterable of chunks, or None if snapshots are not supported. An iterable is
@@ -97,67 +141,137 @@ class StateMachineBase(ABC):
         """
 
 
-class _LoopAdapter(zmqraft.api.StateMachineBase):
-    """Forwards calls from the peer's threads to a state machine in an event loop."""
+class _LoopMachine(zmqraft.api.StateMachineBase):
+    """Runs each call in the event loop, and blocks the applier thread until it has finished."""
 
     def __init__(self, machine: StateMachineBase, loop: asyncio.AbstractEventLoop) -> None:
         self._machine = machine
         self._loop = loop
         self._peer: PeerHandle
-        # The event loop keeps only weak references to its tasks.
-        self._tasks: set[asyncio.Task[None]] = set()
+        #: The task of the running method.
+        self.task: asyncio.Task[Any] | None = None
+
+    def call(self, method: Callable[..., Any], *arguments: object) -> Any:
+        """Call a method, which may be a coroutine function, and return its result."""
+
+        async def run() -> Any:
+            self.task = asyncio.current_task()
+            try:
+                result = method(*arguments)
+                return await result if inspect.isawaitable(result) else result
+            finally:
+                self.task = None
+
+        return self._wait(run())
+
+    def _wait(self, coroutine: Coroutine[Any, Any, _Result]) -> _Result:
+        try:
+            future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
+        except BaseException:
+            coroutine.close()
+            raise
+        return future.result()
 
     @property
     def last_applied(self) -> int:
-        return self._machine.last_applied
+        index: int = self.call(lambda: self._machine.last_applied)
+        return index
 
     def start(self, peer: PeerHandle) -> None:
         self._peer = peer
 
-    def apply_entries(self, entries: EntryBatch, term: int) -> Sequence[Any] | None:
-        return self._run(self._machine.apply_entries(entries, term))
+    def apply_entries(self, entries: EntryBatch, term: int) -> Any:
+        return self.call(self._machine.apply_entries, entries, term)
 
-    def snapshot(self) -> bytes | Iterable[bytes] | None:
-        return self._run(self._machine.snapshot())
+    def snapshot(self) -> Any:
+        return self.call(self._capture)
+
+    async def _capture(self) -> bytes | Iterable[bytes] | None:
+        state: Any = self._machine.snapshot()
+        if inspect.isawaitable(state):
+            state = await state
+        if isinstance(state, AsyncIterator):
+            return self._chunks(await anext(state, b""), state)
+        return primed(state)
+
+    def _chunks(self, first: bytes, rest: AsyncIterator[bytes]) -> Iterator[bytes]:
+        async def fetch() -> list[bytes]:
+            async for chunk in rest:
+                return [chunk]
+            return []
+
+        yield first
+        while chunks := self._wait(fetch()):
+            yield from chunks
 
     def restore(self, snapshot: SnapshotBase) -> None:
-        self._run(self._machine.restore(snapshot))
-
-    def _run(self, coroutine: Coroutine[Any, Any, _Result]) -> _Result:
-        """Run a coroutine in the event loop from another thread, and return its result."""
-        try:
-            return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
-        except BaseException:
-            coroutine.close()
-            raise
+        self.call(self._machine.restore, snapshot)
 
     def on_message(self, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes]) -> None:
-        self._loop.call_soon_threadsafe(self._spawn, self._handle_message, route, message_type, frames)
-
-    async def _handle_message(self, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes]) -> None:
-        try:
-            await self._machine.on_message(self._peer, route, message_type, frames)
-        except Exception as error:
-            report_failed_message(self._peer, route, message_type, error)
+        self.call(self._machine.on_message, self._peer, route, message_type, frames)
 
     def on_role_change(self, role: str, term: int) -> None:
-        self._loop.call_soon_threadsafe(self._spawn, self._machine.on_role_change, role, term)
+        self.call(self._machine.on_role_change, role, term)
 
-    def _spawn(self, method: Callable[..., Any], *arguments: Any) -> None:
-        task = self._loop.create_task(method(*arguments))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
 
-    async def finish(self) -> None:
-        """Wait for the handlers that are still running, unless the caller is one of them or has another loop."""
-        while self._tasks and asyncio.get_running_loop() is self._loop and asyncio.current_task() not in self._tasks:
-            await asyncio.wait(self._tasks)
+class _LoopAdapter(MachineAdapter):
+    """Fits a state machine in an event loop to the host. A batch of queries takes only one switch to the loop."""
+
+    def __init__(self, machine: StateMachineBase, loop: asyncio.AbstractEventLoop) -> None:
+        has = partial(overrides, machine, StateMachineBase)
+        if not (has("apply") or has("apply_entries")):
+            raise ConfigurationError(f"{type(machine).__name__} must implement apply() or apply_entries()")
+        self.caller = _LoopMachine(machine, loop)
+        super().__init__(self.caller)
+        self._query = machine.query
+
+    def run_queries(self, batch: QueryBatch) -> None:
+        self.caller.call(self._run_queries, batch)
+
+    async def _run_queries(self, batch: QueryBatch) -> None:
+        for data in batch:
+            try:
+                batch.add(await self._query(data))
+            except (Exception, asyncio.CancelledError) as error:
+                batch.fail(error)
+
+    def call_soon(self, callback: Callable[[], None]) -> None:
+        super().call_soon(partial(self.caller.call, callback))
+
+
+class _InternalClient(InternalClientBase, ZmqRaftClient):
+    """The asyncio kind of `InternalClientBase`."""
+
+    def stop(self) -> None:
+        self._driver.post(lambda _: self._close())
 
 
 class ZmqRaft(PeerProperties):
-    """A Raft peer with an asyncio interface. Create it with `build_peer`, and use it with ``async with``."""
+    """A Raft peer with an asyncio interface. Use it with ``async with``, in one event loop.
+
+    The arguments and errors are those of `zmqraft.server.ZmqRaft`. The state machine may be a `StateMachineBase`, which
+    runs in the event loop, or a `zmqraft.api.StateMachineBase`, which runs in a thread. For a configuration file or
+    other settings, create the peer with `build_peer` instead.
+    """
 
     def __init__(
+        self,
+        me: str,
+        peers: Mapping[str, str],
+        state_machine: StateMachineBase | zmqraft.api.StateMachineBase,
+        *,
+        data_dir: str | Path,
+        secret: bytes | str | None = None,
+        keys: str | Path | None = None,
+        bind: str | None = None,
+        pub: str | None = None,
+        log: Callable[[Settings], LogBase] = open_log,
+        persistence: Callable[[Settings], PersistenceBase] = open_persistence,
+    ) -> None:
+        settings = peer_settings(me, peers, data_dir, secret=secret, keys=keys, bind=bind, pub=pub)
+        self._prepare(settings, lambda _: state_machine, persistence, log)
+
+    def _prepare(
         self,
         settings: Settings,
         state_machine: Callable[[Settings], StateMachineBase | zmqraft.api.StateMachineBase],
@@ -166,15 +280,16 @@ class ZmqRaft(PeerProperties):
     ) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._adapter: _LoopAdapter | None = None
+        self._client: _InternalClient | None = None
 
-        def make_machine(settings: Settings) -> zmqraft.api.StateMachineBase:
+        def make_machine(settings: Settings) -> zmqraft.api.StateMachineBase | _LoopAdapter:
             if not isinstance(machine := state_machine(settings), StateMachineBase):
                 return machine
             assert self._loop is not None
             self._adapter = _LoopAdapter(machine, self._loop)
             return self._adapter
 
-        self._peer = ThreadedPeer(settings, partial(open_parts, settings, make_machine, persistence, log))
+        self._peer = ThreadedPeer._from_parts(settings, partial(open_parts, settings, make_machine, persistence, log))
 
     @property
     def peer(self) -> ThreadedPeer:
@@ -201,13 +316,32 @@ class ZmqRaft(PeerProperties):
             raise
 
     async def close(self) -> None:
-        """Stop the peer. Idempotent. Cancellation is deferred until the peer has stopped."""
-        await uninterrupted(self.peer.close)
-        if self._adapter is not None:
-            await self._adapter.finish()
+        """Stop the peer. Idempotent. Cancellation is deferred until the peer has stopped.
+
+        In a method of the state machine, this returns immediately, and the peer stops after that method.
+        """
+        if self._in_machine():
+            self.peer._begin_close()
+        else:
+            await uninterrupted(self.peer.close)
+
+    def _in_machine(self) -> bool:
+        task = None if self._adapter is None else self._adapter.caller.task
+        return task is not None and task is asyncio.current_task()
+
+    def _check_can_wait(self) -> None:
+        if self._in_machine():
+            raise own_machine_error()
+
+    def _open_client(self) -> _InternalClient:
+        self._check_can_wait()
+        if self._client is None:
+            self._client = self.peer._started().local_updates.client(_InternalClient)
+        return self._client
 
     async def wait_closed(self) -> None:
         """Wait until the peer has been closed or has failed."""
+        self._check_can_wait()
         closed = asyncio.Event()
         notify = self.peer.on("close", partial(asyncio.get_running_loop().call_soon_threadsafe, closed.set))
         try:
@@ -216,23 +350,34 @@ class ZmqRaft(PeerProperties):
         finally:
             self.peer.off("close", notify)
 
-    async def update(self, data: Bytes, *, request_id: bytes | None = None, timeout: float | None = None) -> Any:
-        """Append an entry to the log, and wait until this peer has applied it. This also works on a follower.
+    async def apply(
+        self, data: Bytes, *, request_id: bytes | None = None, timeout: float | None = None
+    ) -> bytes | None:
+        """Append an entry through the leader, and return the result once this peer's state machine has applied it.
 
-        See `zmqraft.server.ZmqRaft.update` for the errors. After a timeout or cancellation, the update may still be
-        committed; retry it with the same ``request_id``.
-
-        Args:
-            data: The payload of the entry.
-            request_id: The idempotency id, from `~zmqraft.protocol.new_request_id`. Generated if None.
-            timeout: The time limit in seconds, or None for no limit.
+        The arguments and errors are those of `zmqraft.server.ZmqRaft.apply`. After a timeout or cancellation, the
+        entry may still be committed; retry it with the same ``request_id``.
 
         Returns:
-            The state machine's result for the entry.
+            What the state machine has returned.
         """
-        # Use a thread, because this blocks while the in-flight limit is reached.
-        future = await asyncio.to_thread(self.peer.update, data, request_id=request_id, timeout=timeout)
-        return await asyncio.wrap_future(future)
+        try:
+            return await self._open_client().apply(data, request_id=request_id, timeout=timeout)
+        except ClosedError as error:
+            raise self.peer._host.local_updates.explained(error) from None
+
+    async def query(self, data: Bytes, *, timeout: float | None = None) -> bytes | None:
+        """Run a linearizable query on the leader's state machine, and return its result.
+
+        The arguments and errors are those of `zmqraft.server.ZmqRaft.query`.
+
+        Returns:
+            What the state machine has returned.
+        """
+        try:
+            return await self._open_client().query(data, timeout=timeout)
+        except ClosedError as error:
+            raise self.peer._host.local_updates.explained(error) from None
 
     async def wait_applied(self, index: int) -> int:
         """Wait until this peer's state machine has applied an entry.
@@ -246,7 +391,10 @@ class ZmqRaft(PeerProperties):
         Raises:
             ClosedError: The peer has stopped.
         """
-        return await asyncio.wrap_future(self.peer.wait_applied(index))
+        future = self.peer.wait_applied(index)
+        if not future.done():
+            self._check_can_wait()
+        return await asyncio.wrap_future(future)
 
     async def read_index(self, *, timeout: float | None = None) -> int:
         """Wait until this peer's state machine has applied every entry committed before this call.
@@ -262,6 +410,7 @@ class ZmqRaft(PeerProperties):
             RequestTimeoutError: The timeout expired.
             ClosedError: The peer has stopped.
         """
+        self._check_can_wait()
         return await asyncio.wrap_future(self.peer.read_index(timeout=timeout))
 
     async def compact(self, *, force: bool = False) -> int:
@@ -275,6 +424,7 @@ class ZmqRaft(PeerProperties):
         Returns:
             The index of the snapshot.
         """
+        self._check_can_wait()
         return await asyncio.wrap_future(self.peer.compact(force=force))
 
     async def __aenter__(self) -> ZmqRaft:
@@ -304,7 +454,9 @@ def build_peer(
     Returns:
         The peer. It owns the objects that the factories return.
     """
-    return ZmqRaft(settings, state_machine, persistence, log)
+    peer = ZmqRaft.__new__(ZmqRaft)
+    peer._prepare(settings, state_machine, persistence, log)
+    return peer
 
 
 async def uninterrupted(function: Callable[[], _Result]) -> _Result:

@@ -273,7 +273,7 @@ class RaftRequests(ZmqProtocolSocket):
             LocalProtocolError: ``data`` is empty or larger than ``data_size_max``.
             ClosedError: The client is closed.
         """
-        return cast("Future[int]", run(self._submit(request_id, data, timeout)))
+        return cast("Future[int]", run(self._submit(self._updates, request_id, data, timeout)))
 
     def request_updates(
         self,
@@ -515,9 +515,8 @@ class ZmqRaftClient(ClusterClientBase, RaftRequests):
     call `close`::
 
         with ZmqRaftClient(["10.0.0.1", "10.0.0.2"], secret="demo", timeout=10) as client:
-            index = client.request_update(None, b"hello")
-            for entry in client.request_entries(index - 1):
-                print(entry.data)
+            print(client.apply(b"tea"))
+            print(client.query(b"tea"))
 
     By default, requests have no timeout and wait until the cluster is available.
 
@@ -532,6 +531,63 @@ class ZmqRaftClient(ClusterClientBase, RaftRequests):
     Raises:
         ConfigurationError: A URL or an option is invalid.
     """
+
+    def apply(self, data: Bytes, *, request_id: bytes | None = None, timeout: float | None = None) -> bytes | None:
+        """Append an entry to the log, and return the state machine's result for it.
+
+        The entry is applied once, even across retries and failovers. Concurrent calls share messages.
+
+        Args:
+            data: The payload of the entry.
+            request_id: The idempotency id; see `request_update`.
+            timeout: The time limit in seconds. Defaults to the ``timeout`` option of the client.
+
+        Returns:
+            What `~zmqraft.api.StateMachineBase.apply` has returned.
+
+        Raises:
+            CommandError: The state machine raised it. The entry is committed.
+            ResultForgottenError: The entry is committed, but the leader no longer has its result.
+            NotSupportedError: The leader runs zmq-raft, or serves replicated objects. Nothing was appended.
+            RequestError: The result is too large or not bytes, or one of the errors of `request_update` occurred.
+        """
+        return self._result(self.submit(data, request_id=request_id, timeout=timeout))
+
+    def submit(
+        self, data: Bytes, *, request_id: bytes | None = None, timeout: float | None = None
+    ) -> Future[bytes | None]:
+        """Begin an `apply` without waiting for it. Order, limits and cancellation are as for `submit_update`.
+
+        Args:
+            data: The payload of the entry.
+            request_id: The idempotency id; see `request_update`.
+            timeout: The time limit in seconds. Defaults to the ``timeout`` option of the client.
+
+        Returns:
+            A future of the result. It fails with the errors of `apply`.
+        """
+        return cast("Future[bytes | None]", run(self._submit(self._applies, request_id, data, timeout)))
+
+    def query(self, data: Bytes, *, timeout: float | None = None) -> bytes | None:
+        """Run a linearizable query on the leader's state machine: it sees every update that has completed before.
+
+        It writes nothing to the log. After a failover, it may run more than once.
+
+        Args:
+            data: The argument for `~zmqraft.api.StateMachineBase.query`. It may be empty.
+            timeout: The time limit in seconds. Defaults to the ``timeout`` option of the client.
+
+        Returns:
+            What the state machine has returned.
+
+        Raises:
+            CommandError: The state machine raised it.
+            NotSupportedError: The leader runs zmq-raft.
+            RequestTimeoutError: The timeout expired.
+            RequestError: The state machine raised another exception, hangs, or returned an invalid result.
+            ClosedError: The client is closed.
+        """
+        return cast("bytes | None", self._result(run(self._submit(self._queries, None, data, timeout))))
 
 
 class ZmqRaftSubscriber(SubscriberBase, ZmqRaftClient):

@@ -380,6 +380,21 @@ class Protocols:
         "table:bytes data:bytes",
         "ok:bool index_or_leader_id:json?",
     )
+    #: Extension: like UPDATES, with the results (see `zmqraft.protocol.results`) after the index. If the message id is
+    #: the request id of its only update, a negative response is that of RequestUpdate.
+    APPLY: Final = FramesProtocol(
+        "Apply",
+        constants.APPLY,
+        "table:bytes data:bytes",
+        "ok:bool index_or_leader_id:json? results:bytes?",
+    )
+    #: Extension: a batch of queries. See `zmqraft.protocol.results` for the frames.
+    QUERY: Final = FramesProtocol(
+        "Query",
+        constants.QUERY,
+        "table:bytes data:bytes",
+        "results_or_leader_id:bytes",
+    )
     #: Extension: notifies the leader that a follower is low on disk space. No response.
     DISK_NOTICE: Final = FramesProtocol(
         "DiskNotice",

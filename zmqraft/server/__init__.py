@@ -1,4 +1,4 @@
-"""Peers that run a custom state machine. Start with `build_peer` and `Settings`."""
+"""Peers that run a custom state machine. Start with `ZmqRaft`."""
 
 from __future__ import annotations
 

@@ -49,4 +49,4 @@ def build_peer(
         ClosedError: ``stopped`` returned True.
     """
     parts = open_parts(settings, state_machine, persistence, log, stopped, while_locked)
-    return ZmqRaft(settings, parts, random=random)
+    return ZmqRaft._from_parts(settings, parts, random)

@@ -76,8 +76,8 @@ class _MemoryPeerBase(PeerBase):
         settings = Settings(id=_PEER_ID, peers=(address,), secret=secret, data=DataSettings("unused"), local=True)
 
         def open_peer(member: Member, _: Callable[[], bool]) -> ZmqRaft:
-            (resources := contextlib.ExitStack()).callback(member.close)
-            return ZmqRaft(settings, Parts(settings, MemoryLog(), MemoryPersistence(), member, resources))
+            parts = Parts(settings, MemoryLog(), MemoryPersistence(), member, contextlib.ExitStack())
+            return ZmqRaft._from_parts(settings, parts)
 
         self._types = value_types(types)
         self._platform = _FrozenPlatform(ClientOptions(secret=secret))

@@ -91,7 +91,7 @@ def test_single_peer(tmp_path: Path, machine: str) -> None:
     assert files_of(tmp_path) == files[2:]
     settings = load_settings(config, id="a")
     with build_peer(settings) as peer:
-        peer.update(b"more").result(WAIT_TIMEOUT_S)
+        peer.submit(b"more").result(WAIT_TIMEOUT_S)
         assert peer.last_applied == 54
         assert_fails_in_one_line(run_command("data", "compact", "-c", config, "a"), "in use by another process")
     # The new request IDs have not expired, so only --force compacts their entries.

@@ -360,14 +360,14 @@ def test_invalid_path_is_one_line(tool: str, tmp_path: Path) -> None:
 def test_tools_work_on_running_peer(tmp_path: Path) -> None:
     path = tmp_path / "1"
     with running_cluster(tmp_path, 1) as (peer,):
-        peer.update(b"1").result(WAIT_TIMEOUT_S)
+        peer.submit(b"1").result(WAIT_TIMEOUT_S)
         assert objects("inspect", path)[0]["lockedBy"] == os.getpid()
         assert {record["state"] for record in objects("inspect", path)[2:]} == {"ok", "open"}
         assert [record["data"] for record in objects("dump", path) if record["type"] == "STATE"] == [b"1".hex()]
         result = run_command("data", "verify", path, "--json")
         assert f"in use by process {os.getpid()}" in result.stderr.decode()
         assert {json.loads(line)["state"] for line in result.stdout.splitlines()} == {"ok"}
-        peer.update(b"2").result(WAIT_TIMEOUT_S)
+        peer.submit(b"2").result(WAIT_TIMEOUT_S)
 
 
 @pytest.mark.parametrize("tool", TOOLS)

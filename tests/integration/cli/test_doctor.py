@@ -79,7 +79,7 @@ def test_successive_failures(tmp_path: Path) -> None:
             expect(at_risk | {"wrong secret": ["3"]}, "-c", config)
         with build_peer(replace(third, data=DataSettings(tmp_path / "alone"), peers=third.peers[2:])) as alone:
             for _ in range(peers[0].commit_index + 20):
-                alone.update(b"data")
+                alone.submit(b"data")
             expect(at_risk | {"other cluster": ["3"]}, "-c", config)
             wait_for(lambda: b"Its log is longer" in run_command("doctor", "-c", config).stdout, "the warning")
 

@@ -49,10 +49,10 @@ def test_recover_then_add_member(survivor: Path) -> None:
     url = f"tcp://127.0.0.1:{free_ports(1)[0]}"
     new = load_settings(survivor, id="d", bind=url)
     with build_peer(load_settings(survivor, id="a")) as leader, build_peer(new) as follower:
-        leader.update(b"alone").result(WAIT_TIMEOUT_S)
+        leader.submit(b"alone").result(WAIT_TIMEOUT_S)
         grown = run_command("member", "add", "-c", survivor, "--timeout", str(WAIT_TIMEOUT_S), "--json", f"{url}/d")
         assert [peer_id for peer_id, _ in json.loads(grown.stdout)["peers"]] == ["a", "d"], grown
-        leader.update(b"together").result(WAIT_TIMEOUT_S)
+        leader.submit(b"together").result(WAIT_TIMEOUT_S)
         last = leader.last_applied
         wait_for(lambda: follower.last_applied >= last, "the new peer to catch up")
     for peer_id in "ad":
@@ -65,7 +65,7 @@ def test_recover_then_add_member(survivor: Path) -> None:
 def test_log_read_resumes_only_in_same_history(survivor: Path) -> None:
     recover(survivor, "--yes", "a")
     with build_peer(load_settings(survivor, id="a")) as leader:
-        leader.update(b"new").result(WAIT_TIMEOUT_S)
+        leader.submit(b"new").result(WAIT_TIMEOUT_S)
         read = partial(run_command, "log", "read", "-c", survivor, "--last-term", "3")
         assert read("--from", "5").stdout == b"5\nnew\n"
         assert_fails_in_one_line(read("-f", "--from", "7"), "does not contain entry 6 of term 3")

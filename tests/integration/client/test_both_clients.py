@@ -155,7 +155,7 @@ class TestSubscribers:
 
         def append(running: ZmqRaft, data: bytes, count: int) -> int:
             for _ in range(count):
-                running.update(data).result(LONG_S)
+                running.submit(data).result(LONG_S)
             return running.commit_index
 
         def subscribe(**keywords: Any) -> Any:

@@ -295,7 +295,7 @@ def test_doctor_reports_unreachable_member(tmp_path: Path, dns: Resolver) -> Non
     with contextlib.ExitStack() as stack:
         peers = [stack.enter_context(build_peer(each)) for each in settings]
         for peer in peers:
-            peer.update(b"x").result(WAIT_TIMEOUT_S)
+            peer.submit(b"x").result(WAIT_TIMEOUT_S)
         peers[0].close()
         real = Settings._link_url
 

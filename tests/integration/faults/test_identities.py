@@ -68,10 +68,10 @@ def test_clients_and_peers_stay_with_their_cluster(peers: Peers) -> None:
         with pytest.raises(RequestTimeoutError):
             client.request_update(None, b"second", timeout=WRONG_S)
         with pytest.raises(RequestTimeoutError):
-            three.update(b"through a peer", timeout=WRONG_S).result()
+            three.submit(b"through a peer", timeout=WRONG_S).result()
         peers.start("2")
         client.request_update(None, b"third", timeout=WAIT_TIMEOUT_S)
-        three.update(b"through a peer", timeout=WAIT_TIMEOUT_S).result()
+        three.submit(b"through a peer", timeout=WAIT_TIMEOUT_S).result()
 
 
 def test_different_secrets(peers: Peers, caplog: pytest.LogCaptureFixture) -> None:
@@ -104,7 +104,7 @@ def test_different_secrets(peers: Peers, caplog: pytest.LogCaptureFixture) -> No
 
 def test_copied_data_directory(peers: Peers, tmp_path: Path) -> None:
     first, _, copied = (peers.start(peer_id) for peer_id in "123")
-    first.update(b"x").result(WAIT_TIMEOUT_S)
+    first.submit(b"x").result(WAIT_TIMEOUT_S)
     wait_for(lambda: copied.is_admitted, "the bootstrap")
     copied.close()
     shutil.copytree(tmp_path / "data/3", tmp_path / "copy/data/3")

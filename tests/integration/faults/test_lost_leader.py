@@ -41,12 +41,12 @@ async def _lose_leader(cluster: ProcessCluster, peer: ZmqRaft, number: signal.Si
     urls = cluster.endpoints
     async with zmqraft.asyncio.ZmqRaftClient(urls, secret=SECRET, rpc_timeout=TIMEOUT_S) as client:
         with ZmqRaftClient(urls, secret=SECRET, rpc_timeout=TIMEOUT_S) as blocking:
-            await asyncio.wrap_future(peer.update(b"before"))
-            embedded = peer._host.local_updates._client
+            await asyncio.wrap_future(peer.submit(b"before"))
+            embedded = peer._host.local_updates._open_client()
             assert embedded is not None
             embedded._session.detector.base_timeout_s = TIMEOUT_S
             _transfer_leadership_away(peer)
-            for update in (blocking.submit_update(b"before"), peer.update(b"before")):
+            for update in (blocking.submit_update(b"before"), peer.submit(b"before")):
                 await asyncio.wrap_future(update)
             await client.request_update(None, b"before")
             before = [client.counters.searches, blocking.counters.searches, embedded.counters.searches]
@@ -55,7 +55,7 @@ async def _lose_leader(cluster: ProcessCluster, peer: ZmqRaft, number: signal.Si
             await asyncio.gather(
                 client.request_update(None, b"after"),
                 asyncio.wrap_future(blocking.submit_update(b"after")),
-                asyncio.wrap_future(peer.update(b"after")),
+                asyncio.wrap_future(peer.submit(b"after")),
             )
             assert [client.counters.searches, blocking.counters.searches, embedded.counters.searches] == before
 

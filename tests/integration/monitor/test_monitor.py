@@ -340,7 +340,7 @@ def test_idle_connections_are_evicted() -> None:
 
 def test_events_omit_client_addresses(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 1) as (peer,), served(peer) as url:
-        peer.update(b"data").result(WAIT_TIMEOUT_S)
+        peer.submit(b"data").result(WAIT_TIMEOUT_S)
         for path in ("monitor", "cluster"):
             event = json.dumps(first_event(f"{url}/{path}", b"Leader")).replace(peer.url, "")
             assert not re.search(r"127\.0\.0\.1|exposed|clusterId", event)

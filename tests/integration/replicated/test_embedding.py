@@ -81,6 +81,6 @@ def test_retries_after_failure_to_open_socket(tmp_path: Path, monkeypatch: pytes
     with running_cluster(tmp_path, 1) as (peer,):
         with monkeypatch.context() as patch:
             patch.setattr(zmq.Context, "socket", fail)
-            update = peer.update(b"data")
+            update = peer.submit(b"data")
             wait_for(lambda: failures, "a failure")
         update.result(WAIT_TIMEOUT_S)

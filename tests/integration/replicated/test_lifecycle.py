@@ -103,7 +103,7 @@ class Subject(contextlib.ExitStack):
 
     def write(self, *, hang: bool = False, timeout: float | None = None) -> Any:
         if self.is_raft:
-            return self.peer.update(b"hang" if hang else b"data", timeout=timeout)
+            return self.peer.submit(b"hang" if hang else b"data", timeout=timeout)
         peer = self.peer.options(timeout=timeout)
         return peer.apply(self.shop.call, "hang") if hang else peer.apply(self.shop.add)
 
@@ -289,7 +289,7 @@ def test_close_from_future_callback(subject: Subject, timeout: float | None) -> 
     """It runs in a thread that the peer's shutdown joins."""
     peer, closed = subject.create(), Future[None]()
     peer.start()
-    peer.update(b"hang")
+    peer.submit(b"hang")
     assert subject.is_hanging.wait(WAIT_TIMEOUT_S)
     call = peer.wait_applied(peer.last_applied + 1) if timeout is None else peer.read_index(timeout=timeout)
     call.add_done_callback(lambda _: closed.set_result(peer.close()))

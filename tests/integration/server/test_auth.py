@@ -102,11 +102,12 @@ def test_required_role_per_message_type() -> None:
             b"*",
             b"W",
             b"zmqraft",
+            b"zmqraft.query",
             b"zmqraft.read",
             b"zmqraft.requests",
             b"zmqraft.status",
         },
-        KeyRole.WRITER: {b"=", b"zmqraft.updates"},
+        KeyRole.WRITER: {b"=", b"zmqraft.updates", b"zmqraft.apply"},
         KeyRole.ADMIN: {b"&", b"zmqraft.bootstrap", b"zmqraft.resign"},
         KeyRole.PEER: {
             b"?",

@@ -71,7 +71,7 @@ def test_client_fails_on_raw_updates_but_reads_the_log(tmp_path: Path) -> None:
         call(settings, b"data")
         with pytest.raises(NotSupportedError, match="Call a command instead"):
             client.request_update(None, b"raw")
-        for future in [peer.update(b"raw") for _ in range(100)]:
+        for future in [peer.submit(b"raw") for _ in range(100)]:
             assert isinstance(future.exception(WAIT_TIMEOUT_S), NotSupportedError)
         assert [entry.data for entry in client.request_entries(1)] == machine.data == [b"data"]
 

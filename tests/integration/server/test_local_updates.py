@@ -4,28 +4,28 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import os
+import threading
 from collections.abc import Iterator, Sequence
-from concurrent.futures import Future
 from pathlib import Path
 from random import Random
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
 import zmqraft.asyncio
 from simulator.clients import SimulatedClient
 from simulator.cluster import SimulatedCluster
-from simulator.machine import encode_command
 from support.command import WAIT_TIMEOUT_S
 from support.local_cluster import cluster_settings, wait_for
 from zmqraft import ClosedError, PeerFailedError, RequestTimeoutError, ResultForgottenError
 from zmqraft.api import PeerHandle, SnapshotBase, StateMachineBase
 from zmqraft.client import ZmqRaftClient
 from zmqraft.errors import LocalProtocolError, RequestError
-from zmqraft.protocol import EntryBatch, EntryType, LogEntry, new_request_id
+from zmqraft.protocol import EntryBatch, LogEntry, new_request_id
+from zmqraft.protocol.results import FORGOTTEN
 from zmqraft.server import ZmqRaft, build_peer
-from zmqraft.server.runtime.local_updates import InternalClient, LocalUpdates
 
 
 class Sum(StateMachineBase):
@@ -35,19 +35,9 @@ class Sum(StateMachineBase):
         self.inline = inline
         self.sum = 0
 
-    def apply_entries(self, entries: EntryBatch, term: int) -> list[int | None]:
-        return [self.apply(entry) for entry in entries]
-
-    def apply(self, entry: LogEntry) -> int | None:
-        if not entry.is_state:
-            return None
+    def apply(self, entry: LogEntry) -> bytes:
         self.sum += int(entry.data)
-        return self.sum
-
-
-class NoResults(StateMachineBase):
-    def apply_entries(self, entries: EntryBatch, term: int) -> None:
-        """Return no results."""
+        return b"%d" % self.sum
 
 
 @contextlib.contextmanager
@@ -65,21 +55,23 @@ def test_returns_results_on_every_peer(tmp_path: Path, inline: bool) -> None:
         expected = 0
         for number in range(1, 10):
             expected += number
-            assert peers[number % 3].update(b"%d" % number).result(WAIT_TIMEOUT_S) == expected
-        futures = [peers[number % 3].update(b"1") for number in range(300)]
-        assert sorted(future.result(WAIT_TIMEOUT_S) for future in futures) == list(range(expected + 1, expected + 301))
+            assert peers[number % 3].submit(b"%d" % number).result(WAIT_TIMEOUT_S) == b"%d" % expected
+        futures = [peers[number % 3].submit(b"1") for number in range(300)]
+        assert sorted(int(future.result(WAIT_TIMEOUT_S)) for future in futures) == list(
+            range(expected + 1, expected + 301)
+        )
 
 
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_forked_process_cannot_use_peer(tmp_path: Path) -> None:
     """Calls raise instead of blocking forever."""
     with running(tmp_path, 1, Sum) as (peer,):
-        assert peer.update(b"1").result(WAIT_TIMEOUT_S) == 1
+        assert peer.submit(b"1").result(WAIT_TIMEOUT_S) == b"1"
         child = os.fork()
         if child == 0:
             refused = 0
             try:
-                for call in (lambda: peer.update(b"1"), peer.read_index, lambda: peer.wait_applied(1)):
+                for call in (lambda: peer.submit(b"1"), peer.read_index, lambda: peer.wait_applied(1)):
                     with contextlib.suppress(ClosedError):
                         call().result(5.0)
                         break
@@ -105,14 +97,14 @@ def test_wait_applied(tmp_path: Path) -> None:
         with pytest.raises(ClosedError):
             follower.wait_applied(1)
         with pytest.raises(ClosedError):
-            follower.update(b"1")
+            follower.submit(b"1")
 
 
 def test_last_applied_is_current_in_callback(tmp_path: Path) -> None:
     with running(tmp_path, 1, Sum) as (peer,):
         seen: list[int] = []
         peer.wait_applied(2).add_done_callback(lambda applied: seen.append(peer.last_applied - applied.result()))
-        peer.update(b"1").result(WAIT_TIMEOUT_S)
+        peer.submit(b"1").result(WAIT_TIMEOUT_S)
         assert seen == [0]
 
 
@@ -141,15 +133,16 @@ def test_read_waits_for_missing_entries() -> None:
     follower = next(peer for peer in cluster.alive if peer is not leader)
     blocked = (leader.id, follower.id)
     cluster.network.filter = lambda is_reply, source, target, _: is_reply or (source, target) != blocked
-    request_id = new_request_id(leader.wall_seconds())
-    update = leader.host.local_updates.update(encode_command("put", "x", 1), request_id, None)
-    cluster.run_until(update.done)
+    applied = leader.running.last_applied
+    SimulatedClient(cluster, "writer", Random(0))
+    cluster.run_until(lambda: leader.running.last_applied > applied + 1)
+    applied = leader.running.last_applied
     reading = follower.host.local_updates.read_index(None)
     cluster.run(0.05)
     assert not reading.done()
     cluster.network.filter = None
     cluster.run_until(reading.done)
-    assert follower.running.last_applied >= leader.running.last_applied
+    assert follower.host.last_applied >= applied
 
 
 @pytest.mark.parametrize("restarts", [False, True])
@@ -180,29 +173,23 @@ def test_joined_peers_find_leader_without_first_member(restarts: bool) -> None:
 def test_duplicate_request_id(tmp_path: Path) -> None:
     with running(tmp_path, 1, Sum) as (peer,):
         request_id = new_request_id()
-        futures = [peer.update(b"5", request_id=request_id) for _ in range(3)]
-        assert futures[0].result(WAIT_TIMEOUT_S) == 5
-        # The other futures are for the same entry. If it was applied earlier, its result is gone.
-        for future in futures[1:]:
-            error = future.exception(WAIT_TIMEOUT_S)
-            assert isinstance(error, ResultForgottenError) or future.result() == 5
-        with pytest.raises(ResultForgottenError) as caught:
-            peer.update(b"5", request_id=request_id).result(WAIT_TIMEOUT_S)
-        assert peer.wait_applied(caught.value.index).result(WAIT_TIMEOUT_S)
-        assert peer.update(b"1").result(WAIT_TIMEOUT_S) == 6
+        futures = [peer.submit(b"5", request_id=request_id) for _ in range(3)]
+        assert [future.result(WAIT_TIMEOUT_S) for future in futures] == [b"5"] * 3
+        assert peer.apply(b"5", request_id=request_id) == b"5"
+        assert peer.apply(b"1") == b"6"
 
 
 def test_timeout_and_cancellation(tmp_path: Path) -> None:
     (settings, *_) = cluster_settings(tmp_path, 3)
     with build_peer(settings, state_machine=lambda _: Sum()) as alone:
         with pytest.raises(RequestTimeoutError):
-            alone.update(b"1", timeout=0.1).result(WAIT_TIMEOUT_S)
+            alone.submit(b"1", timeout=0.1).result(WAIT_TIMEOUT_S)
         with pytest.raises(LocalProtocolError):
-            alone.update(b"")
-        cancelled = alone.update(b"1")
+            alone.submit(b"")
+        cancelled = alone.submit(b"1")
         assert cancelled.cancel()
-        wait_for(lambda: not alone._host.local_updates._updates, "nothing to wait for")
-        waiting = alone.update(b"1")
+        wait_for(lambda: gc.collect() >= 0 and not alone._host.local_updates.expected, "nothing to wait for")
+        waiting = alone.submit(b"1")
     with pytest.raises(ClosedError):
         waiting.result(WAIT_TIMEOUT_S)
 
@@ -222,48 +209,48 @@ def test_wrong_result_count_stops_peer(tmp_path: Path) -> None:
 def test_callers_get_state_machine_failure(tmp_path: Path) -> None:
     with running(tmp_path, 1, Sum) as (peer,):
         reading = peer.wait_applied(1000)
-        for call in (lambda: peer.update(b"no number"), lambda: reading, lambda: peer.update(b"1"), peer.read_index):
+        for call in (lambda: peer.submit(b"no number"), lambda: reading, lambda: peer.submit(b"1"), peer.read_index):
             with pytest.raises(ClosedError, match=r"the peer has failed: .* entry 2 .*invalid literal"):
                 call().result(WAIT_TIMEOUT_S)
 
 
-def test_reply_races_with_apply(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The result is not lost if the leader's reply arrives just before this peer records it."""
-    (settings,) = cluster_settings(tmp_path, 1)
-    updates, committing, request_id = LocalUpdates(settings, 0, InternalClient), Future[int](), new_request_id()
-    monkeypatch.setattr(ZmqRaftClient, "submit_update", lambda *_, **__: committing)
-    with contextlib.closing(updates):
-        result = updates.update(b"1", request_id, None)
-        find_results = updates._find_results
+class Gated(Sum):
+    """Applies nothing while its gate is closed."""
 
-        def find_late(batch: EntryBatch, results: Sequence[Any] | None) -> None:
-            committing.set_result(1)
-            find_results(batch, results)
+    def __init__(self) -> None:
+        super().__init__()
+        self.gate = threading.Event()
+        self.gate.set()
 
-        monkeypatch.setattr(updates, "_find_results", find_late)
-        updates.on_apply(EntryBatch.from_entries([LogEntry(1, 1, EntryType.STATE, request_id, b"1")]), ["result"])
-        assert result.result(WAIT_TIMEOUT_S) == "result"
+    def apply(self, entry: LogEntry) -> bytes:
+        assert self.gate.wait(WAIT_TIMEOUT_S)
+        return super().apply(entry)
 
 
-def test_entry_covered_by_snapshot_has_no_result(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (settings,) = cluster_settings(tmp_path, 1)
-    updates, committing = LocalUpdates(settings, 0, InternalClient), Future[int]()
-    monkeypatch.setattr(ZmqRaftClient, "submit_update", lambda *_, **__: committing)
-    request_id = new_request_id()
-    future = updates.update(b"data", request_id, None)
-    updates.on_restore(4)
-    committing.set_result(5)
-    assert not future.done()
-    updates.on_restore(7)
-    assert isinstance(future.exception(WAIT_TIMEOUT_S), ResultForgottenError)
-    entry = LogEntry(8, 1, EntryType.STATE, request_id, b"data")
-    committing = Future()
-    future = updates.update(b"data", request_id, None)
-    updates.on_apply(EntryBatch.from_entries([entry]), ["result"])
-    assert not future.done()
-    committing.set_result(8)
-    assert future.result(WAIT_TIMEOUT_S) == "result"
-    updates.close()
+def test_result_waits_for_local_state_machine(tmp_path: Path) -> None:
+    with running(tmp_path, 3, Gated) as peers:
+        follower = next(peer for peer in peers if peer.state == "follower")
+        gate = cast(Gated, follower.state_machine).gate
+        assert follower.apply(b"1") == b"1"
+        gate.clear()
+        futures = [follower.submit(b"1") for _ in range(3)]
+        wait_for(lambda: any(cast(Gated, peer.state_machine).sum == 4 for peer in peers), "the commit")
+        with pytest.raises(RequestTimeoutError):
+            follower.apply(b"1", timeout=0.3)
+        assert not any(future.done() for future in futures)
+        gate.set()
+        assert [future.result(WAIT_TIMEOUT_S) for future in futures] == [b"2", b"3", b"4"]
+
+
+def test_pending_result_outlives_cache(tmp_path: Path) -> None:
+    with running(tmp_path, 1, Sum) as (peer,):
+        peer._host._results.get = lambda first, last: [FORGOTTEN] * (last + 1 - first)
+        request_id = new_request_id()
+        assert peer.apply(b"5", request_id=request_id) == b"5"
+        wait_for(lambda: gc.collect() >= 0 and not peer._host.local_updates.expected, "the call to end")
+        with pytest.raises(ResultForgottenError, match="committed as entry 2"):
+            peer.apply(b"5", request_id=request_id)
+        assert peer.apply(b"1") == b"6"
 
 
 class Log(zmqraft.asyncio.StateMachineBase):
@@ -274,12 +261,12 @@ class Log(zmqraft.asyncio.StateMachineBase):
         self.loop = asyncio.get_running_loop()
         self.roles: list[str] = []
 
-    async def apply_entries(self, entries: EntryBatch, term: int) -> Sequence[int]:
+    async def apply_entries(self, entries: EntryBatch, term: int) -> Sequence[bytes]:
         for entry in entries:
             await asyncio.sleep(0)
             assert asyncio.get_running_loop() is self.loop
             self.data += [entry.data] * entry.is_state
-        return [entry.index for entry in entries]
+        return [b"%d" % entry.index for entry in entries]
 
     async def snapshot(self) -> list[bytes]:
         return [*self.data]
@@ -302,7 +289,8 @@ def test_async_state_machine(tmp_path: Path) -> None:
         machine = Log()
         (settings,) = cluster_settings(tmp_path, 1)
         async with zmqraft.asyncio.build_peer(settings, state_machine=lambda _: machine) as peer:
-            indexes = await asyncio.gather(*(peer.update(b"%d" % number) for number in range(20)))
+            results = await asyncio.gather(*(peer.apply(b"%d" % number) for number in range(20)))
+            indexes = [*map(int, results)]
             assert len(set(indexes)) == 20
             assert sorted(machine.data) == sorted(b"%d" % number for number in range(20))
             assert await peer.wait_applied(max(indexes)) >= max(indexes)
@@ -330,8 +318,8 @@ def test_async_state_machine_restores_in_event_loop(tmp_path: Path) -> None:
         first, second = Log(), Log()
         (settings,) = cluster_settings(tmp_path, 1)
         async with zmqraft.asyncio.build_peer(settings, state_machine=lambda _: first) as peer:
-            await peer.update(b"a")
-            await peer.update(b"b")
+            await peer.apply(b"a")
+            await peer.apply(b"b")
             await peer.compact(force=True)
         async with zmqraft.asyncio.build_peer(settings, state_machine=lambda _: second):
             assert second.data == [b"ab"]

@@ -188,6 +188,6 @@ def test_member_with_invalid_url_is_unreachable(tmp_path: Path, caplog: pytest.L
                 state.update_peers([*settings.peer_urls, ("3", "ipc://three")], None, 0)
             peers.append(stack.enter_context(build_peer(settings)))
         for peer in peers * 10:
-            peer.update(b"update").result(30)
+            peer.submit(b"update").result(30)
         assert [peer.error for peer in peers] == [None, None]
     assert "cannot connect to peer '3'" in caplog.text

@@ -107,7 +107,7 @@ def test_invalid_wait_index_does_not_stop_peer(settings: Settings) -> None:
     with build_peer(settings) as peer:
         with pytest.raises(LocalProtocolError):
             peer.wait_applied("1")  # type: ignore[arg-type]
-        peer.update(b"x").result(60.0)
+        peer.submit(b"x").result(60.0)
 
 
 def test_rejects_async_state_machine(settings: Settings) -> None:
@@ -432,7 +432,7 @@ def test_does_not_start_empty_beside_own_data(
         return dataclasses.replace(settings, data=DataSettings(tmp_path / "root" / name, append_id_to_path=appends_id))
 
     with build_peer(placed(*old)) as peer:
-        peer.update(b"kept").result(WAIT_TIMEOUT_S)
+        peer.submit(b"kept").result(WAIT_TIMEOUT_S)
     directory = placed(*old).data.directory
     with pytest.raises(ConfigurationError, match=f"its data is in {re.escape(str(directory))}. Set data.path"):
         build_peer(placed(*new))

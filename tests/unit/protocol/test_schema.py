@@ -51,6 +51,8 @@ REQUESTS = {
     "COPY_SNAPSHOT": (b"zmqraft.copy-snapshot", b"secret", 4096),
     "DISK_NOTICE": (b"zmqraft.disk", b"secret", "01"),
     "UPDATES": (b"zmqraft.updates", b"secret", b"table", b"data"),
+    "APPLY": (b"zmqraft.apply", b"secret", b"table", b"data"),
+    "QUERY": (b"zmqraft.query", b"secret", b"table", b"data"),
     "STATE_BROADCAST": (b"secret", 5, 1235, [ENTRY]),
 }
 

@@ -22,13 +22,14 @@ from zmqraft.client.io.driver import Driver
 from zmqraft.client.io.streams import EntriesStream, EntryReader, UpdateInput, UpdatesStream
 from zmqraft.client.io.updates import Update, UpdateQueue
 from zmqraft.client.io.waiting import InFlightLimit, ItemQueue
+from zmqraft.client.session.calls import BatchApplyRequest, BatchQueryRequest, OutcomesSink, QueryRequest
 from zmqraft.client.session.entries_request import EntriesRequest, LinearizableEntriesRequest, item_size
 from zmqraft.client.session.requests import (
+    BatchSink,
     ClusterInfoRequest,
     ConfigUpdateRequest,
     Request,
     SessionCounters,
-    UpdateRequest,
 )
 from zmqraft.client.session.session import ClientSession
 from zmqraft.client.session.subscription import Broadcast, Feed, PeerBroadcast, Subscription, broadcast_size
@@ -98,8 +99,8 @@ class RequestFutureBase:
             self.detach()
 
 
-class _Futures:
-    """A `BatchSink` that passes each update's outcome to its own future."""
+class Futures:
+    """A `BatchSink` that passes the index of each update to its own future."""
 
     def __init__(self, futures: Sequence[Any]) -> None:
         self._futures = futures
@@ -108,7 +109,7 @@ class _Futures:
         for future in self._futures:
             future._request = request
 
-    def split(self, requests: Sequence[UpdateRequest], /) -> Sequence[UpdateRequest]:
+    def split(self, requests: Sequence[Request], /) -> Sequence[Request]:
         pending = []
         for future, request in zip(self._futures, requests, strict=True):
             if future._client is not None:
@@ -116,13 +117,24 @@ class _Futures:
                 pending.append(request)
         return pending
 
-    def set_result(self, result: int, /) -> None:
-        client, size, count = None, 0, 0
-        for index, future in enumerate(self._futures, result - len(self._futures) + 1):
-            if future._client is not None:  # not cancelled
-                client, size, count = future._client, size + future._size, count + 1
-                future._client = future._request = None
-                future.resolve(index)
+    def set_result(self, result: Any, /) -> None:
+        self.deliver(range(result - len(self._futures) + 1, result + 1))
+
+    def deliver(self, outcomes: Sequence[object], /) -> None:
+        """Complete the first futures, each with a value or an exception."""
+        client = None
+        size = count = 0
+        for future, outcome in zip(self._futures, outcomes, strict=False):
+            if future._client is None:  # cancelled
+                continue
+            if isinstance(outcome, Exception):
+                future.set_exception(outcome)
+                continue
+            client = future._client
+            size += future._size
+            count += 1
+            future._client = future._request = None
+            future.resolve(outcome)
         if client is not None:
             client._limit.release(size, count)
 
@@ -132,15 +144,46 @@ class _Futures:
                 future.set_exception(exception)
 
 
-class _FutureQueue(UpdateQueue):
+class _Outcomes(Futures):
+    """An `OutcomesSink` that passes each outcome to its own future."""
+
+    set_result = Futures.deliver
+
+
+class FutureQueue(UpdateQueue):
     """Batches the updates that have futures."""
 
     def _take(self) -> list[Update]:
         # A future that was cancelled in the meantime has no client.
         return [update for update in super()._take() if update[3]._client is not None]
 
-    def sink_for(self, updates: Sequence[Update]) -> _Futures:
-        return _Futures([future for _, _, _, future in updates])
+    def sink_for(self, updates: Sequence[Update]) -> Futures:
+        return Futures([future for _, _, _, future in updates])
+
+
+class _ApplyQueue(FutureQueue):
+    """Batches the updates whose futures receive the results of the state machine."""
+
+    batch_type = BatchApplyRequest
+
+    def sink_for(self, updates: Sequence[Update]) -> Futures:
+        return _Outcomes([future for _, _, _, future in updates])
+
+
+class _QueryQueue(_ApplyQueue):
+    """Batches queries in the same way."""
+
+    def _start(self, updates: Sequence[Update], sink: BatchSink, now: float) -> None:
+        secret = self._session.secret
+        queries = [data for _, data, _, _ in updates]
+        _, _, deadline, _ = updates[-1]
+        if len(queries) > 1:
+            request = BatchQueryRequest(secret, queries, cast(OutcomesSink, sink), deadline)
+            sink.begin(request)
+            self._session.start(request, now)
+            return
+        for single in sink.split([QueryRequest(secret, queries, deadline)]):
+            self._session.start(single, now)
 
 
 class LogClientBase:
@@ -166,7 +209,9 @@ class LogClientBase:
         )
         self._driver = self._driver_type(self._session, options)
         self._limit = InFlightLimit(self._driver, options.in_flight_max, _IN_FLIGHT_SIZE_MAX)
-        self._updates = _FutureQueue(self._driver, self._session)
+        self._updates = FutureQueue(self._driver, self._session)
+        self._applies: UpdateQueue = _ApplyQueue(self._driver, self._session)
+        self._queries = _QueryQueue(self._driver, self._session)
         self._closed = False
 
     @property
@@ -250,28 +295,31 @@ class LogClientBase:
                     raise
             await self._driver.new_signal().wait(retry_at)
 
-    def _new_update(self, request_id: bytes | None, data: object, timeout: float | None) -> Update:
-        """Validate an update. Raises LocalProtocolError if the data or the request id is invalid."""
+    def _new_update(
+        self, request_id: bytes | None, data: object, timeout: float | None, what: str = "update"
+    ) -> Update:
+        """Validate an update or a query. Raises LocalProtocolError if the data or the request id is invalid."""
         if not isinstance(data, (bytes, bytearray, memoryview)):
-            raise LocalProtocolError(f"update data must be bytes, not {type(data).__name__}")
+            raise LocalProtocolError(f"{what} data must be bytes, not {type(data).__name__}")
         content = bytes(data)
-        if not content:
+        if not content and what == "update":
             raise LocalProtocolError("update data must not be empty")
         if len(content) > self._options.data_size_max:
             raise LocalProtocolError(
-                f"the update has {len(content)} bytes, but data_size_max is {self._options.data_size_max}"
+                f"the {what} has {len(content)} bytes, but data_size_max is {self._options.data_size_max}"
             )
         return encode_request_id(request_id) if request_id else None, content, self._deadline(timeout), None
 
-    async def _submit(self, request_id: bytes | None, data: Bytes, timeout: float | None) -> Any:
-        """Wait for in-flight capacity, send an update, and return a future of its index."""
-        request_id, content, deadline, _ = self._new_update(request_id, data, timeout)
-        size = len(content)
+    async def _submit(self, queue: UpdateQueue, request_id: bytes | None, data: Bytes, timeout: float | None) -> Any:
+        """Wait for in-flight capacity, add an update or a query to a queue, and return its future."""
+        what = "query" if queue is self._queries else "update"
+        request_id, content, deadline, _ = self._new_update(request_id, data, timeout, what)
+        size = len(content) or 1
         if not self._limit.take(size):
             await self._limit.acquire(size, deadline)
         future = self._driver.new_future()
         future._client, future._size = self, size
-        self._updates.put((request_id, content, deadline, future))
+        queue.put((request_id, content, deadline, future))
         return future
 
     def _stream_updates(self, source: UpdateInput, in_flight: int, timeout: float | None) -> UpdatesStream:

@@ -118,6 +118,9 @@ def check_native_threads() -> None:
 class RequestFuture(RequestFutureBase, Future[_T]):
     """The outcome of a request. The I/O thread completes it, unless the caller has cancelled it."""
 
+    #: Raises in a thread that would wait for this future forever.
+    guard: Callable[[], None] | None = None
+
     def __init__(self) -> None:
         super().__init__()
         self._is_done = False
@@ -132,7 +135,17 @@ class RequestFuture(RequestFutureBase, Future[_T]):
         self._is_done = True
         self._pending.release()
 
+    def exception(self, timeout: float | None = None) -> BaseException | None:
+        self._check_guard(timeout)
+        return super().exception(timeout)
+
+    def _check_guard(self, timeout: float | None) -> None:
+        if self.guard is not None and timeout != 0 and not self.done():
+            self.guard()
+
     def result(self, timeout: float | None = None) -> _T:
+        if self.guard is not None and not self._is_done:
+            self._check_guard(timeout)
         # Wait on a plain lock. KeyboardInterrupt can leave a future's own lock held, which would block the I/O thread.
         started_at, limit = time.monotonic(), math.inf if timeout is None else timeout
         while not self._is_done and (waited := time.monotonic() - started_at) < limit:
@@ -214,6 +227,9 @@ class IoThread(Driver):
     Callers take no lock, because a signal handler can interrupt them anywhere, and then wait for this thread.
     """
 
+    #: Raises in further threads that must not wait for this one.
+    guard: Callable[[], None] | None = None
+
     def __init__(self, session: ClientSession, options: ClientOptions) -> None:
         check_native_threads()
         super().__init__(session, options)
@@ -248,6 +264,8 @@ class IoThread(Driver):
             raise RuntimeError(
                 "a callback must not block in the client's I/O thread; use submit_update or another thread"
             )
+        if self.guard is not None:
+            self.guard()
 
     def new_future(self) -> RequestFuture[Any]:
         return RequestFuture()

@@ -15,7 +15,7 @@ from zmqraft.client.io.driver import Driver
 from zmqraft.client.io.updates import Update, UpdateQueue
 from zmqraft.client.io.waiting import InFlightLimit, ItemQueue
 from zmqraft.client.session.entries_request import EntriesRequest
-from zmqraft.client.session.requests import Request, UpdateRequest
+from zmqraft.client.session.requests import Request
 from zmqraft.client.session.session import ClientSession
 from zmqraft.errors import ClosedError
 from zmqraft.protocol import EntryBatch, LogEntry
@@ -176,7 +176,7 @@ class _Batch:
     def begin(self, request: Request, /) -> None:
         self._requests = (request,)
 
-    def split(self, requests: Sequence[UpdateRequest], /) -> Sequence[UpdateRequest]:
+    def split(self, requests: Sequence[Request], /) -> Sequence[Request]:
         self._requests = requests
         self._pending_count = len(requests)
         self.indexes = [0] * len(requests)

@@ -6,10 +6,10 @@ import contextlib
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Sequence
-from typing import Any, TypeAlias
+from typing import Any, ClassVar, TypeAlias
 
 from zmqraft.client.io.driver import Driver
-from zmqraft.client.session.requests import BatchSink, BatchUpdateRequest, UpdateRequest
+from zmqraft.client.session.requests import BatchSink, BatchUpdateRequest
 from zmqraft.client.session.session import ClientSession
 from zmqraft.constants import UPDATES_MAX
 from zmqraft.errors import ClosedError
@@ -26,6 +26,9 @@ Update: TypeAlias = "tuple[bytes | None, bytes, float, Any]"
 
 class UpdateQueue(ABC):
     """Collects updates until the driver's next iteration, which sends them in batches of up to ``count_max``."""
+
+    #: The request for a batch.
+    batch_type: ClassVar[type[BatchUpdateRequest]] = BatchUpdateRequest
 
     def __init__(self, driver: Driver, session: ClientSession, count_max: int = UPDATES_MAX) -> None:
         self._driver = driver
@@ -85,11 +88,12 @@ class UpdateQueue(ABC):
         if len(updates) > 1:
             ids = new_request_ids(len(updates))
             pairs = [(own_id or new_id, data) for new_id, (own_id, data, _, _) in zip(ids, updates, strict=True)]
-            request = BatchUpdateRequest(self._session.secret, pairs, sink, deadline)
+            request = self.batch_type(self._session.secret, pairs, sink, deadline)
             sink.begin(request)
             self._session.start(request, now)
             return
         ((request_id, data, _, _),) = updates
-        single = UpdateRequest(self._session.secret, request_id or new_request_id(), data, deadline=deadline)
+        request_id = request_id or new_request_id()
+        single = self.batch_type.single_type(self._session.secret, request_id, data, deadline=deadline)
         for pending in sink.split([single]):
             self._session.start(pending, now)

@@ -9,12 +9,13 @@ from __future__ import annotations
 import enum
 import math
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Final, Protocol
 
 from zmqraft.constants import (
     ABSENT,
+    APPLY,
     CONFIG_ACCEPTED,
     CONFIG_BAD,
     CONFIG_EXPIRED,
@@ -48,7 +49,7 @@ UNSENT: Final = sys.maxsize
 #: Maximum age of a fresh request id, in seconds. If the leader rejects a fresh id as expired, the clocks are skewed.
 _FRESH_ID_AGE_S: Final = 60.0
 #: Message types that peers ignore unless the message id is a valid request id.
-_WITH_REQUEST_ID: Final = (REQUEST_UPDATE, UPDATES, CONFIG_UPDATE)
+_WITH_REQUEST_ID: Final = (REQUEST_UPDATE, UPDATES, APPLY, CONFIG_UPDATE)
 
 
 # --- results --------------------------------------------------------------------------------------------------------
@@ -175,7 +176,7 @@ class RequestContext(Protocol):
     @property
     def has_keys(self) -> bool: ...
     def finish(self, request: Request, result: object) -> None: ...
-    def on_commit(self, request: Request, index: int, now: float) -> None: ...
+    def record_commit(self, request: Request, index: int, now: float) -> None: ...
     def fail(self, request: Request, error: Exception) -> None: ...
     def cancel(self, request: Request) -> bool: ...
     def replace(self, request: Request, replacements: Sequence[Request], now: float) -> None: ...
@@ -273,7 +274,8 @@ class UpdateRequest(Request):
         super().__init__([encode_request_id(request_id), *frames], sink, deadline)
 
     def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
-        ok, value, reason = Protocols.REQUEST_UPDATE.decode_response(frames)
+        # What follows a successful index is up to `on_commit`.
+        ok, value, reason = Protocols.REQUEST_UPDATE.decode_response(frames[:2] if frames and frames[0] else frames)
         if not ok:
             if reason is not None:
                 session.fail(self, DiskFullError(f"the leader refused the update: {reason}"))
@@ -286,7 +288,12 @@ class UpdateRequest(Request):
         elif value is ABSENT:
             session.await_reply(self, now)  # accepted, but not committed yet
         else:
-            session.on_commit(self, _decode_index(value), now)
+            self.on_commit(_decode_index(value), frames[2:], session, now)
+
+    def on_commit(self, index: int, rest: Sequence[bytes], session: RequestContext, now: float) -> None:
+        """Handle the reply that the update is committed and applied. ``rest`` has the frames after the index."""
+        session.record_commit(self, index, now)
+        session.finish(self, index)
 
     def timeout_message(self) -> str:
         return (
@@ -301,7 +308,7 @@ class BatchSink(ResultSink, Protocol):
     def begin(self, request: Request, /) -> None:
         """Record the request that carries the batch."""
 
-    def split(self, requests: Sequence[UpdateRequest], /) -> Sequence[UpdateRequest]:
+    def split(self, requests: Sequence[Request], /) -> Sequence[Request]:
         """Assign a sink to each update of a batch that is being split. Return the uncancelled requests."""
 
 
@@ -311,17 +318,20 @@ class BatchUpdateRequest(UpdateRequest):
     If the leader does not support batches or rejects the batch, it is split into one request per update.
     """
 
-    __slots__ = ("_abandoned_count", "_count")
+    __slots__ = ("_abandoned_count", "count")
 
+    message_type: ClassVar[bytes] = UPDATES
+    #: The request for one update.
+    single_type: ClassVar[Callable[..., UpdateRequest]] = UpdateRequest
     sink: BatchSink
 
     def __init__(
         self, secret: bytes, updates: Sequence[tuple[bytes, bytes]], sink: BatchSink, deadline: float = math.inf
     ) -> None:
         """Encode ``updates``, which are pairs of request id and data. Raises LocalProtocolError if one is invalid."""
-        frames = Protocols.UPDATES.encode_request(UPDATES, secret, *pack_updates(updates))
+        frames = [self.message_type, secret, *pack_updates(updates)]
         Request.__init__(self, [new_request_id(), *frames], sink, deadline)
-        self._count = len(updates)
+        self.count = len(updates)
         self._abandoned_count = 0
 
     def prepare(self, session: RequestContext, now: float) -> bool:
@@ -331,24 +341,24 @@ class BatchUpdateRequest(UpdateRequest):
         return False
 
     def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
-        ok, value = Protocols.UPDATES.decode_response(frames)
+        ok, value = Protocols.UPDATES.decode_response(frames[:2])
         if not ok and value is ABSENT and not _decode_refusal(frames):
             session.replace(self, self.unbatch(), now)
         else:
             super().receive(frames, session, now)
 
-    def unbatch(self) -> Sequence[UpdateRequest]:
+    def unbatch(self) -> Sequence[Request]:
         _, _, secret, table, data = self.frames
-        return self.sink.split(
-            [
-                UpdateRequest(secret, update.request_id, update.data, deadline=self.deadline)
-                for update in unpack(0, table, data)
-            ]
-        )
+        singles = []
+        for update in unpack(0, table, data):
+            single = type(self).single_type(secret, update.request_id, update.data, deadline=self.deadline)
+            single.sent_at = self.sent_at
+            singles.append(single)
+        return self.sink.split(singles)
 
     def abandon(self, session: RequestContext) -> None:
         self._abandoned_count += 1
-        if self._abandoned_count == self._count:
+        if self._abandoned_count == self.count:
             session.cancel(self)
 
 
@@ -387,7 +397,8 @@ class ConfigUpdateRequest(Request):
         elif status == CONFIG_ACCEPTED:
             index = _decode_index(value)
             session.learn(self.peers)
-            session.on_commit(self, index, now)
+            session.record_commit(self, index, now)
+            session.finish(self, index)
         elif status == CONFIG_BAD:
             session.fail(self, _refused_error(value))
         elif status == CONFIG_IN_PROGRESS:

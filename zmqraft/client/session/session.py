@@ -422,11 +422,10 @@ class ClientSession:
         if self.follows_leader:
             self._peers.learn((peer_id, self.local_urls.get(peer_id, url)) for peer_id, url in peers)
 
-    def on_commit(self, request: Request, index: int, now: float) -> None:
-        """Complete a request whose success proves that the leader can commit."""
+    def record_commit(self, request: Request, index: int, now: float) -> None:
+        """Record the success of a request, which proves that the leader can commit."""
         self.detector.on_commit(request, now)
         self.last_update_index = max(self.last_update_index, index)
-        self.finish(request, index)
 
     def fail(self, request: Request, error: Exception) -> None:
         """Fail a request and its duplicates with an error."""

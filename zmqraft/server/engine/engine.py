@@ -32,6 +32,7 @@ from zmqraft.core.raft import Role
 from zmqraft.errors import InvariantError, LocalProtocolError, RemoteProtocolError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, encode_json
 from zmqraft.protocol.keys import ANONYMOUS, Caller, KeyRole
+from zmqraft.protocol.results import encode_redirect
 from zmqraft.server.config.settings import Limits, Settings
 from zmqraft.server.engine.clients._router import split_entries
 from zmqraft.server.engine.clients.backpressure import COUNTED_SIZE_MIN
@@ -65,6 +66,8 @@ _NO_LEADER = (None, 0)
 _CHECKPOINT_INTERVAL = 0.5
 #: Maximum number of frames after the secret in a message of `constants.OBJECT_TYPES`.
 _OBJECT_FRAMES_MAX = 2
+#: The types whose replies are checked against flow control once their size is known.
+_CHECKED_LATER = constants.OBJECT_TYPES | {constants.QUERY}
 #: Handler for messages to the state machine. Arguments: (identity, message id), type, frames after the secret.
 MessageHandler = Callable[[Route, bytes, Sequence[bytes]], object]
 #: Handler for requests to an exclusive state machine. See `HostedMachine.on_request`.
@@ -143,7 +146,7 @@ class Engine:
         self.needs_iteration = False
         #: The queue to the executor of an exclusive state machine, which sets it while it serves as the leader.
         self.commands: CommandQueue | None = None
-        #: Likewise, the queue of its linearizable reads.
+        #: The queue of linearizable queries, which any state machine sets while it serves as the leader.
         self.reads: ReadQueue | None = None
         #: When each key has last written, for `ReadBudget`. The empty key stands for unknown writers.
         self.written_at: dict[str, float] = {}
@@ -504,6 +507,8 @@ class Engine:
                 self._pass_on(self._on_request, frames, caller)
         elif message_type in constants.OBJECT_TYPES:
             self.deny(frames[:3], f"the cluster of {self.raft.id} has no replicated objects; check the addresses")
+        elif message_type == constants.QUERY:
+            self._receive_query(frames, caller, now)
         elif _is_poll(frames) and (caller is None or caller.role < KeyRole.WRITER):
             # A leader appends an entry for it.
             self.deny(frames[:3], "only a member or a learner may poll a peer")
@@ -531,6 +536,18 @@ class Engine:
         if (reason := self.commands.add(*route, caller.key.encode(), frames[0], frames[1], now)) is not None:
             self._drop(reason, None)
 
+    def _receive_query(self, frames: Sequence[bytes], caller: Caller | None, now: float) -> None:
+        if len(frames) != _FRAMES_MIN + _OBJECT_FRAMES_MAX:
+            raise RemoteProtocolError(f"a query cannot have {len(frames)} frames")
+        if self.is_exclusive:
+            self.deny(frames[:3], "this cluster serves replicated objects; call one of their queries instead")
+        elif caller is None:
+            self._drop("not allowed", None)
+        elif self.open_reads is None:
+            self.clients.replies.append([*frames[:2], encode_redirect(self.raft.known_leader_id)])
+        else:
+            self._pass_on(self.queue_read, frames, caller, now)
+
     def _is_query(self, frames: Sequence[bytes]) -> bool:
         return len(frames) == _OBJECT_FRAMES_MAX and (reads := self.open_reads) is not None and reads.accepts(frames[0])
 
@@ -550,8 +567,7 @@ class Engine:
         """Pass a message to a handler of the host, unless its sender has too many unread replies."""
         identity, message_id, message_type = frames[:3]
         # The status is exempt from flow control: it is small, and operators need it most during an incident.
-        # The replies for objects are checked again once their size is known.
-        reply_size = 0 if message_type in constants.OBJECT_TYPES else COUNTED_SIZE_MIN
+        reply_size = 0 if message_type in _CHECKED_LATER else COUNTED_SIZE_MIN
         if message_type == constants.PEER_STATUS or self.unread.has_capacity(identity, reply_size):
             try:
                 handler((identity, message_id), message_type, frames[_FRAMES_MIN:], *arguments)

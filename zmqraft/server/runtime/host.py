@@ -1,7 +1,7 @@
 """The host: one peer's event loop, which connects the engine to the state machine, the compactor and the application.
 
 The host does no I/O and starts no threads. It gets both from a `Platform`, so a real peer and the simulator run the
-same host. It knows one kind of state machine, `HostedMachine`; a `StateMachineBase` is adapted to that.
+same host. It knows one kind of state machine, `HostedMachine`; `MachineAdapter` fits a `StateMachineBase` to that.
 """
 
 from __future__ import annotations
@@ -9,19 +9,20 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from random import Random
 from typing import Any, Literal, NoReturn, Protocol, TypeVar
 
 from zmqraft._logging import get_logger
-from zmqraft.api import LogBase, PeerHandle, PersistenceBase, SnapshotBase, StateMachineBase
+from zmqraft.api import LogBase, PersistenceBase, SnapshotBase
 from zmqraft.api.state_machine import Route as Route
 from zmqraft.constants import CUSTOM_ID_PREFIX, FAILED
 from zmqraft.errors import ConfigurationError, PeerFailedError, RemoteProtocolError, StorageError, ZmqRaftError, shown
-from zmqraft.protocol import EntryBatch
+from zmqraft.protocol import EntryBatch, Protocols
 from zmqraft.protocol.keys import Caller
 from zmqraft.protocol.request_id import request_id_to_base64
+from zmqraft.protocol.results import encode_results
 from zmqraft.server.config.settings import Limits, Settings
 from zmqraft.server.engine.clients.backpressure import COUNTED_SIZE_MIN
 from zmqraft.server.engine.clients.read_budget import WRITE_WINDOW
@@ -35,7 +36,8 @@ from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.server.engine.queues import ApplyQueue, Wakeup
 from zmqraft.server.engine.status import SECONDS, Histogram, planned
 from zmqraft.server.runtime.compaction import CapturedState, Compactor
-from zmqraft.server.runtime.local_updates import InternalClient, LocalUpdates
+from zmqraft.server.runtime.local_updates import InternalClientBase, LocalUpdates, own_machine_error
+from zmqraft.server.runtime.results import ResultCache, fitting
 from zmqraft.storage import FileLog
 
 logger = get_logger(__name__)
@@ -82,6 +84,12 @@ class Platform(Protocol):
     ) -> None:
         """Run ``work`` and then one of the callbacks in a background thread, after that thread's earlier work."""
 
+    def call_in_applier(self, function: Callable[[], _Result]) -> _Result:
+        """Call a function in the applier thread before the loop runs, and wait for it."""
+
+    def in_applier_thread(self) -> bool:
+        """Return whether the caller runs in the applier thread."""
+
     def wake(self) -> None:
         """Make `receive` call `Host.on_wake` and return. Thread-safe."""
 
@@ -100,7 +108,7 @@ class Platform(Protocol):
     def reply(self, replies: ReplyQueue) -> None:
         """Send replies to clients and other peers."""
 
-    def connect(self, peers: list[tuple[str, str]]) -> InternalClient:
+    def connect(self, peers: list[tuple[str, str]], kind: type[InternalClientBase]) -> InternalClientBase:
         """Return a client of this cluster, which asks the ``(id, url)`` pairs for the leader. Thread-safe."""
 
     def emit(self, event: str, *values: Any) -> object:
@@ -135,12 +143,15 @@ class HostedMachine(ABC):
     is_exclusive = True
     #: Whether it runs in the peer's thread instead of the applier thread.
     is_inline = False
+    #: Whether even `last_applied`, the first `restore`, `start` and `close` run in the applier thread.
+    has_own_thread = False
     #: Seconds that the applier thread rests after a batch, so that the next one is larger; see `Platform.hurry`.
     apply_delay = 0.0
     #: Whether `tick` must follow each batch.
     ticks_after_apply = False
     #: The number of messages that a leader reads per iteration, so that a flood cannot delay heartbeats.
     message_count_max = 4096
+    busy_since: float | None = None
 
     @property
     def last_applied(self) -> int:
@@ -169,6 +180,13 @@ class HostedMachine(ABC):
     @abstractmethod
     def restore(self, snapshot: SnapshotBase) -> None:
         """Replace the state with a snapshot."""
+
+    def run_due(self) -> bool:
+        """Run other work in the thread of `apply_entries`, after each job and wake-up. Return whether more is due."""
+        return False
+
+    def fail_running_call(self) -> None:
+        """Fail the running query or message for good."""
 
     def wants_snapshot(self) -> bool:
         """Return whether a snapshot is due, regardless of the thresholds. Not called while a snapshot is deferred."""
@@ -209,52 +227,8 @@ class HostedMachine(ABC):
         """Release resources after the peer has stopped."""
 
 
-class _Adapter(HostedMachine):
-    """Fits an application's `StateMachineBase` to the host."""
-
-    is_exclusive = False
-
-    def __init__(self, machine: StateMachineBase) -> None:
-        self._machine = machine
-        self.is_inline = machine.inline
-        self.ticks_after_apply = type(machine).tick is not StateMachineBase.tick
-
-    @property
-    def last_applied(self) -> int:
-        return self._machine.last_applied
-
-    def start(self, host: Host) -> None:
-        self._raft = host.engine.raft
-        self._machine.start(host)
-
-    def apply_entries(self, entries: EntryBatch, term: int) -> Sequence[Any] | None:
-        results = self._machine.apply_entries(entries, term)
-        if results is not None and len(results) != len(entries):
-            raise ValueError(f"the state machine returned {len(results)} results for {len(entries)} entries")
-        return results
-
-    def snapshot(self) -> bytes | Iterable[bytes] | None:
-        return self._machine.snapshot()
-
-    def restore(self, snapshot: SnapshotBase) -> None:
-        self._machine.restore(snapshot)
-
-    def on_message(self, route: Route, message_type: bytes, frames: Sequence[bytes]) -> None:
-        self._machine.on_message(route, message_type, frames)
-
-    def on_changes(self, changes: Changes) -> None:
-        if changes.role:
-            self._machine.on_role_change(self._raft.role.value, self._raft.current_term)
-
-    def tick(self, now: float) -> float | None:
-        return self._machine.tick(now)
-
-    def status(self) -> Mapping[str, Any]:
-        return self._machine.status()
-
-
 class Host:
-    """Runs one peer. It is also the `PeerHandle` of its state machine.
+    """Runs one peer.
 
     Call `start`, and then run iterations. An iteration is a call of `begin` and one of `finish`. It
     is split so that the simulator can advance time in between, to model a slow disk. With `use_commit_loop`,
@@ -273,7 +247,7 @@ class Host:
         settings: Settings,
         log: LogBase,
         persistence: PersistenceBase,
-        state_machine: HostedMachine | StateMachineBase,
+        machine: HostedMachine,
         platform: Platform,
         limits: Limits | None = None,
     ) -> None:
@@ -281,17 +255,17 @@ class Host:
         self.now, self.wall_seconds, self.in_peer_thread = platform.now, platform.wall_seconds, platform.in_peer_thread
         self.hurry, self.identify, self.wakeup = platform.hurry, platform.identify, platform.peer_wakeup
         self._platform = platform
-        self.machine = machine = state_machine if isinstance(state_machine, HostedMachine) else _Adapter(state_machine)
+        self.applier_wakeup = platform.applier_wakeup
+        self.machine = machine
         machine.check_log(log)
         check_data(settings, log, persistence, is_exclusive=machine.is_exclusive)
         deferred = self._find_deferred(log)
-        if machine.last_applied < log.snapshot.index:
-            machine.restore(log.snapshot)
+        last_applied = self._call_machine(partial(self._catch_up_with, log.snapshot))
         self.engine = engine = Engine(
             settings,
             log,
             persistence,
-            last_applied=max(machine.last_applied, log.snapshot.index),
+            last_applied=last_applied,
             now=platform.now(),
             random=platform.random,
             run_id=platform.run_id,
@@ -302,7 +276,10 @@ class Host:
         self.compactor = Compactor(
             engine, self, deferred, machine.wants_snapshot, machine.retention_reason, machine.snapshot_size
         )
-        self.local_updates = LocalUpdates(settings, engine.last_applied, platform.connect)
+        self._results = ResultCache()
+        self.local_updates = LocalUpdates(
+            settings, engine.last_applied, self._results, platform.connect, self._check_can_wait
+        )
         #: The deadline for the next iteration if no message arrives first.
         self.deadline = -math.inf
         #: A copy for other threads, which must not read the request index concurrently.
@@ -324,6 +301,20 @@ class Host:
         self._tick_at = self._maintain_at = self._platform_at = -math.inf
         self._stop_deadline: float | None = None
 
+    def _call_machine(self, function: Callable[[], _Result]) -> _Result:
+        """Call a function that uses the state machine, before the loop runs."""
+        return self._platform.call_in_applier(function) if self.machine.has_own_thread else function()
+
+    def _catch_up_with(self, snapshot: SnapshotBase) -> int:
+        """Restore a snapshot unless the state includes it, and return the last applied index."""
+        if self.machine.last_applied < snapshot.index:
+            self.machine.restore(snapshot)
+        return max(self.machine.last_applied, snapshot.index)
+
+    def _check_can_wait(self) -> None:
+        if self.in_peer_thread() or self._platform.in_applier_thread():
+            raise own_machine_error()
+
     def _find_deferred(self, log: LogBase) -> SnapshotBase | None:
         """Return the snapshot whose compaction was deferred before the restart, if it is usable.
 
@@ -340,7 +331,7 @@ class Host:
 
     def start(self) -> None:
         """Start the state machine."""
-        self.machine.start(self)
+        self._call_machine(partial(self.machine.start, self))
 
     def use_commit_loop(self, io: object, *, is_stepped: bool = False) -> None:
         """Leave the iterations of a steady cluster to the compiled loop, with this `LoopIo`, if the log is a file."""
@@ -384,6 +375,11 @@ class Host:
         """The commit index. The engine's copy is older while the commit loop runs."""
         return max(self.engine.raft.commit_index, 0 if self.loop is None else int(self.loop.commit_index))
 
+    @property
+    def last_applied(self) -> int:
+        """The last applied index. The engine's copy lags slightly behind."""
+        return self.local_updates.last_applied
+
     def may_stop(self) -> bool:
         """Return whether the loop may end. A leader first transfers leadership, to avoid an election timeout."""
         engine, now = self.engine, self.now()
@@ -415,7 +411,7 @@ class Host:
         engine.on_apply(self.apply_queue.applied_index)
         self.started_at = now = platform.now()
         engine.stamp_local_reads()
-        self._send_committed_replies()
+        self.send_committed_replies()
         self.accept_proposals()
         if now > self.deadline + _STALL_THRESHOLD:
             engine.raft.record_stall(now)
@@ -442,7 +438,7 @@ class Host:
         if (sync := engine.writer.take_sync()) is not None:
             platform.submit("sync", sync.run, lambda _: self.call_soon(partial(self._on_synced, sync)), self.fail)
         # Replies go first, because leaders and clients are waiting for them. The rest is mostly commit notices.
-        self._send_committed_replies()
+        self.send_committed_replies()
         self._reply(engine.take_replies())
         if self._apply_committed():
             self._reply(engine.take_replies())
@@ -517,6 +513,10 @@ class Host:
         due = self.machine.tick(now)
         self._tick_at = math.inf if due is None else due
 
+    def schedule_tick(self) -> None:
+        """Let this iteration end with `HostedMachine.tick`."""
+        self._tick_at = -math.inf
+
     def _on_preallocated(self, _: object) -> None:
         self.call_soon(partial(setattr, self, "is_preallocating", False))
 
@@ -554,10 +554,18 @@ class Host:
         """Send the replies of the engine and the state machine."""
         if len(replies):
             self._platform.reply(replies)
+        self.send_results()
         if self._messages:
             self._send_messages()
 
-    def _send_committed_replies(self) -> None:
+    def send_results(self) -> None:
+        """Reply to the clients whose entries are applied, and who wait for their results."""
+        for identity, message_id, index, count in self.engine.clients.take_due():
+            results = encode_results(fitting(self._results.get(index - count + 1, index)))
+            self._send_if_read([identity, message_id, *Protocols.APPLY.encode_response(True, index, results)])
+
+    def send_committed_replies(self) -> None:
+        """Reply to the calls that are committed, and to the queries that are confirmed."""
         if self.engine.commands is not None and len(replies := self.engine.take_committed_replies()):
             self._platform.reply(replies)
         for frames in () if self.engine.reads is None else self.engine.take_confirmed_reads():
@@ -570,11 +578,17 @@ class Host:
             assert engine.reads is not None
             assert engine.reads.on_local_reply is not None
             engine.reads.on_local_reply(message_id, reply)
-        elif engine.unread.has_capacity(identity, len(reply)):
-            (replies := ReplyQueue()).append(frames)
+        else:
+            self._send_if_read(frames)
+
+    def _send_if_read(self, frames: list[bytes]) -> None:
+        """Send a reply whose last frame may be large, unless its client has too many unread ones."""
+        if self.engine.unread.has_capacity(frames[0], len(frames[-1])):
+            replies = ReplyQueue()
+            replies.append(frames)
             self._platform.reply(replies)
         else:
-            engine.dropped["too many unread replies"] += 1
+            self.engine.dropped["too many unread replies"] += 1
 
     def _send_messages(self) -> None:
         replies = ReplyQueue()
@@ -591,7 +605,7 @@ class Host:
 
         Raises:
             RemoteProtocolError: The message must be dropped.
-            ZmqRaftError: The state machine raised it, to stop the peer.
+            ZmqRaftError: An exclusive state machine raised it, to stop the peer.
         """
         self._tick_at = -math.inf
         try:
@@ -602,7 +616,7 @@ class Host:
         except Exception as error:
             if isinstance(error, ZmqRaftError) and not isinstance(error, RemoteProtocolError):
                 raise
-            report_failed_message(self, route, message_type, error)
+            _report_failed_message(self, route, message_type, error)
             raise RemoteProtocolError(f"the state machine failed on a message: {error!r}") from error
 
     # --- the applier --------------------------------------------------------------------------------------------------
@@ -611,18 +625,18 @@ class Host:
         """Pass an installed snapshot and committed entries to the state machine. Return whether there were any."""
         engine, has_applied = self.engine, False
         if (snapshot := engine.take_restore()) is not None:
-            self._submit(partial(self._restore, snapshot))
+            self.submit(partial(self._restore, snapshot))
             self.compactor.on_snapshot_installed()
             self._platform.emit("snapshot", snapshot.index)
             has_applied = True
         while self.apply_queue.size < _APPLY_QUEUE_SIZE_MAX:
             if (batch := engine.take_committed(engine.limits.apply_size_max)) is None:
                 break
-            self._submit(batch)
+            self.submit(batch)
             has_applied = True
         return has_applied
 
-    def _submit(self, job: EntryBatch | Callable[[], object]) -> None:
+    def submit(self, job: EntryBatch | Callable[[], object]) -> None:
         """Apply entries or call a function in the state machine's thread. Jobs run in order."""
         if not self.machine.is_inline:
             self.apply_queue.put(job)
@@ -631,32 +645,36 @@ class Host:
             self.apply_inline(job)
         else:
             job()
+            self.machine.run_due()
         self.engine.on_apply(self.local_updates.last_applied)
 
     def apply_inline(self, batch: EntryBatch) -> bool:
         """Apply entries in the peer's thread. Return False if that leads to a reply or an earlier deadline."""
         self._apply(batch)
         tick_at = self._tick_at
+        self.machine.run_due()
         if self.machine.ticks_after_apply:
             self._tick_machine(self.now())
         return self._tick_at >= tick_at and not self._messages
 
     def run_applier(self) -> bool:
-        """Run the next job in the applier thread. Return False if there is none. None runs after a failure."""
-        if self._has_applier_failed or (job := self.apply_queue.take(self.engine.limits.apply_size_max)) is None:
+        """Run the next job in the applier thread. Return False if there is no more work. None runs after a failure."""
+        if self._has_applier_failed or self.machine.is_inline:
             return False
+        job = self.apply_queue.take(self.engine.limits.apply_size_max)
         try:
             if isinstance(job, EntryBatch):
                 self._apply(job)
-            else:
+            elif job is not None:
                 job()
+            if job is not None:
+                self.apply_queue.finish(self.local_updates.last_applied)
+                if self.machine.ticks_after_apply:
+                    self._platform.wake()
+            return self.machine.run_due() or job is not None
         except Exception as error:
             self.on_applier_error(error)
             return False
-        self.apply_queue.finish(self.local_updates.last_applied)
-        if self.machine.ticks_after_apply:
-            self._platform.wake()
-        return True
 
     def on_applier_error(self, error: BaseException) -> None:
         """Stop the peer after an exception in the applier thread."""
@@ -675,12 +693,11 @@ class Host:
         except Exception as error:
             raise PeerFailedError(_explain_failure(error, batch)) from error
         self._apply_seconds.add(self.now() - started_at)
-        self.local_updates.on_apply(batch, results)
+        self.local_updates.on_apply(batch, self._results.add(batch.first_index, batch.last_index, results))
         self._platform.on_applied(batch.last_index, batch)
 
     def _restore(self, snapshot: SnapshotBase) -> None:
-        if self.machine.last_applied < snapshot.index:
-            self.machine.restore(snapshot)
+        self._catch_up_with(snapshot)
         self.local_updates.on_restore(snapshot.index)
         self._platform.on_applied(snapshot.index, None)
 
@@ -697,7 +714,7 @@ class Host:
                 state = error
             self.call_soon(partial(on_captured, self.local_updates.last_applied, state))
 
-        self._submit(capture)
+        self.submit(capture)
 
     def in_background(
         self, work: Callable[[], _Result], on_done: Callable[[_Result], None], on_error: Callable[[BaseException], None]
@@ -753,7 +770,7 @@ def _explain_failure(error: Exception, batch: EntryBatch) -> str:
     )
 
 
-def report_failed_message(peer: PeerHandle, route: Route, message_type: bytes, error: Exception) -> None:
+def _report_failed_message(peer: Host, route: Route, message_type: bytes, error: Exception) -> None:
     """Log an exception from a message handler, and tell the sender if it is a zmqraft client. Thread-safe."""
     # A malformed message is the sender's fault, and must not flood the log.
     is_malformed = isinstance(error, RemoteProtocolError)

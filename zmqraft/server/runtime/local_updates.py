@@ -1,8 +1,7 @@
-"""Updates submitted through a peer in this process, and the results from its state machine.
+"""The calls that the application makes through its own peer, and the waits for that peer's state machine.
 
-An update goes to the leader over the network, like any client's update, even if this peer is the leader. Its result is
-the local state machine's return value for the entry. While no local update is pending, applying entries has no extra
-cost.
+An update goes to the leader like any client's update, even if this peer is the leader. Its result comes from the local
+state machine, so the leader may be a zmq-raft peer, and the caller's next local read includes the update.
 """
 
 from __future__ import annotations
@@ -16,33 +15,37 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 
 import zmq
 
 from zmqraft.client.arguments import Bytes, deadline_after
 from zmqraft.client.clients import ZmqRaftClient
+from zmqraft.client.io.base import ClusterClientBase, FutureQueue, Futures
+from zmqraft.client.io.driver import Driver
 from zmqraft.client.io.io_thread import RequestFuture, check_process, complete
+from zmqraft.client.io.updates import Update
 from zmqraft.client.session.entries_request import ReadIndexRequest
-from zmqraft.client.session.requests import Request, RequestContext
-from zmqraft.errors import ClosedError, RequestTimeoutError, ResultForgottenError
+from zmqraft.client.session.requests import Request, RequestContext, ResultSink
+from zmqraft.client.session.session import ClientSession
+from zmqraft.errors import ClosedError, RequestTimeoutError
 from zmqraft.protocol import EntryBatch
-from zmqraft.protocol.request_id import new_request_id
+from zmqraft.protocol.request_id import new_request_ids
+from zmqraft.protocol.results import FORGOTTEN, Result, to_outcomes
 from zmqraft.server.config.settings import Settings
+from zmqraft.server.runtime.results import ResultCache
+
+_Client = TypeVar("_Client", bound="InternalClientBase")
+_Error = TypeVar("_Error", bound=BaseException)
 
 
-@dataclass(slots=True, eq=False)
-class _LocalUpdate:
-    """A pending update from a caller in this process."""
-
-    request_id: bytes
-    future: Future[Any] = field(default_factory=RequestFuture)
-    #: Whether the entry was applied locally after the call.
-    is_applied: bool = False
-    #: The state machine's return value for the entry.
-    result: Any = None
+def own_machine_error() -> RuntimeError:
+    """Return the error for a call that would wait for the state machine that is making it."""
+    return RuntimeError(
+        "a state machine or an event callback cannot wait for its own peer, which would hang. Use submit() without "
+        "waiting for its result, or another thread or task"
+    )
 
 
 class PrivateContext(zmq.Context[zmq.Socket[bytes]]):
@@ -60,7 +63,86 @@ class _UnsentRequest(Request):
         return False
 
 
-class InternalClient(ZmqRaftClient):
+class _LocalResults(Futures):
+    """The sink of a batch of updates, which passes on the local results once the leader has named their indexes."""
+
+    def __init__(self, queue: _LocalQueue, futures: Sequence[Any], request_ids: list[bytes], deadline: float) -> None:
+        super().__init__(futures)
+        self._queue = queue
+        self._request_ids = request_ids
+        self._deadline = deadline
+        for request_id in request_ids:
+            queue.local.expected.setdefault(request_id, FORGOTTEN)
+
+    def __del__(self) -> None:
+        # This is the only method that runs however the batch ends: a sink learns nothing of a cancellation.
+        for request_id in self._request_ids:
+            self._queue.local.expected.pop(request_id, None)
+
+    def split(self, requests: Sequence[Request], /) -> Sequence[Request]:
+        pending = super().split(requests)
+        for request in pending:
+            request.sink = _LocalResults(self._queue, [request.sink], [request.id], self._deadline)
+        moved = {request.id for request in pending}
+        self._request_ids = [request_id for request_id in self._request_ids if request_id not in moved]
+        return pending
+
+    def set_result(self, result: Any, /) -> None:
+        first_index = result - len(self._futures) + 1
+        local = self._queue.local
+        if local.last_applied < result:
+            self._queue.await_applied(result, self, self._deadline)
+        else:
+            self.deliver(to_outcomes(local.results_of(self._request_ids, first_index), len(self._futures), first_index))
+
+    def set_exception(self, exception: BaseException, /) -> None:
+        super().set_exception(self._queue.local.explained(exception))
+
+
+class _AwaitApplied(_UnsentRequest):
+    """Lets the session enforce the deadline while this peer catches up with a committed entry."""
+
+    __slots__ = ("_index",)
+
+    def __init__(self, index: int, sink: ResultSink, deadline: float) -> None:
+        super().__init__([b""], sink, deadline)
+        self._index = index
+
+    def timeout_message(self) -> str:
+        return _late_message(self._index)
+
+
+class _LocalQueue(FutureQueue):
+    """Batches the updates whose futures receive the results of this peer's state machine."""
+
+    def __init__(self, driver: Driver, session: ClientSession, local: LocalUpdates) -> None:
+        super().__init__(driver, session)
+        self.local = local
+
+    def _take(self) -> list[Update]:
+        updates = super()._take()
+        pairs = zip(new_request_ids(len(updates)), updates, strict=True)
+        return [(own_id or new_id, data, deadline, future) for new_id, (own_id, data, deadline, future) in pairs]
+
+    def sink_for(self, updates: Sequence[Update]) -> Futures:
+        request_ids, _, deadlines, futures = zip(*updates, strict=True)
+        return _LocalResults(self, futures, [*request_ids], deadlines[-1])
+
+    def await_applied(self, index: int, sink: ResultSink, deadline: float) -> None:
+        """Give a sink an index once that is applied."""
+        request = _AwaitApplied(index, sink, deadline)
+        self._session.start(request, self._driver.now())
+
+        def finish(_now: float) -> None:
+            if request.live and self.local.last_applied >= index:
+                self._session.finish(request, index)
+
+        # If the peer is closed, so is the session.
+        with contextlib.suppress(ClosedError):
+            self.local.wait_applied(index).add_done_callback(lambda _: self._driver.post(finish))
+
+
+class InternalClientBase(ClusterClientBase):
     """A client inside a peer, which learns of leader and membership changes directly from that peer.
 
     ``local_urls`` is `Settings.local_urls`, and ``options`` are the fields of `ClientOptions`.
@@ -77,9 +159,25 @@ class InternalClient(ZmqRaftClient):
         """Ignore peers of other clusters. Call this before the first request."""
         self._session.cluster_id = cluster_id
 
+    def attach(self, local: LocalUpdates) -> None:
+        """Take the results of updates from this peer's state machine. Call this before the first request."""
+        self._applies = _LocalQueue(self._driver, self._session, local)
+
     def follow(self, leader_id: str | None, peers: Sequence[tuple[str, str]]) -> None:
-        """Update the members, as ``(id, url)`` pairs, and switch to the leader if it is known."""
-        self._driver.call(partial(self._session.follow, leader_id, peers))
+        """Update the members, as ``(id, url)`` pairs, and switch to the leader if it is known. Thread-safe."""
+        self._driver.post(partial(self._session.follow, leader_id, peers))
+
+    def stop(self) -> None:
+        """Close the client. Thread-safe."""
+        self._close()
+
+
+class InternalClient(InternalClientBase, ZmqRaftClient):
+    """The blocking kind of `InternalClientBase`."""
+
+    def attach(self, local: LocalUpdates) -> None:
+        super().attach(local)
+        self._driver.guard = local.check_can_wait
 
     def submit_read_index(self, *, timeout: float | None) -> Future[int]:
         """Return a future of the result of `read_index`."""
@@ -97,50 +195,82 @@ class InternalClient(ZmqRaftClient):
 class LocalUpdates:
     """Tracks local updates and reads until they are applied.
 
-    Thread-safe, but only the applying thread may call `on_apply` and `on_restore`. ``connect`` is `Platform.connect`.
+    Thread-safe, but only the applying thread may call `on_apply` and `on_restore`.
+
+    Args:
+        settings: The peer's settings.
+        last_applied: The last applied index.
+        results: The recent results of the state machine.
+        connect: `Platform.connect`.
+        check_can_wait: Raises in the threads that must not wait for the state machine.
     """
 
     def __init__(
-        self, settings: Settings, last_applied: int, connect: Callable[[list[tuple[str, str]]], InternalClient]
+        self,
+        settings: Settings,
+        last_applied: int,
+        results: ResultCache,
+        connect: Callable[[list[tuple[str, str]], type[Any]], Any],
+        check_can_wait: Callable[[], None],
     ) -> None:
         self._settings = settings
+        self._results = results
         self._connect = connect
+        self.check_can_wait = check_can_wait
         #: The last applied index. The engine's copy lags slightly behind.
         self.last_applied = last_applied
+        #: The results of the pending updates by request id. The cache could evict them before the caller has run.
+        self.expected: dict[bytes, Result] = {}
         self._peer_urls = settings.link_urls(dict(settings.peer_urls))
-        self._client: InternalClient | None = None
+        self._clients: dict[type, InternalClientBase] = {}
         self._closed = False
         self._reason: BaseException | None = None
         self._process_id = os.getpid()
         # Reentrant, because a signal handler may close the peer.
         self._lock = threading.RLock()
-        self._updates: dict[bytes, list[_LocalUpdate]] = {}
         #: A heap of (index, tie breaker, future). Each future completes when its index is applied.
         self._waiters: list[tuple[int, int, Future[int]]] = []
         self._sequence = itertools.count()
 
-    def update(self, data: Bytes, request_id: bytes | None, timeout: float | None) -> Future[Any]:
-        """See `ZmqRaft.update`."""
-        client, deadline = self._open_client(), _deadline(timeout)
-        update = _LocalUpdate(request_id or new_request_id())
-        # Before another thread can need the lock of this future, which KeyboardInterrupt may leave held.
-        update.future.add_done_callback(lambda future: commit_future.cancel() if future.cancelled() else None)
-        with self._lock:
-            self._updates.setdefault(update.request_id, []).append(update)
+    def submit(self, data: Bytes, request_id: bytes | None, timeout: float | None) -> Future[bytes | None]:
+        """See `ZmqRaft.submit`."""
         try:
-            commit_future: Future[int] = client.submit_update(data, request_id=update.request_id, timeout=timeout)
-        except BaseException as error:
-            self._discard(update)
-            if isinstance(error, ClosedError):
-                self._check_open()  # The client does not know why the peer has just closed it.
-            raise
-        commit_future.add_done_callback(lambda future: self._on_committed(update, deadline, future))
-        return update.future
+            future = self._open_client().submit(data, request_id=request_id, timeout=timeout)
+        except ClosedError as error:
+            raise self.explained(error) from None
+        cast("RequestFuture[Any]", future).guard = self.check_can_wait
+        return future
+
+    def query(self, data: Bytes, timeout: float | None) -> bytes | None:
+        """See `ZmqRaft.query`."""
+        try:
+            return self._open_client().query(data, timeout=timeout)
+        except ClosedError as error:
+            raise self.explained(error) from None
+
+    def new_future(self) -> Future[Any]:
+        """Return a future for which the state machine cannot wait."""
+        future: RequestFuture[Any] = RequestFuture()
+        future.guard = self.check_can_wait
+        return future
+
+    def explained(self, error: _Error) -> _Error | ClosedError:
+        """Return a client's error, or if that is due to the end of the peer, one that says why it has ended."""
+        return self._closed_error() if self._closed and isinstance(error, ClosedError) else error
+
+    def results_of(self, request_ids: Sequence[bytes], first_index: int) -> list[Result]:
+        """Return the results of consecutive, applied updates."""
+        results = [self.expected.get(request_id, FORGOTTEN) for request_id in request_ids]
+        if FORGOTTEN in results:
+            # This is a retry of updates that were applied before the call.
+            cached = self._results.get(first_index, first_index + len(results) - 1)
+            results = [old if new is FORGOTTEN else new for new, old in zip(results, cached, strict=True)]
+        return results
 
     def wait_applied(self, index: int) -> Future[int]:
         """See `ZmqRaft.wait_applied`."""
         check_process(self._process_id, "peer")
-        future: Future[int] = RequestFuture()
+        future: Future[int] = self.new_future()
         with self._lock:
             self._check_open()
             heapq.heappush(self._waiters, (index, next(self._sequence), future))
@@ -149,20 +279,20 @@ class LocalUpdates:
 
     def read_index(self, timeout: float | None) -> Future[int]:
         """See `ZmqRaft.read_index`."""
-        future, deadline = RequestFuture[int](), _deadline(timeout)
+        future: Future[int] = self.new_future()
+        deadline = _deadline(timeout)
         try:
             read_future = self._open_client().submit_read_index(timeout=timeout)
-        except ClosedError:
-            self._check_open()  # The client does not know why the peer has just closed it.
-            raise
+        except ClosedError as error:
+            raise self.explained(error) from None
         future.add_done_callback(lambda done: read_future.cancel() if done.cancelled() else None)
         read_future.add_done_callback(lambda done: self._on_read_index(future, deadline, done))
         return future
 
     def in_client_thread(self) -> bool:
         """Return whether the caller runs in the thread that `close` joins."""
-        client = self._client
-        return client is not None and client.in_io_thread()
+        client = self._clients.get(InternalClient)
+        return isinstance(client, InternalClient) and client.in_io_thread()
 
     def on_cluster_change(self, leader_id: str | None, peer_urls: Mapping[str, str]) -> None:
         """Redirect in-flight and future requests to the leader, if it is known. Called in the peer's thread.
@@ -171,15 +301,15 @@ class LocalUpdates:
         """
         with self._lock:
             self._peer_urls = dict(peer_urls)
-            client = self._client
-        if client is not None:
+            clients = [*self._clients.values()]
+        for client in clients:
             with contextlib.suppress(ClosedError):
                 client.follow(leader_id, [*peer_urls.items()])
 
-    def on_apply(self, batch: EntryBatch, results: Sequence[Any] | None) -> None:
+    def on_apply(self, batch: EntryBatch, results: Sequence[Result] | None) -> None:
         """Record an applied batch and the state machine's results, if any."""
         # Store the results first, so that a thread that sees the new index also sees them.
-        if self._updates:
+        if self.expected:
             self._find_results(batch, results)
         self.last_applied = batch.last_index
         # A new waiter registers first and then reads the index. The opposite order here prevents a lost wake-up.
@@ -196,13 +326,11 @@ class LocalUpdates:
         """Fail all pending futures with ClosedError. ``reason`` is the error that stopped the peer, if any."""
         with self._lock:
             self._closed, self._reason = True, reason
-            client = self._client
-            futures = [update.future for duplicates in self._updates.values() for update in duplicates]
-            futures += [future for _, _, future in self._waiters]
-            self._updates.clear()
+            clients = [*self._clients.values()]
+            futures = [future for _, _, future in self._waiters]
             self._waiters.clear()
-        if client is not None:
-            client.close()
+        for client in clients:
+            client.stop()
         for future in futures:
             complete(future, error=self._closed_error())
 
@@ -214,13 +342,19 @@ class LocalUpdates:
         # they may have been removed.
         return sorted(urls.items(), key=lambda peer: (peer[0] != self._settings.id, peer[0] not in members))
 
-    def _open_client(self) -> InternalClient:
+    def client(self, kind: type[_Client]) -> _Client:
+        """Return the client of a kind, and create it if necessary. Raises ClosedError."""
         check_process(self._process_id, "peer")
         with self._lock:
             self._check_open()
-            if self._client is None:
-                self._client = self._connect(self._known_peers())
-            return self._client
+            if (client := self._clients.get(kind)) is None:
+                client = self._connect(self._known_peers(), kind)
+                client.attach(self)
+                self._clients[kind] = client
+            return cast("_Client", client)
+
+    def _open_client(self) -> InternalClient:
+        return self.client(InternalClient)
 
     def _check_open(self) -> None:
         if self._closed:
@@ -229,23 +363,7 @@ class LocalUpdates:
     def _closed_error(self) -> ClosedError:
         return ClosedError("the peer is closed" if self._reason is None else f"the peer has failed: {self._reason}")
 
-    def _discard(self, update: _LocalUpdate) -> None:
-        with self._lock:
-            duplicates = self._updates.get(update.request_id, [])
-            if update in duplicates:
-                duplicates.remove(update)
-            if not duplicates:
-                self._updates.pop(update.request_id, None)
-
     # --- in the client's thread -------------------------------------------------------------------------------------
-
-    def _on_committed(self, update: _LocalUpdate, deadline: float, commit_future: Future[int]) -> None:
-        try:
-            index = commit_future.result()
-            self._wait_applied_until(index, deadline).add_done_callback(partial(self._finish, update, index))
-        except Exception as error:
-            self._discard(update)
-            complete(update.future, error=self._closed_error() if self._closed else error)
 
     def _on_read_index(self, future: Future[int], deadline: float, read_future: Future[int]) -> None:
         try:
@@ -270,12 +388,11 @@ class LocalUpdates:
 
     # --- after entries are applied, in any thread -------------------------------------------------------------------
 
-    def _find_results(self, batch: EntryBatch, results: Sequence[Any] | None) -> None:
-        with self._lock:
-            for position in range(len(batch)):
-                for update in self._updates.get(batch.request_id(position), ()):
-                    update.is_applied = True
-                    update.result = None if results is None else results[position]
+    def _find_results(self, batch: EntryBatch, results: Sequence[Result] | None) -> None:
+        expected = self.expected
+        for position, request_id in enumerate(map(batch.request_id, range(len(batch)))):
+            if request_id in expected:
+                expected[request_id] = None if results is None else results[position]
 
     def _wake(self) -> None:
         due = []
@@ -285,14 +402,9 @@ class LocalUpdates:
         for future in due:
             complete(future, self.last_applied)
 
-    def _finish(self, update: _LocalUpdate, index: int, applied: Future[int]) -> None:
-        self._discard(update)
-        if applied.cancelled() or applied.exception() is not None:
-            _copy(update.future, index, applied)
-        elif update.is_applied:
-            complete(update.future, update.result)
-        else:
-            complete(update.future, error=ResultForgottenError(index))
+
+def _late_message(index: int) -> str:
+    return f"entry {index} is committed, but this peer did not apply it in time"
 
 
 def _deadline(timeout: float | None) -> float:
@@ -302,9 +414,7 @@ def _deadline(timeout: float | None) -> float:
 def _copy(future: Future[Any], index: int, applied: Future[int]) -> None:
     """Pass on the outcome of waiting for an entry."""
     if applied.cancelled():
-        complete(
-            future, error=RequestTimeoutError(f"entry {index} is committed, but this peer did not apply it in time")
-        )
+        complete(future, error=RequestTimeoutError(_late_message(index)))
     elif (error := applied.exception()) is not None:
         complete(future, error=error)
     else:

@@ -105,7 +105,7 @@ def load_state_machine(name: str, options: Mapping[str, Any]) -> StateMachineBas
         ConfigurationError: The class cannot be loaded, is not a state machine, or rejects the options.
     """
     try:
-        return load_class(name, StateMachineBase)(**options)  # type: ignore[type-abstract]
+        return load_class(name, StateMachineBase)(**options)
     except TypeError as error:
         raise ConfigurationError(f"{name!r} does not accept the options {sorted(options)}: {error}") from error
 

@@ -11,15 +11,17 @@ import os
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from zmqraft._logging import get_logger
 from zmqraft.api import LogBase, PersistenceBase, SnapshotBase, StateMachineBase
+from zmqraft.client.arguments import ClientOptions
 from zmqraft.core.configuration import ClusterConfiguration
-from zmqraft.errors import RESYNC_REMEDY, ConfigurationError, StorageError
+from zmqraft.errors import RESYNC_REMEDY, ConfigurationError, StorageError, shown
 from zmqraft.protocol import EntryBatch
+from zmqraft.protocol.keys import Keys
 from zmqraft.protocol.url import split_key
-from zmqraft.server.config.settings import Settings
+from zmqraft.server.config.settings import BroadcastSettings, DataSettings, PeerAddress, Settings
 from zmqraft.server.runtime.host import HostedMachine
 from zmqraft.server.runtime.repair import open_repaired
 from zmqraft.server.transport.broadcast import BroadcastStateMachine
@@ -43,7 +45,7 @@ class Parts(NamedTuple):
     log: LogBase
     persistence: PersistenceBase
     state_machine: StateMachineBase | HostedMachine
-    #: Closes all of these.
+    #: Closes all of these but the state machine, which the peer must close in the right thread.
     resources: contextlib.ExitStack
 
 
@@ -57,6 +59,47 @@ class _NoStateMachine(StateMachineBase):
 
     def restore(self, snapshot: SnapshotBase) -> None:
         """Do nothing, since this state machine is stateless."""
+
+
+def peer_settings(
+    me: str,
+    peers: Mapping[str, str],
+    data_dir: str | Path,
+    *,
+    secret: bytes | str | None,
+    keys: str | Path | None,
+    bind: str | None,
+    pub: str | None,
+    plain: Mapping[str, str] | None = None,
+) -> Settings:
+    """Return the settings for the arguments of a peer's constructor.
+
+    Raises:
+        TypeError: There is neither a secret nor a key.
+        ConfigurationError: An argument is invalid.
+    """
+    if secret is None and keys is None:
+        raise TypeError("pass keys (the path of a key file; see `zmqraft keys new --help`) or a secret")
+    options = ClientOptions(secret=b"" if secret is None else secret, keys=keys)
+    _check_peers(peers)
+    if plain is not None:
+        _check_peers(plain)
+    return Settings(
+        id=me,
+        peers=tuple(PeerAddress(peer_id, url, plain=(plain or {}).get(peer_id)) for peer_id, url in peers.items()),
+        secret=options.secret_bytes,
+        keys=cast("Keys | None", options.keys),
+        data=DataSettings(data_dir, append_id_to_path=True),
+        router_bind=bind,
+        broadcast=BroadcastSettings(url=pub),
+    )
+
+
+def _check_peers(peers: object) -> None:
+    if not isinstance(peers, Mapping) or not peers:
+        raise ConfigurationError(
+            f"the peers must be a dict of their ids and addresses, like {{'a': '10.0.0.1:8047'}}, not {shown(peers)}"
+        )
 
 
 def open_persistence(settings: Settings, *, fs: FileSystem = OS_FILE_SYSTEM) -> PersistenceBase:
@@ -116,9 +159,8 @@ def open_parts(
         if not isinstance(machine, (StateMachineBase, HostedMachine)):
             raise ConfigurationError(
                 f"a state machine must be a zmqraft.api.StateMachineBase, not {type(machine).__name__}. For async "
-                "methods, use zmqraft.asyncio.build_peer"
+                "methods, use zmqraft.asyncio.ZmqRaft"
             )
-        stack.callback(machine.close)
         return Parts(settings, entries, state, machine, stack.pop_all())
 
 

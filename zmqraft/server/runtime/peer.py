@@ -12,28 +12,30 @@ import os
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future, InvalidStateError
+from pathlib import Path
 from queue import SimpleQueue
 from random import Random
 from typing import Any, Literal, TypeVar
 
 from zmqraft._accel import EXTENSIONS, EXTENSIONS_DISABLED, PURE_REASON, env_flag
 from zmqraft._logging import LOG_QUEUE, get_logger
-from zmqraft.api import ReadyEmitter
+from zmqraft.api import LogBase, PersistenceBase, ReadyEmitter, StateMachineBase
 from zmqraft.client.arguments import Bytes, check_integer
-from zmqraft.client.io.io_thread import check_interpreter, check_native_threads, join
+from zmqraft.client.io.io_thread import check_interpreter, check_native_threads, complete, join
 from zmqraft.constants import PEER_STATUS, REQUEST_BROADCAST_URL, VERSION
-from zmqraft.errors import ClosedError, PeerFailedError, RemoteProtocolError, ZmqRaftError
+from zmqraft.errors import ClosedError, ConfigurationError, PeerFailedError, RemoteProtocolError, ZmqRaftError
 from zmqraft.protocol import EntryBatch, Protocols
 from zmqraft.protocol.keys import Caller
 from zmqraft.server.config.settings import Limits, Settings
 from zmqraft.server.engine.clients.router import ReplyQueue
 from zmqraft.server.engine.engine import Changes, Engine
 from zmqraft.server.engine.queues import Wakeup
-from zmqraft.server.runtime.host import Host, Route, ThreadName
-from zmqraft.server.runtime.local_updates import InternalClient
-from zmqraft.server.runtime.parts import Parts
+from zmqraft.server.runtime.adapter import hosted
+from zmqraft.server.runtime.host import Host, HostedMachine, Route, ThreadName
+from zmqraft.server.runtime.local_updates import InternalClientBase
+from zmqraft.server.runtime.parts import Parts, open_log, open_parts, open_persistence, peer_settings
 from zmqraft.server.transport.auth import exposed_files
 from zmqraft.server.transport.broadcast import BroadcastStateMachine
 from zmqraft.server.transport.connection_limits import raise_descriptor_limit
@@ -45,13 +47,13 @@ logger = get_logger(__name__)
 
 #: Milliseconds that a clean shutdown waits for the last replies to be sent.
 _CLOSE_LINGER_MS = 200
-#: The background threads in the order of their start, and the seconds that a closing peer waits for each. Only those
-#: that run the application's code are ever abandoned.
-_CLOSE_TIMEOUTS: dict[ThreadName | Literal["applier"], float | None] = {
-    "applier": 30.0,
+#: Seconds that a closing peer waits for a thread that runs the application's code. Others are never abandoned.
+_APPLICATION_TIMEOUT = 30.0
+#: The background threads other than the applier, in the order of their start, and the seconds to wait for each.
+_CLOSE_TIMEOUTS: dict[ThreadName, float | None] = {
     "preallocation": None,
     "sync": None,
-    "compaction": 30.0,
+    "compaction": _APPLICATION_TIMEOUT,
 }
 #: Seconds for which `Platform.hurry` has effect.
 _HURRY_SECONDS = 0.1
@@ -150,8 +152,12 @@ def threaded_peer(peer: PeerProperties) -> ZmqRaft:
 class ZmqRaft(PeerProperties, ReadyEmitter):
     """One peer of a cluster, running in its own thread.
 
-    Create it with `build_peer`, and use it as a context manager, which starts and closes it. All methods and
-    properties are thread-safe.
+    Use it as a context manager, which starts and closes it. All methods and properties are thread-safe::
+
+        with ZmqRaft("a", PEERS, Words(), data_dir="data", secret="demo") as peer:
+            print(peer.apply(b"tea"))
+
+    For a configuration file or other settings, create it with `build_peer` instead.
 
     Register callbacks for these events with `on`. They run in the peer's thread.
 
@@ -164,24 +170,58 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
     - ``close()``: The peer has stopped.
 
     Args:
-        settings: The peer settings.
-        parts: The open log, persistence and state machine, of which the peer takes ownership. Alternatively, a function
-            that `start` calls to open them. Its argument says whether to give up.
-        random: The random generator, used for election timeouts, for example.
+        me: The id of this peer.
+        peers: The address (``host:port``) of each initial member, by id.
+        state_machine: The state machine. The peer closes it.
+        data_dir: The directory for the data, which goes into a subdirectory with the peer's id.
+        secret: The cluster secret. Pass this or ``keys``.
+        keys: The path of this peer's key file, for encrypted connections.
+        bind: The address to listen on, if it differs from the one in ``peers``.
+        pub: The address on which to publish the log for subscribers.
+        log: Opens the log, as for `build_peer`.
+        persistence: Opens the storage for the term and the vote, as for `build_peer`.
 
     Attributes:
         settings: The peer settings.
-        state_machine: The state machine, once the parts are open.
+        state_machine: The state machine.
 
     Raises:
-        ConfigurationError: The stored data does not match the settings.
-        CorruptionError: The stored data is inconsistent.
+        ConfigurationError: An argument is invalid.
     """
 
     def __init__(
-        self, settings: Settings, parts: Parts | Callable[[Callable[[], bool]], Parts], *, random: Random | None = None
+        self,
+        me: str,
+        peers: Mapping[str, str],
+        state_machine: StateMachineBase,
+        *,
+        data_dir: str | Path,
+        secret: bytes | str | None = None,
+        keys: str | Path | None = None,
+        bind: str | None = None,
+        pub: str | None = None,
+        log: Callable[[Settings], LogBase] = open_log,
+        persistence: Callable[[Settings], PersistenceBase] = open_persistence,
     ) -> None:
-        super().__init__()
+        settings = peer_settings(me, peers, data_dir, secret=secret, keys=keys, bind=bind, pub=pub)
+        self.state_machine: StateMachineBase | HostedMachine = state_machine
+        self._prepare(
+            settings, functools.partial(open_parts, settings, lambda _: state_machine, persistence, log), None
+        )
+
+    @classmethod
+    def _from_parts(
+        cls, settings: Settings, parts: Parts | Callable[[Callable[[], bool]], Parts], random: Random | None = None
+    ) -> ZmqRaft:
+        """Create a peer that owns some open parts, or opens them at its start, with a function like `open_parts`."""
+        peer = cls.__new__(cls)
+        peer._prepare(settings, parts, random)
+        return peer
+
+    def _prepare(
+        self, settings: Settings, parts: Parts | Callable[[Callable[[], bool]], Parts], random: Random | None
+    ) -> None:
+        ReadyEmitter.__init__(self)
         self.settings = settings
         self._parts = parts
         self._random = random or Random()
@@ -229,7 +269,9 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
         """Start the peer's thread, and wait until its sockets are bound. If this fails, the peer is closed.
 
         Raises:
-            ConfigurationError: The URL cannot be bound, or the platform is not supported.
+            ConfigurationError: The URL cannot be bound, the data directory cannot be used, or the platform is not
+                supported.
+            StorageError: The stored data cannot be used.
             ClosedError: The peer was already started, or is closed.
             PeerFailedError: Startup failed for another reason, such as an exception in the state machine.
         """
@@ -274,6 +316,11 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
         elif thread is not threading.current_thread() and not (platform is not None and platform.in_helper_thread()):
             join(thread)
 
+    def _begin_close(self) -> None:
+        """Make a running peer stop, without waiting for that."""
+        self._is_closing = True
+        self._opened.wake()
+
     def wait_closed(self, timeout: float | None = None) -> bool:
         """Wait until the peer has stopped.
 
@@ -296,26 +343,74 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
         """Schedule ``callback`` in the peer's thread. It is dropped if the peer stops first."""
         self._host.call_soon(callback)
 
-    def update(self, data: Bytes, *, request_id: bytes | None = None, timeout: float | None = None) -> Future[Any]:
-        """Append an update through the leader, and apply it on this peer.
+    def apply(self, data: Bytes, *, request_id: bytes | None = None, timeout: float | None = None) -> bytes | None:
+        """Append an entry through the leader, and return the result once this peer's state machine has applied it.
+
+        The entry is applied once, even across retries and failovers. This works on any peer, and under any leader.
+
+        Args:
+            data: The payload of the entry.
+            request_id: The 12-byte id that deduplicates your own retries. Generated by default.
+            timeout: The time limit in seconds, or None for no limit.
+
+        Returns:
+            What `StateMachineBase.apply` has returned.
+
+        Raises:
+            CommandError: The state machine raised it. The entry is committed.
+            ResultForgottenError: The entry is committed, but this peer has no result for it, as when it has received
+                the entry as part of a snapshot.
+            RequestError: The result is too large or not bytes, or one of the errors of `ZmqRaftClient.request_update`
+                occurred.
+            ClosedError: The peer is not running.
+            RuntimeError: The caller is the state machine or an event callback. Nothing was sent.
+        """
+        local = self._started().local_updates
+        local.check_can_wait()
+        future = local.submit(data, request_id, timeout)
+        try:
+            return future.result()
+        except BaseException:
+            future.cancel()
+            raise
+
+    def submit(
+        self, data: Bytes, *, request_id: bytes | None = None, timeout: float | None = None
+    ) -> Future[bytes | None]:
+        """Begin an `apply` without waiting for it. The state machine may call this, but not wait for the future.
 
         Blocks while 8192 updates are in flight. Cancelling the future does not prevent the update from being committed.
         Callbacks of the future run in the peer's threads, so they must not block.
 
         Args:
             data: The payload of the entry.
-            request_id: The 12-byte id that deduplicates retries. Generated by default.
-            timeout: The time limit in seconds, until this peer has applied the update.
+            request_id: The 12-byte id that deduplicates your own retries. Generated by default.
+            timeout: The time limit in seconds, or None for no limit.
 
         Returns:
-            A future for the result of `StateMachineBase.apply_entries` for this entry. It fails with the errors of
-            `ZmqRaftClient.request_update`, with `ResultForgottenError` if this peer applied the entry before the call,
-            or with `ClosedError` if the peer stops.
+            A future of the result. It fails with the errors of `apply`.
 
         Raises:
             ClosedError: The peer is not running.
         """
-        return self._started().local_updates.update(data, request_id, timeout)
+        return self._started().local_updates.submit(data, request_id, timeout)
+
+    def query(self, data: Bytes, *, timeout: float | None = None) -> bytes | None:
+        """Run a linearizable query on the leader's state machine. See `ZmqRaftClient.query`, also for the errors.
+
+        Args:
+            data: The argument for `StateMachineBase.query`.
+            timeout: The time limit in seconds, or None for no limit.
+
+        Returns:
+            What the state machine has returned.
+
+        Raises:
+            RuntimeError: The caller is the state machine or an event callback.
+        """
+        local = self._started().local_updates
+        local.check_can_wait()
+        return local.query(data, timeout)
 
     def wait_applied(self, index: int) -> Future[int]:
         """Wait until this peer has applied an entry, so that local reads include it.
@@ -427,8 +522,16 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
         return self._host
 
     def _wake_for(self, request: Future[_Result]) -> Future[_Result]:
+        """Return a future for the outcome of a request to the compactor, for which the state machine cannot wait."""
+        future: Future[_Result] = self._host.local_updates.new_future()
+
+        def copy(_: object) -> None:
+            error = request.exception()
+            complete(future, None if error else request.result(), error)
+
+        request.add_done_callback(copy)
         self._opened.wake()
-        return request
+        return future
 
     def _run(self) -> None:
         try:
@@ -483,8 +586,16 @@ class _RealPlatform:
         self.peer_wakeup, self.applier_wakeup, self._rest = Wakeup(), Wakeup(), Wakeup()
         self._hurry_until = -math.inf
         self._is_stopping = False
+        self._is_applier_busy = False
+        parts.resources.callback(self._stop_applier_thread)
+        try:
+            machine = hosted(parts.state_machine)
+        except ConfigurationError:
+            parts.state_machine.close()
+            raise
+        parts.resources.callback(self._close_machine, machine)
         limits = Limits(apply_size_max=0) if env_flag("ZMQRAFT_APPLY_SINGLY") else None
-        self.host = host = Host(settings, parts.log, parts.persistence, parts.state_machine, self, limits)
+        self.host = host = Host(settings, parts.log, parts.persistence, machine, self, limits)
         self._engine = engine = host.engine
         self._sockets = sockets = PeerSockets(engine, self.peer_wakeup, host.on_wake, host.machine.message_count_max)
         # Bound directly, because delegating methods would add a call to the hot path.
@@ -507,14 +618,14 @@ class _RealPlatform:
         host, self._thread = self.host, threading.current_thread()
         with contextlib.ExitStack() as stack:
             self._sockets.open(stack, is_closing)
+            stack.callback(self._stop_applier)
             for name in _CLOSE_TIMEOUTS:
                 self._start_thread(name)
                 stack.callback(self._stop_thread, name)
-            self._threads["applier"][1].put(self._run_applier)
-            stack.callback(self._stop_applier)
             # This aborts a snapshot, for which the compaction thread would otherwise be awaited.
             stack.callback(host.compactor.close)
             host.start()
+            self._applier_jobs().put(self._run_applier)
             if self._publisher is not None:
                 stack.callback(self._close_publisher, self._publisher)
                 self._publisher.start(host)
@@ -546,7 +657,7 @@ class _RealPlatform:
         thread.start()
         self._threads[name] = (thread, jobs)
 
-    def _stop_thread(self, name: ThreadName | Literal["applier"]) -> None:
+    def _stop_thread(self, name: ThreadName) -> None:
         """Let a thread finish its jobs."""
         thread, jobs = self._threads[name]
         jobs.put(None)
@@ -567,9 +678,48 @@ class _RealPlatform:
             if host.machine.apply_delay and not is_stopping and time.monotonic() >= self._hurry_until:
                 self._rest.wait(host.machine.apply_delay)
 
+    def _applier_jobs(self) -> SimpleQueue[Callable[[], None] | None]:
+        """Return the jobs of the applier thread, which lives from the state machine's first call to its last."""
+        if "applier" not in self._threads:
+            self._start_thread("applier")
+        _, jobs = self._threads["applier"]
+        return jobs
+
+    def call_in_applier(self, function: Callable[[], _Result], timeout: float | None = None) -> _Result:
+        future: Future[_Result] = Future()
+        self._applier_jobs()
+        self.submit("applier", function, future.set_result, future.set_exception)
+        return future.result(timeout)
+
+    def in_applier_thread(self) -> bool:
+        applier = self._threads.get("applier")
+        return applier is not None and threading.current_thread() is applier[0]
+
     def _stop_applier(self) -> None:
+        """Let the applier thread finish its jobs."""
         self._is_stopping = True
         self.applier_wakeup.set()
+        try:
+            self.call_in_applier(lambda: None, _APPLICATION_TIMEOUT)
+        except TimeoutError:
+            self._is_applier_busy = True
+            message = "%s: closing although the applier thread is still busy after %g s"
+            logger.error(message, self._settings.id, _APPLICATION_TIMEOUT)
+
+    def _close_machine(self, machine: HostedMachine) -> None:
+        if not machine.has_own_thread:
+            machine.close()
+        elif self._is_applier_busy:
+            self._applier_jobs().put(machine.close)
+        else:
+            self.call_in_applier(machine.close)
+
+    def _stop_applier_thread(self) -> None:
+        if (applier := self._threads.get("applier")) is not None:
+            thread, jobs = applier
+            jobs.put(None)
+            if not self._is_applier_busy:
+                thread.join()
 
     def hurry(self) -> None:
         self._hurry_until = time.monotonic() + _HURRY_SECONDS
@@ -577,7 +727,7 @@ class _RealPlatform:
 
     def submit(
         self,
-        thread: ThreadName,
+        thread: ThreadName | Literal["applier"],
         work: Callable[[], _Result],
         on_done: Callable[[_Result], object],
         on_error: Callable[[BaseException], object],
@@ -608,9 +758,15 @@ class _RealPlatform:
     def identify(self, key: str) -> Caller | None:
         return self._sockets.identify(key)
 
-    def connect(self, peers: list[tuple[str, str]]) -> InternalClient:
+    def connect(self, peers: list[tuple[str, str]], kind: type[InternalClientBase]) -> InternalClientBase:
         settings = self._settings
-        client = InternalClient(peers, settings.local_urls, secret=settings.secret, keys=settings.keys)
+        client = kind(
+            peers,
+            settings.local_urls,
+            secret=settings.secret,
+            keys=settings.keys,
+            data_size_max=settings.max_log_entry_data_size,
+        )
         client.pin_cluster(self._engine.cluster_id)
         return client
 

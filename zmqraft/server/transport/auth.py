@@ -37,6 +37,7 @@ _READ_ONLY = {
     constants.REQUEST_WEB_MONITOR_URL,
     constants.READ_INDEX,
     constants.SNAPSHOT_REQUESTS,
+    constants.QUERY,
     constants.OBJECT_QUERY,
     constants.PEER_STATUS,
 }
@@ -64,7 +65,7 @@ def role_for(message_type: bytes, frame_count: int) -> KeyRole:
         return KeyRole.READER
     if message_type in (constants.CONFIG_UPDATE, constants.BOOTSTRAP, constants.REQUEST_TRANSFER):
         return KeyRole.ADMIN
-    if message_type in (constants.OBJECT_CALL, constants.UPDATES):
+    if message_type in (constants.OBJECT_CALL, constants.UPDATES, constants.APPLY):
         return KeyRole.WRITER
     # All remaining extensions are peer-to-peer messages.
     is_extension = message_type.startswith(constants.CAPABILITIES)

@@ -1,7 +1,7 @@
 # The memory layout of waiting clients and of replies, and what the commit loop uses without the GIL.
 
 cimport cython
-from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t, uint16_t, uint32_t, uint64_t
 
 from zmqraft._speedups.frames cimport Span
 from zmqraft._speedups.log_index cimport BatchBuilder
@@ -21,6 +21,7 @@ cdef struct Route:
     uint8_t identity_size  # 0: no client waits
     uint8_t identity[IDENTITY_SIZE_MAX]
     uint8_t request_id[12]
+    uint16_t result_count  # 0: the client wants only the index
     uint32_t size
 
 # 48 bytes. A reply to `route`: the index, or "accepted" if the index is 0.
@@ -48,20 +49,28 @@ cdef class WaitingUpdates:
     cdef Route *_slots
     cdef Py_ssize_t _capacity, _head, _length
     cdef int64_t _base
-    # By index: (identity, request id, size), for clients that do not fit into the ring.
+    # By index: (identity, request id, size, result count), for clients that do not fit into the ring.
     cdef dict _others
+    # The clients whose entries are applied, and who wait for their results: those from the ring, and the others.
+    cdef ReplyQueue _due
+    cdef list _other_due
+    cdef readonly bint has_due
     # The number of clients in the ring, and outside it. Only the latter need the GIL.
     cdef Py_ssize_t live_count, other_count
     #: The total size of the pending updates, in bytes.
     cdef readonly int64_t size
 
-    cdef int add_route(self, int64_t index, Span identity, Span request_id, Py_ssize_t size) except -1 nogil
+    cdef int add_route(
+        self, int64_t index, Span identity, Span request_id, Py_ssize_t size, uint16_t result_count
+    ) except -1 nogil
     # `applied` or `accepted`.
     cdef int answer(self, int64_t first, int64_t last, ReplyQueue replies, bint is_applied) except -1 nogil
 
     cdef Route *_slot(self, int64_t index) noexcept nogil
     cdef int _extend_to(self, int64_t index) except -1 nogil
-    cdef int _add_other(self, int64_t index, bytes identity, bytes request_id, Py_ssize_t size) except -1
+    cdef int _add_other(
+        self, int64_t index, bytes identity, bytes request_id, Py_ssize_t size, uint16_t result_count
+    ) except -1
     cdef int _answer_with_others(self, int64_t first, int64_t last, ReplyQueue replies, bint is_applied) except -1
     cdef void _release(self, Route *slot) noexcept nogil
     cdef void _trim(self) noexcept nogil
@@ -137,7 +146,9 @@ cdef class RequestReader:
     cdef const uint8_t *_id_at(self, Py_ssize_t position) noexcept nogil
     cdef Py_ssize_t _bucket_of(self, const uint8_t *request_id) noexcept nogil
     cdef bint _is_new(self, const uint8_t *request_id) except -1 nogil
-    cdef int _add(self, Span identity, Span message_id, Span request_id, Span data) except -1 nogil
+    cdef int _add(
+        self, Span identity, Span message_id, Span request_id, Span data, uint16_t result_count
+    ) except -1 nogil
     cdef int _next_frame(self, void *handle, zmqraft_msg_t *message) except -1
     cdef bint _has_secret(self, zmqraft_msg_t *parts, int count) noexcept
     cdef uint64_t *_seen_slot(self, Span name, uint64_t *identity) noexcept nogil

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import zmq
 
-from zmqraft.constants import APPEND_ENTRIES, ENTRY_HEADER_SIZE, LOCAL_IDENTITY, REQUEST_ID_SIZE, UPDATES
+from zmqraft.constants import APPEND_ENTRIES, APPLY, ENTRY_HEADER_SIZE, LOCAL_IDENTITY, REQUEST_ID_SIZE, UPDATES
 from zmqraft.errors import LocalProtocolError, RemoteProtocolError
 from zmqraft.protocol import EntryBatch, EntryType
 from zmqraft.protocol.connections import key_of, source_of
@@ -89,18 +89,20 @@ class WaitingUpdates:
     """The clients that wait for their update to be applied, by entry index."""
 
     def __init__(self) -> None:
-        # By index: identity, request id, size.
-        self._clients: dict[int, tuple[bytes, bytes, int]] = {}
+        # By index: identity, request id, size, result count.
+        self._clients: dict[int, tuple[bytes, bytes, int, int]] = {}
+        self._due: list[tuple[bytes, bytes, int, int]] = []
         #: The total size of the pending updates, in bytes.
         self.size = 0
 
     def __len__(self) -> int:
         return len(self._clients)
 
-    def add(self, index: int, identity: bytes, request_id: bytes, size: int) -> None:
+    def add(self, index: int, identity: bytes, request_id: bytes, size: int, result_count: int = 0) -> None:
         """Register a client for the entry at ``index``, which has ``size`` bytes.
 
-        It replaces any earlier client for this index, but the original size is kept.
+        It replaces any earlier client for this index, but the original size is kept. With a ``result_count``, it waits
+        for the results of that many entries up to ``index``, and is passed to `take_due` instead of being acknowledged.
         """
         if len(request_id) != REQUEST_ID_SIZE:
             raise LocalProtocolError(f"a request id must have {REQUEST_ID_SIZE} bytes, not {len(request_id)}")
@@ -108,14 +110,27 @@ class WaitingUpdates:
             size = self._clients[index][2]
         else:
             self.size += size
-        self._clients[index] = (identity, request_id, size)
+        self._clients[index] = (identity, request_id, size, result_count)
+
+    @property
+    def has_due(self) -> bool:
+        """Whether `take_due` would return any client."""
+        return bool(self._due)
+
+    def take_due(self) -> list[tuple[bytes, bytes, int, int]]:
+        """Remove the clients that can get their results, and return each as (identity, message id, index, count)."""
+        due = self._due
+        self._due = []
+        return due
 
     def applied(self, first: int, last: int, replies: ReplyQueue) -> None:
         """Acknowledge the applied entries from ``first`` to ``last``, and remove their clients."""
         for index in self._between(first, last):
-            identity, request_id, size = self._clients.pop(index)
+            identity, request_id, size, result_count = self._clients.pop(index)
             self.size -= size
-            if identity != LOCAL_IDENTITY:
+            if result_count:
+                self._due.append((identity, request_id, index, result_count))
+            elif identity != LOCAL_IDENTITY:
                 replies.append([identity, request_id, *_encode(True, index)])
 
     def accepted(self, first: int, last: int, replies: ReplyQueue) -> None:
@@ -132,7 +147,7 @@ class WaitingUpdates:
 
     def refuse_all(self, refusal: Sequence[bytes], replies: ReplyQueue) -> None:
         """Send ``refusal`` to all waiting clients in index order, and remove them."""
-        for _, (identity, request_id, _) in sorted(self._clients.items()):
+        for _, (identity, request_id, _, _) in sorted(self._clients.items()):
             if identity != LOCAL_IDENTITY:
                 replies.append([identity, request_id, *refusal])
         self._clients.clear()
@@ -297,7 +312,7 @@ class RequestReader:
                 if allows is not None and not allows(key := key_of(first), frames[2], len(frames)):
                     self.denied.append((key, len(frames), frames[:3]))
                     continue
-            if has_secret and frames[2] == UPDATES and len(frames) >= _UPDATES_FRAMES:
+            if has_secret and frames[2] in (UPDATES, APPLY) and len(frames) >= _UPDATES_FRAMES:
                 count_max -= len(frames[_HEAD_FRAMES]) // _TABLE_ITEM_SIZE
             size = sum(map(_cost, frames))
             while has_secret and size <= size_max and socket.getsockopt(zmq.RCVMORE):

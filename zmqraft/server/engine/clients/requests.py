@@ -71,6 +71,7 @@ _EXCLUSIVE_REPLY = constants.UPDATE_REFUSED + (
 _LEADER_TYPES = (
     constants.REQUEST_UPDATE,
     constants.UPDATES,
+    constants.APPLY,
     constants.CONFIG_UPDATE,
     constants.REQUEST_ENTRIES,
 )
@@ -81,6 +82,13 @@ _HELD_SIZE_MAX = 64 * 1024 * 1024
 
 #: Receives the read index, or None if the read has failed.
 ReadCallback = Callable[[int | None], None]
+
+
+def _decode_updates(frames: Sequence[bytes]) -> EntryBatch:
+    """Return the updates in an Updates or Apply request. Raises RemoteProtocolError."""
+    protocol = Protocols.APPLY if frames[0] == constants.APPLY else Protocols.UPDATES
+    _, _, table, data = protocol.decode_request(frames)
+    return unpack(0, table, data)
 
 
 class ClientRequests:
@@ -117,6 +125,8 @@ class ClientRequests:
         self.streams = EntryStreams(log, settings, self.unread, dropped)
         self.log_readers = LogReaders(raft, log, limits.catch_up_margin)
         self._waiting = WaitingUpdates()
+        # Like `WaitingUpdates.take_due`, for retries of updates that were applied earlier.
+        self._due: list[tuple[bytes, bytes, int, int]] = []
         self._quotas = ClientQuotas()
         #: Collects new updates. It sees every message before `handle` does; see `open_reader`.
         self.reader = self._new_reader()
@@ -152,6 +162,7 @@ class ClientRequests:
         self._handlers: dict[bytes, Callable[[bytes, bytes, Sequence[bytes], float], None]] = {
             constants.REQUEST_UPDATE: self._refuse_updates if is_exclusive else self._request_update,
             constants.UPDATES: self._refuse_updates if is_exclusive else self._request_updates,
+            constants.APPLY: self._refuse_updates if is_exclusive else self._request_updates,
             constants.CONFIG_UPDATE: self.config_updates.request,
             constants.REQUEST_ENTRIES: self._request_entries,
             constants.REQUEST_CONFIG: self._request_config,
@@ -195,6 +206,9 @@ class ClientRequests:
     def _request_update(self, identity: bytes, request_id: bytes, frames: Sequence[bytes], now: float) -> None:
         data: bytes
         _, _, data = Protocols.REQUEST_UPDATE.decode_request(frames)
+        self._update(identity, request_id, data, 0)
+
+    def _update(self, identity: bytes, request_id: bytes, data: bytes, result_count: int) -> None:
         check_request_id(request_id)
         if not 0 < len(data) <= self._settings.max_log_entry_data_size:
             raise RemoteProtocolError(
@@ -203,25 +217,27 @@ class ClientRequests:
         if not self._raft.is_leader:
             self._redirect(identity, request_id, 1)
         elif (index := self._find_request(request_id)) is not None:
-            self._await_entry(identity, request_id, index)
-        else:
-            self._add_update(identity, request_id, data, identity)
+            self._await_entry(identity, request_id, index, result_count)
+        elif (index := self._add_update(identity, request_id, data, identity)) is not None and result_count:
+            self._waiting.add(index, identity, request_id, 0, result_count)
 
     def _request_updates(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> None:
-        """Handle a batch of updates like individual updates, but with a single reply. See `Protocols.UPDATES`."""
-        table: bytes
-        _, _, table, data = Protocols.UPDATES.decode_request(frames)
-        updates = unpack(0, table, data)
+        """Handle a batch of updates like individual updates, but with a single reply. See `Protocols.APPLY`, too."""
+        updates = _decode_updates(frames)
         if not 0 < len(updates) <= constants.UPDATES_MAX:
             raise RemoteProtocolError(f"a message must have 1 to {constants.UPDATES_MAX} updates, not {len(updates)}")
         check_request_id(message_id)
         for update in updates:
             if update.type != EntryType.STATE or update.term:
                 raise RemoteProtocolError(f"an update cannot have type {update.type} and term {update.term}")
+        ids = [update.request_id for update in updates]
+        result_count = len(updates) if frames[0] == constants.APPLY else 0
+        if result_count and ids == [message_id]:
+            self._update(identity, message_id, updates.entry(0).data, result_count)
+            return
         if not self._raft.is_leader:
             self._redirect(identity, message_id, len(updates))
             return
-        ids = [update.request_id for update in updates]
         for update in updates:
             is_small = len(update.data) <= self._settings.max_log_entry_data_size
             if is_small and self._find_request(update.request_id) is None:
@@ -230,17 +246,16 @@ class ClientRequests:
         if [*map(self._find_request, ids)] != [*range(last - len(ids) + 1, last + 1)]:
             self._reply(identity, message_id, Protocols.UPDATES.encode_response(False))
         elif self.reader.find(ids[-1]):
-            self._waiting.add(last, identity, message_id, 0)
+            self._waiting.add(last, identity, message_id, 0, result_count)
         else:
-            self._await_entry(identity, message_id, last)
+            self._await_entry(identity, message_id, last, result_count)
 
     def _refuse_updates(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> None:
         """Permanently reject an update or a batch of updates, because the state machine is exclusive."""
         check_request_id(message_id)
         count = 1
-        if frames[0] == constants.UPDATES:
-            _, _, table, data = Protocols.UPDATES.decode_request(frames)
-            count = len(unpack(0, table, data))
+        if frames[0] != constants.REQUEST_UPDATE:
+            count = len(_decode_updates(frames))
         self.rejected[_EXCLUSIVE] += count
         self._reply(identity, message_id, [_EXCLUSIVE_REPLY])
 
@@ -250,17 +265,29 @@ class ClientRequests:
         response = Protocols.REQUEST_UPDATE.encode_response(False, self._raft.known_leader_id)
         self._reply(identity, message_id, response)
 
-    def _await_entry(self, identity: bytes, message_id: bytes, index: int) -> None:
-        """Reply with the index of an entry as soon as it is applied."""
+    def _await_entry(self, identity: bytes, message_id: bytes, index: int, result_count: int) -> None:
+        """Reply with the index of an entry, and with that many results, as soon as it is applied."""
         encode = Protocols.REQUEST_UPDATE.encode_response
-        if index <= self.last_applied:
-            self._reply(identity, message_id, encode(True, index))
-        else:
-            self._waiting.add(index, identity, message_id, 0)
+        if index > self.last_applied:
+            self._waiting.add(index, identity, message_id, 0, result_count)
             self._reply(identity, message_id, encode(True))
+        elif result_count:
+            self._due.append((identity, message_id, index, result_count))
+        else:
+            self._reply(identity, message_id, encode(True, index))
 
-    def _add_update(self, client: bytes, request_id: bytes, data: bytes, identity: bytes) -> None:
-        """Add or reject a new update. It counts against the quota of ``client``; the reply goes to ``identity``."""
+    def take_due(self) -> list[tuple[bytes, bytes, int, int]]:
+        """See `WaitingUpdates.take_due`. The host has the results, so it replies to these clients."""
+        due = self._waiting.take_due()
+        due += self._due
+        self._due.clear()
+        return due
+
+    def _add_update(self, client: bytes, request_id: bytes, data: bytes, identity: bytes) -> int | None:
+        """Add a new update and return its index, or reject it.
+
+        It counts against the quota of ``client``. The reply goes to ``identity``.
+        """
         encode = Protocols.REQUEST_UPDATE.encode_response
         if not self._check_time(request_id):
             self.rejected[_WRONG_TIME] += 1
@@ -274,8 +301,11 @@ class ClientRequests:
             is_overloaded = self._is_overloaded
             self.open_reader()
             self.reader.add(identity, request_id, data)
+            index = self.reader.find(request_id) or 0
             if is_overloaded:
-                self._quotas.add(self._find_request(request_id) or 0, client, len(data))
+                self._quotas.add(index, client, len(data))
+            return index
+        return None
 
     def append_local(self, payloads: Sequence[bytes]) -> int | None:
         """Add all payloads to the leader's current batch and return the last index, or add none and return None."""

@@ -1,0 +1,362 @@
+"""The obvious state machine is correct: results, queries, and one method at a time. See docs/log-layer.md."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import threading
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import zmqraft.asyncio
+from support.command import WAIT_TIMEOUT_S, free_ports
+from support.local_cluster import wait_for
+from zmqraft.api import PeerHandle, SnapshotBase, StateMachineBase
+from zmqraft.client import ZmqRaftClient
+from zmqraft.constants import RESULT_SIZE_MAX
+from zmqraft.errors import CommandError, ConfigurationError, RequestError, ResultForgottenError
+from zmqraft.protocol import LogEntry, new_request_id
+from zmqraft.server import ZmqRaft
+from zmqraft.server.runtime import adapter
+
+SECRET = "demo"
+
+
+class Words(StateMachineBase):
+    """Counts words. Some words misbehave, and `hook` runs whatever a test needs."""
+
+    def __init__(self, *, inline: bool = False) -> None:
+        self.inline = inline
+        self.counts: Counter[str] = Counter()
+        self.hook: Callable[[], object] = lambda: None
+        self.counts_as_leader: list[int] = []
+
+    def start(self, peer: PeerHandle) -> None:
+        self.peer = peer
+
+    def apply(self, entry: LogEntry) -> Any:
+        self.counts[entry.data.decode()] += 1
+        return self.query(entry.data)
+
+    def query(self, data: bytes) -> Any:
+        match data.decode():
+            case "refused":
+                raise CommandError("no such word")
+            case "broken":
+                raise ConfigurationError("private")
+            case "text":
+                return "text"
+            case "huge":
+                return bytes(RESULT_SIZE_MAX + 1)
+            case "large":
+                return bytes(1 << 20)
+            case "nothing":
+                return None
+            case "hook":
+                self.hook()
+        return b"%d" % self.counts[data.decode()]
+
+    def on_message(self, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes]) -> None:
+        self.peer.send(route, [self.query(message_type)])
+
+    def on_role_change(self, role: str, term: int) -> None:
+        if role == "leader":
+            self.counts_as_leader.append(self.counts.total())
+
+    def snapshot(self) -> Iterator[bytes]:
+        counts = dict(self.counts)
+        yield json.dumps(counts).encode()
+
+    def restore(self, snapshot: SnapshotBase) -> None:
+        self.counts = Counter(json.loads(b"".join(snapshot.chunks())))
+
+
+def addresses(count: int) -> dict[str, str]:
+    return {peer_id: f"127.0.0.1:{port}" for peer_id, port in zip("abc", free_ports(count), strict=False)}
+
+
+@contextlib.contextmanager
+def running(directory: Path, *machines: StateMachineBase) -> Iterator[tuple[list[ZmqRaft], ZmqRaftClient]]:
+    urls = addresses(len(machines))
+    with contextlib.ExitStack() as stack:
+        peers = [
+            stack.enter_context(ZmqRaft(peer_id, urls, machine, data_dir=directory, secret=SECRET))
+            for peer_id, machine in zip(urls, machines, strict=True)
+        ]
+        yield peers, stack.enter_context(ZmqRaftClient(urls, secret=SECRET, timeout=WAIT_TIMEOUT_S))
+
+
+@pytest.mark.parametrize("inline", [False, True])
+def test_apply_and_query(tmp_path: Path, inline: bool) -> None:
+    with running(tmp_path, *(Words(inline=inline) for _ in range(3))) as (peers, client):
+        callers: list[Any] = [*peers, client]
+        for count, caller in enumerate(callers, 1):
+            assert caller.apply(b"tea") == b"%d" % count
+            assert [each.query(b"tea") for each in callers] == [b"%d" % count] * 4
+            assert (caller.apply(b"nothing"), caller.query(b"")) == (None, b"0")
+        futures = [client.submit(b"milk") for _ in range(2000)]
+        assert [int(future.result() or 0) for future in futures] == [*range(1, 2001)]
+        with ThreadPoolExecutor(16) as pool:
+            assert [*pool.map(client.query, [b"tea", b"milk"] * 100)] == [b"4", b"2000"] * 100
+
+
+@pytest.mark.parametrize("caller_name", ["peer", "client"])
+def test_bad_result_fails_only_its_caller(tmp_path: Path, caller_name: str) -> None:
+    with running(tmp_path, Words()) as ((peer,), client):
+        caller: Any = peer if caller_name == "peer" else client
+        first, refused, text, huge, last = map(caller.submit, [b"tea", b"refused", b"text", b"huge", b"tea"])
+        assert (first.result(), last.result()) == (b"1", b"2")
+        with pytest.raises(CommandError, match=r"^no such word$"):
+            refused.result()
+        with pytest.raises(RequestError, match="entry 4 was applied, but its result must be bytes or None, not str"):
+            text.result()
+        with pytest.raises(RequestError, match="entry 5 was applied, but its result has 8388609 bytes"):
+            huge.result()
+
+
+@pytest.mark.parametrize("inline", [False, True])
+def test_failed_request_does_not_stop_peer(tmp_path: Path, inline: bool) -> None:
+    with running(tmp_path, Words(inline=inline)) as (_, client):
+        with pytest.raises(CommandError, match="no such word"):
+            client.query(b"refused")
+        for call in (client.query, client.request_message):
+            with pytest.raises(RequestError, match="raised ConfigurationError; see that peer's log"):
+                call(b"broken")
+            with pytest.raises(RequestError, match=r"not str|raised TypeError"):
+                call(b"text")
+        with pytest.raises(RequestError, match="the limit is"):
+            client.query(b"huge")
+        assert client.apply(b"tea") == b"1"
+
+
+def test_large_results_span_several_responses(tmp_path: Path) -> None:
+    async def scenario(url: str) -> None:
+        async with zmqraft.asyncio.ZmqRaftClient(url, secret=SECRET, timeout=WAIT_TIMEOUT_S) as client:
+            for call in (client.apply, client.query):
+                assert await asyncio.gather(*(call(b"large") for _ in range(12))) == [bytes(1 << 20)] * 12
+
+    with running(tmp_path, words := Words()) as ((peer,), _):
+        asyncio.run(scenario(peer.url))
+    assert words.counts == {"large": 12}
+
+
+def test_new_leader_answers_retry(tmp_path: Path) -> None:
+    with running(tmp_path, Words(), Words(), Words()) as (peers, client):
+        request_id = new_request_id()
+        assert client.apply(b"tea", request_id=request_id) == b"1"
+        assert client.apply(b"tea") == b"2"
+        next(peer for peer in peers if peer.id == client.request_config().leader_id).close()
+        assert client.apply(b"tea", request_id=request_id) == b"1"
+        assert client.query(b"tea") == b"2"
+
+
+def test_snapshot_has_no_results(tmp_path: Path) -> None:
+    urls = addresses(1)
+    request_id = new_request_id()
+    with ZmqRaft("a", urls, Words(), data_dir=tmp_path, secret=SECRET) as peer:
+        peer.apply(b"tea", request_id=request_id)
+        peer.compact().result(WAIT_TIMEOUT_S)
+    with (
+        ZmqRaft("a", urls, Words(), data_dir=tmp_path, secret=SECRET) as peer,
+        ZmqRaftClient(urls, secret=SECRET) as client,
+    ):
+        for caller in (peer, client):
+            with pytest.raises(ResultForgottenError, match="committed as entry 2"):
+                caller.apply(b"tea", request_id=request_id, timeout=WAIT_TIMEOUT_S)
+        assert peer.query(b"tea") == b"1"
+
+
+def test_one_thread_runs_all_methods(tmp_path: Path) -> None:
+    calls: dict[str, set[threading.Thread]] = {}
+    names = ["last_applied", "restore", "start", "apply", "query", "on_message", "on_role_change", "snapshot"]
+    names += ["tick", "status", "close"]
+
+    class Observed(Words):
+        def __getattribute__(self, name: str) -> Any:
+            if name == "last_applied":
+                calls.setdefault(name, set()).add(threading.current_thread())
+            return super().__getattribute__(name)
+
+    def observed(name: str) -> Callable[..., Any]:
+        def method(self: Words, *arguments: Any) -> Any:
+            calls.setdefault(name, set()).add(threading.current_thread())
+            return getattr(Words, name)(self, *arguments)
+
+        return method
+
+    for name in names[1:]:
+        setattr(Observed, name, observed(name))
+    urls = addresses(1)
+    for _ in range(2):
+        calls.clear()
+        with ZmqRaft("a", urls, Observed(), data_dir=tmp_path, secret=SECRET) as peer:
+            with ZmqRaftClient(urls, secret=SECRET, timeout=WAIT_TIMEOUT_S) as client:
+                client.apply(b"tea")
+                client.query(b"tea")
+                client.request_message(b"tea")
+            peer.compact().result(WAIT_TIMEOUT_S)
+    assert sorted(calls) == sorted(names)
+    (thread,) = set().union(*calls.values())
+    assert thread.name == "zmqraft a applier"
+
+
+def test_timer_and_callback(tmp_path: Path) -> None:
+    class Timer(Words):
+        def __init__(self) -> None:
+            super().__init__()
+            self.deadline: float | None = None
+            self.expired = 0
+
+        def tick(self, now: float) -> float | None:
+            if self.deadline is not None and now >= self.deadline:
+                self.expired += 1
+                self.deadline = now + 0.01 if self.expired < 5 else None
+            return self.deadline
+
+        def status(self) -> dict[str, Any]:
+            return {"expired": self.expired}
+
+    with running(tmp_path, timer := Timer()) as ((peer,), _):
+        timer.peer.call_soon(lambda: setattr(timer, "deadline", 0.0))
+        wait_for(lambda: peer.status().result()["expired"] == 5, "the timers")
+
+
+def test_hung_method_blocks_neither_status_nor_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(adapter, "MESSAGE_COUNT_MAX", 1)
+    entered = threading.Event()
+    released = threading.Event()
+    with running(tmp_path, words := Words()) as ((peer,), client), ThreadPoolExecutor() as pool:
+        words.hook = lambda: (entered.set(), released.wait(WAIT_TIMEOUT_S))
+        update = client.submit(b"hook")
+        assert entered.wait(WAIT_TIMEOUT_S)
+        messages = [pool.submit(client.request_message, b"hook") for _ in range(2)]
+        wait_for(lambda: any(message.done() for message in messages), "the refusal")
+        assert peer.status().result(WAIT_TIMEOUT_S)["dropped"] == {"too many pending calls": 1}
+        (refused,) = (message for message in messages if message.done())
+        assert "too many messages wait" in str(refused.exception())
+        released.set()
+        assert update.result() == b"1"
+        assert [message.result() for message in messages if message is not refused] == [[b"1"]]
+
+
+def test_leader_learns_its_role_after_replay(tmp_path: Path) -> None:
+    urls = addresses(1)
+    for total in (0, 500):
+        with ZmqRaft("a", urls, words := Words(), data_dir=tmp_path, secret=SECRET) as peer:
+            assert peer.query(b"tea") == b"%d" % total
+            assert words.counts_as_leader == [total]
+            for future in [peer.submit(b"tea") for _ in range(500)]:
+                future.result(WAIT_TIMEOUT_S)
+
+
+def test_generator_captures_state_before_later_entries() -> None:
+    words = Words()
+    words.counts["tea"] = 1
+    chunks: Any = adapter.MachineAdapter(words).snapshot()
+    words.counts["tea"] = 2
+    assert b"".join(chunks) == b'{"tea": 1}'
+
+
+@pytest.mark.parametrize("inline", [False, True])
+def test_waiting_for_own_peer_raises(tmp_path: Path, inline: bool) -> None:
+    with running(tmp_path, words := Words(inline=inline)) as ((peer,), client):
+        for words.hook in (
+            lambda: peer.apply(b"never"),
+            lambda: peer.query(b"tea"),
+            lambda: peer.submit(b"tea").result(),
+            lambda: peer.submit(b"tea").exception(),
+            lambda: peer.read_index().result(),
+            lambda: peer.wait_applied(1000).result(),
+            lambda: peer.compact().result(),
+        ):
+            for call in (client.query, client.request_message):
+                with pytest.raises(RequestError, match="raised RuntimeError"):
+                    call(b"hook")
+        wait_for(lambda: client.query(b"tea") == b"4", "the submitted updates")
+        assert client.query(b"never") == b"0"
+
+
+def test_refuses_state_machine_without_apply(tmp_path: Path) -> None:
+    with pytest.raises(ConfigurationError, match="StateMachineBase must implement apply"):
+        ZmqRaft("a", addresses(1), StateMachineBase(), data_dir=tmp_path, secret=SECRET).start()
+
+
+# --- asyncio ----------------------------------------------------------------------------------------------------------
+
+
+class Account(zmqraft.asyncio.StateMachineBase):
+    """Moves money in two steps, with an await in between. The total is always 0."""
+
+    def __init__(self) -> None:
+        self.left = self.right = 0
+        self.peer: zmqraft.asyncio.ZmqRaft
+        self.may_continue = asyncio.Event()
+
+    async def apply(self, entry: LogEntry) -> bytes:
+        if not entry.data.isdigit():
+            raise CommandError("not a number")
+        self.left -= int(entry.data)
+        await asyncio.sleep(0.001)
+        self.right += int(entry.data)
+        return b"%d" % self.right
+
+    async def query(self, data: bytes) -> bytes | None:
+        if data == b"wait":
+            return await self.peer.apply(b"1")
+        if data == b"close":
+            await self.peer.close()
+        return b"%d" % (self.left + self.right)
+
+    async def on_message(self, peer: PeerHandle, route: Any, message_type: bytes, frames: Sequence[bytes]) -> None:
+        peer.send(route, [await self.query(message_type) or b""])
+
+    async def snapshot(self) -> AsyncIterator[bytes]:
+        right = self.right
+        yield b"0"
+        await self.may_continue.wait()
+        yield b"%d" % right
+
+    async def restore(self, snapshot: SnapshotBase) -> None:
+        self.right = int(b"".join(snapshot.chunks()))
+        self.left = -self.right
+
+
+def test_asyncio(tmp_path: Path) -> None:
+    urls = addresses(1)
+
+    async def scenario() -> None:
+        account = Account()
+        async with (
+            zmqraft.asyncio.ZmqRaft("a", urls, account, data_dir=tmp_path, secret=SECRET) as peer,
+            zmqraft.asyncio.ZmqRaftClient(urls, secret=SECRET, timeout=WAIT_TIMEOUT_S) as client,
+        ):
+            account.peer = peer
+            updates = asyncio.gather(*(caller.apply(b"1") for caller in (peer, client) for _ in range(25)))
+            while not updates.done():
+                assert await client.request_message(b"total") == [b"0"]
+                assert await asyncio.gather(peer.query(b""), client.query(b"")) == [b"0", b"0"]
+            assert sorted(int(result or 0) for result in await updates) == [*range(1, 51)]
+            with pytest.raises(CommandError, match="not a number"):
+                await peer.apply(b"x")
+            for call in (client.query, client.request_message):
+                with pytest.raises(RequestError, match="raised RuntimeError"):
+                    await call(b"wait")
+            compaction = asyncio.ensure_future(peer.compact())
+            for _ in range(10):
+                await peer.apply(b"1")
+            account.may_continue.set()
+            await compaction
+        async with zmqraft.asyncio.ZmqRaft("a", urls, account := Account(), data_dir=tmp_path, secret=SECRET) as peer:
+            account.peer = peer
+            assert await peer.apply(b"0") == b"60"
+            await asyncio.gather(peer.query(b"close"), return_exceptions=True)
+            await peer.wait_closed()
+            assert peer.error is None
+
+    asyncio.run(scenario())

@@ -1,0 +1,143 @@
+"""The requests that return results of the state machine. See docs/protocol.md, "Results and queries"."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Protocol
+
+from zmqraft.client.session.requests import (
+    BatchSink,
+    BatchUpdateRequest,
+    Request,
+    RequestContext,
+    UpdateRequest,
+    decode_leader_id,
+)
+from zmqraft.constants import APPLY, QUERY, REQUEST_UPDATE
+from zmqraft.errors import NotSupportedError, RemoteProtocolError
+from zmqraft.protocol import results
+from zmqraft.protocol.packing import pack_updates
+from zmqraft.protocol.results import Outcome
+
+
+class OutcomesSink(BatchSink, Protocol):
+    """Receives the outcomes of a batch, as a sequence."""
+
+    def deliver(self, outcomes: Sequence[Outcome], /) -> None:
+        """Pass the first outcomes to their callers. `split` omits those from then on."""
+
+
+def _unsupported(method: str) -> NotSupportedError:
+    return NotSupportedError(f"{method}() needs a zmqraft leader, but the leader runs zmq-raft; nothing was sent")
+
+
+def _finish_one(request: Request, outcome: Outcome, session: RequestContext) -> None:
+    if isinstance(outcome, Exception):
+        session.fail(request, outcome)
+    else:
+        session.finish(request, outcome)
+
+
+def _finish_many(
+    request: BatchApplyRequest | BatchQueryRequest, outcomes: Sequence[Outcome], session: RequestContext, now: float
+) -> None:
+    if len(outcomes) == request.count:
+        session.finish(request, outcomes)
+    else:
+        request.sink.deliver(outcomes)
+        session.replace(request, request.unbatch(), now)
+
+
+class ApplyRequest(UpdateRequest):
+    """Apply (an extension) with one update. The result is that of the state machine."""
+
+    __slots__ = ("_data",)
+
+    def __init__(self, secret: bytes, request_id: bytes, data: bytes, *, deadline: float = math.inf) -> None:
+        Request.__init__(self, [request_id], deadline=deadline)
+        self._data = data
+
+    def prepare(self, session: RequestContext, now: float) -> bool:
+        if session.is_zmqraft:
+            self.frames = [self.id, APPLY, session.secret, *pack_updates([(self.id, self._data)])]
+        elif self.sent_at:
+            # An earlier leader may have appended it, so the only certain outcome is to commit it.
+            self.frames = [self.id, REQUEST_UPDATE, session.secret, self._data]
+        else:
+            session.fail(self, _unsupported("apply"))
+            return False
+        return True
+
+    def on_commit(self, index: int, rest: Sequence[bytes], session: RequestContext, now: float) -> None:
+        (outcome,) = results.to_outcomes(results.decode(rest[0]) if rest else [results.FORGOTTEN], 1, index)
+        session.record_commit(self, index, now)
+        _finish_one(self, outcome, session)
+
+
+class BatchApplyRequest(BatchUpdateRequest):
+    """Apply (an extension) with several updates. The result is their outcomes."""
+
+    __slots__ = ()
+
+    message_type = APPLY
+    single_type = ApplyRequest
+    sink: OutcomesSink
+
+    def on_commit(self, index: int, rest: Sequence[bytes], session: RequestContext, now: float) -> None:
+        outcomes = results.to_outcomes(results.decode(b"".join(rest)), self.count, index - self.count + 1)
+        session.record_commit(self, index, now)
+        _finish_many(self, outcomes, session, now)
+
+
+class QueryRequest(Request):
+    """Query (an extension) with one query. The result is that of the state machine."""
+
+    __slots__ = ("count",)
+
+    def __init__(self, secret: bytes, queries: Sequence[bytes], deadline: float = math.inf) -> None:
+        super().__init__([b"", QUERY, secret, *results.pack_queries(queries)], deadline=deadline)
+        self.count = len(queries)
+
+    def prepare(self, session: RequestContext, now: float) -> bool:
+        if not session.is_zmqraft:
+            session.fail(self, _unsupported("query"))
+        return session.is_zmqraft
+
+    def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
+        if len(frames) != 1:
+            raise RemoteProtocolError(f"Query reply: expected 1 frame, not {len(frames)}")
+        value = results.decode(frames[0])
+        if isinstance(value, tuple):
+            self._finish(results.to_outcomes(value, self.count), session, now)
+        else:
+            session.on_not_leader(self, decode_leader_id(value), now)
+
+    def _finish(self, outcomes: Sequence[Outcome], session: RequestContext, now: float) -> None:
+        _finish_one(self, outcomes[0], session)
+
+
+class BatchQueryRequest(QueryRequest):
+    """Query (an extension) with several queries. The result is their outcomes."""
+
+    __slots__ = ("_abandoned_count",)
+
+    sink: OutcomesSink
+
+    def __init__(self, secret: bytes, queries: Sequence[bytes], sink: OutcomesSink, deadline: float = math.inf) -> None:
+        super().__init__(secret, queries, deadline)
+        self.sink = sink
+        self._abandoned_count = 0
+
+    def _finish(self, outcomes: Sequence[Outcome], session: RequestContext, now: float) -> None:
+        _finish_many(self, outcomes, session, now)
+
+    def unbatch(self) -> Sequence[Request]:
+        _, _, secret, table, data = self.frames
+        queries = results.unpack_queries(table, data)
+        return self.sink.split([QueryRequest(secret, [query], self.deadline) for query in queries])
+
+    def abandon(self, session: RequestContext) -> None:
+        self._abandoned_count += 1
+        if self._abandoned_count == self.count:
+            session.cancel(self)

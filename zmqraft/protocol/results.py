@@ -1,0 +1,113 @@
+"""The frames of the extensions Apply and Query. See docs/protocol.md, "Results and queries".
+
+Results travel as a MessagePack array. A response may have fewer results than the request has items, to limit its size.
+The client then sends the other items again.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from itertools import accumulate, pairwise
+from typing import Any, Final, Literal, TypeAlias
+
+import msgpack
+
+from zmqraft.constants import UPDATES_MAX
+from zmqraft.errors import CommandError, RemoteProtocolError, RequestError, ResultForgottenError
+
+#: A value, a failure as (position in `_ERRORS`, message), or `FORGOTTEN`.
+Result: TypeAlias = bytes | tuple[int, str] | Literal[False] | None
+#: What a caller receives: a value to return, or an exception to raise.
+Outcome: TypeAlias = bytes | Exception | None
+
+#: Stands for the result of an entry that the peer no longer has.
+FORGOTTEN: Final = False
+#: The types of the results that are values.
+VALUE_TYPES: Final = frozenset({bytes, type(None)})
+
+_ERRORS: Final = (CommandError, RequestError)
+#: The maximum characters in the message of a failure.
+_MESSAGE_SIZE_MAX: Final = 4096
+_TABLE_ITEM_SIZE: Final = 4
+
+
+def failure(kind: type[CommandError | RequestError], message: str) -> Result:
+    """Return the result that raises an error in the caller."""
+    return _ERRORS.index(kind), message[:_MESSAGE_SIZE_MAX].encode(errors="replace").decode()
+
+
+def size_of(result: Result) -> int:
+    """Return the approximate bytes of a result."""
+    if isinstance(result, tuple):
+        _, message = result
+        return len(message)
+    return len(result or b"")
+
+
+def encode_results(results: Sequence[Result]) -> bytes:
+    """Return the frame with some results."""
+    frame: bytes = msgpack.packb(results)
+    return frame
+
+
+def encode_redirect(leader_id: str | None) -> bytes:
+    """Return the response to a query from a peer that is not the leader."""
+    frame: bytes = msgpack.packb(leader_id)
+    return frame
+
+
+def decode(frame: bytes) -> Any:
+    """Return the tuple of results, or the leader id, in a frame. Raises RemoteProtocolError."""
+    try:
+        return msgpack.unpackb(frame, use_list=False, max_array_len=UPDATES_MAX, max_map_len=0)
+    except (ValueError, msgpack.UnpackException) as error:
+        raise RemoteProtocolError(f"invalid results: {error}") from error
+
+
+def to_outcomes(results: object, count_max: int, first_index: int = 0) -> Sequence[Outcome]:
+    """Replace the failures among some results by exceptions.
+
+    Args:
+        results: The results, which may come from the network.
+        count_max: The number of items in the request.
+        first_index: The index of the first entry, if these are the results of entries.
+
+    Returns:
+        The outcomes, in the same order.
+
+    Raises:
+        RemoteProtocolError: These are not 1 to ``count_max`` results.
+    """
+    if not isinstance(results, (tuple, list)) or not 0 < len(results) <= count_max:
+        raise RemoteProtocolError(f"expected 1 to {count_max} results, not {results!r:.100}")
+    if VALUE_TYPES.issuperset(map(type, results)):
+        return results
+    return [_to_outcome(result, index) for index, result in enumerate(results, first_index)]
+
+
+def _to_outcome(result: object, index: int) -> Outcome:
+    match result:
+        case bytes() | None:
+            return result
+        case False:
+            return ResultForgottenError(index)
+        case (int(kind), str(message)) if 0 <= kind < len(_ERRORS):
+            return _ERRORS[kind](message)
+    raise RemoteProtocolError(f"invalid result: {result!r:.100}")
+
+
+def pack_queries(queries: Sequence[bytes]) -> tuple[bytes, bytes]:
+    """Return the table of end offsets, and the data, of a batch of queries."""
+    return struct.pack(f"<{len(queries)}I", *accumulate(map(len, queries))), b"".join(queries)
+
+
+def unpack_queries(table: bytes, data: bytes) -> list[bytes]:
+    """Reverse `pack_queries`. Raises RemoteProtocolError."""
+    count, rest = divmod(len(table), _TABLE_ITEM_SIZE)
+    if rest or not 0 < count <= UPDATES_MAX:
+        raise RemoteProtocolError(f"a table of {len(table)} bytes does not describe 1 to {UPDATES_MAX} queries")
+    offsets = [0, *struct.unpack(f"<{count}I", table)]
+    if offsets[-1] != len(data) or offsets != sorted(offsets):
+        raise RemoteProtocolError("the table of the queries does not match their data")
+    return [data[start:end] for start, end in pairwise(offsets)]

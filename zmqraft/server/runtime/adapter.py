@@ -1,0 +1,413 @@
+"""Fits an application's `StateMachineBase` to the host, so that its methods run one at a time, in one thread.
+
+That is the applier thread, or the peer's own thread for an inline state machine. The host passes it entries and
+snapshots. Messages, role changes and timers become jobs in the same queue. Queries wait in a `ReadQueue` instead, which
+the commit loop fills without the GIL, and run between jobs.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any, Final
+
+from zmqraft._logging import get_logger
+from zmqraft.api import SnapshotBase, StateMachineBase
+from zmqraft.api.state_machine import Route
+from zmqraft.constants import CUSTOM_ID_PREFIX, FAILED
+from zmqraft.errors import CommandError, ConfigurationError, RemoteProtocolError, RequestError, shown
+from zmqraft.protocol import EntryBatch
+from zmqraft.protocol.results import Result, encode_redirect, encode_results, failure, size_of, unpack_queries
+from zmqraft.server.engine.engine import Changes
+from zmqraft.server.engine.queues import ReadQueue, Wakeup
+from zmqraft.server.runtime.host import Host, HostedMachine
+from zmqraft.server.runtime.results import REPLY_SIZE, checked
+
+logger = get_logger(__name__)
+
+#: The limits for the custom messages that wait for the state machine: their number, and their bytes.
+MESSAGE_COUNT_MAX: Final = 4096
+_MESSAGE_SIZE_MAX: Final = 32 * 1024 * 1024
+#: The memory that a frame of such a message takes in addition to its content, in bytes.
+_FRAME_OVERHEAD: Final = 64
+#: For each key, the number of waiting batches of queries, and their bytes. Then the bytes of unconfirmed responses.
+_QUERY_LIMITS: Final = (4096, 32 * 1024 * 1024, 16 * 1024 * 1024)
+#: Seconds between calls of `StateMachineBase.status`.
+_STATUS_INTERVAL: Final = 0.25
+#: Seconds for which queries may run while entries wait.
+_QUERY_SLICE: Final = 0.01
+#: Minimum seconds between the tracebacks of failed requests, which any client can provoke.
+_TRACEBACK_INTERVAL: Final = 1.0
+
+
+def overrides(machine: object, base: type, name: str) -> bool:
+    """Return whether a state machine has its own version of a method."""
+    method = getattr(machine, name)
+    return getattr(method, "__func__", None) is not getattr(base, name)
+
+
+def primed(state: bytes | Iterable[bytes] | None) -> bytes | Iterable[bytes] | None:
+    """Run an iterator up to its first chunk, so that a generator copies the state before the next entry changes it."""
+    if not isinstance(state, Iterator):
+        return state
+    return _resume(next(state, b""), state)
+
+
+def _resume(first: bytes, rest: Iterator[bytes]) -> Iterator[bytes]:
+    yield first
+    yield from rest
+
+
+class QueryBatch:
+    """The queries of one message, and their results so far. Iteration ends early once the response is full."""
+
+    def __init__(self, queries: list[bytes], explain: Callable[[BaseException], str]) -> None:
+        self._queries = queries
+        self._explain = explain
+        self._size = 0
+        self.results: list[Result] = []
+        #: Whether the response has been given, so that no further query may run.
+        self.is_answered = False
+
+    def __len__(self) -> int:
+        return len(self._queries)
+
+    def __iter__(self) -> Iterator[bytes]:
+        for query in self._queries:
+            if self._size >= REPLY_SIZE or self.is_answered:
+                return
+            yield query
+
+    def add(self, value: object) -> None:
+        """Record what the current query has returned."""
+        if type(value) is bytes and len(value) < REPLY_SIZE:
+            self._size += len(value)
+            self.results.append(value)
+        else:
+            result = checked(value, "the query has run")
+            self._size += size_of(result)
+            self.results.append(result)
+
+    def fail(self, error: BaseException) -> None:
+        """Record what the current query has raised."""
+        if isinstance(error, CommandError):
+            self.add(error)
+        else:
+            self.results.append(failure(RequestError, self._explain(error)))
+
+
+class MachineAdapter(HostedMachine):
+    """Runs a `StateMachineBase`, for which it is also the `PeerHandle`.
+
+    Raises:
+        ConfigurationError: The state machine cannot apply entries.
+    """
+
+    is_exclusive = False
+
+    def __init__(self, machine: StateMachineBase) -> None:
+        has = partial(overrides, machine, StateMachineBase)
+        if not (has("apply") or has("apply_entries")):
+            raise ConfigurationError(f"{type(machine).__name__} must implement apply() or apply_entries()")
+        self._machine = machine
+        self.is_inline = machine.inline
+        self.has_own_thread = not machine.inline
+        self._has_tick = has("tick")
+        self._has_status = has("status")
+        self._has_handler = has("on_message")
+        self._has_role_handler = has("on_role_change")
+        self.ticks_after_apply = self.is_inline and self._has_tick
+        self._status: Mapping[str, Any] = {}
+        self._status_at = self._traceback_at = -math.inf
+        self._is_status_queued = False
+        #: When `StateMachineBase.tick` is due. Only the state machine's thread lowers it.
+        self._tick_at = math.inf
+        self._is_tick_queued = False
+        #: The term of a leadership that the state machine has yet to learn of, and the index that it must reach first.
+        self._unannounced: tuple[int, int] | None = None
+        #: While this peer leads: its queries, and the index up to which earlier terms may have committed entries.
+        self._leadership: tuple[ReadQueue, int] | None = None
+        #: The queries that wait for their read index: the queue, the serial number, that index, and the two frames.
+        self._queries: deque[tuple[ReadQueue, int, int, bytes, bytes]] = deque()
+        #: Fails the running query or message, with a reason.
+        self._fail_running: Callable[[str], None] | None = None
+        self._messages_lock = threading.Lock()
+        self._message_count = self._message_size = 0
+
+    @property
+    def last_applied(self) -> int:
+        return self._machine.last_applied
+
+    def start(self, host: Host) -> None:
+        self._host = host
+        self._raft = host.engine.raft
+        self.id = host.id
+        self.secret = host.secret
+        self._machine.start(self)
+        if self._has_status:
+            self._refresh_status()
+
+    def close(self) -> None:
+        self._machine.close()
+
+    # --- entries and snapshots ----------------------------------------------------------------------------------------
+
+    def apply_entries(self, entries: EntryBatch, term: int) -> Sequence[Any] | None:
+        results = self._machine.apply_entries(entries, term)
+        if results is not None and len(results) != len(entries):
+            raise ValueError(f"the state machine returned {len(results)} results for {len(entries)} entries")
+        return results
+
+    def snapshot(self) -> bytes | Iterable[bytes] | None:
+        return primed(self._machine.snapshot())
+
+    def restore(self, snapshot: SnapshotBase) -> None:
+        self._machine.restore(snapshot)
+
+    def run_due(self) -> bool:
+        if self._unannounced is not None:
+            self._announce_leadership(*self._unannounced)
+        has_more = self._serve_queries()
+        if self._has_tick and not self.is_inline:
+            self._run_tick()
+        return has_more
+
+    def _run(self, method: Callable[..., object], *arguments: object) -> Any:
+        """Call a method of the state machine, so that the peer's thread can tell if it hangs."""
+        self.busy_since = self._host.now()
+        try:
+            return method(*arguments)
+        finally:
+            self.busy_since = None
+            self._fail_running = None
+
+    def fail_running_call(self) -> None:
+        if (fail := self._fail_running) is not None:
+            self._fail_running = None
+            fail(f"the state machine of {self.id} hangs in this request; do not repeat it")
+
+    def _explain(self, what: str, error: BaseException) -> str:
+        """Log the exception of a request, and return the message for its sender."""
+        # A malformed request is the sender's fault.
+        is_malformed = isinstance(error, RemoteProtocolError)
+        if not is_malformed and (now := self._host.now()) >= self._traceback_at:
+            self._traceback_at = now + _TRACEBACK_INTERVAL
+            logger.warning("%s: the state machine failed on %s", self.id, what, exc_info=error)
+        # The text of the exception may contain data that the sender must not see.
+        remedy = "check the type and the frames of the message" if is_malformed else "see that peer's log"
+        return f"the state machine of {self.id} raised {type(error).__name__}; {remedy}"
+
+    def _count_malformed(self) -> None:
+        self._host.engine.dropped["malformed message"] += 1
+
+    # --- roles --------------------------------------------------------------------------------------------------------
+
+    def on_changes(self, changes: Changes) -> None:
+        if not changes.role:
+            return
+        raft = self._raft
+        self._close_queries()
+        if raft.is_leader:
+            self._open_queries()
+        if self._has_role_handler:
+            self._host.submit(partial(self._change_role, raft.role.value, raft.current_term, raft.log.last_index))
+
+    def _change_role(self, role: str, term: int, last_index: int) -> None:
+        self._unannounced = None
+        if role == "leader":
+            self._unannounced = (term, last_index)
+        else:
+            self._run(self._machine.on_role_change, role, term)
+
+    def _announce_leadership(self, term: int, last_index: int) -> None:
+        if self._host.last_applied >= last_index:
+            self._unannounced = None
+            # After a long replay, the leadership may be over.
+            if self._raft.is_leader and self._raft.current_term == term:
+                self._run(self._machine.on_role_change, "leader", term)
+
+    # --- queries ------------------------------------------------------------------------------------------------------
+
+    def _open_queries(self) -> None:
+        host = self._host
+        reads = ReadQueue(self._raft.current_term, host.wakeup, (b"", b""), _QUERY_LIMITS)
+        reads.worker = Wakeup(self._serve_queries) if self.is_inline else host.applier_wakeup
+        self._leadership = (reads, self._raft.log.last_index)
+        host.engine.reads = reads
+
+    def _close_queries(self) -> None:
+        if self._leadership is None:
+            return
+        reads, _ = self._leadership
+        self._leadership = self._host.engine.reads = None
+        redirect = encode_redirect(self._raft.known_leader_id)
+        for route in reads.withdraw():
+            self._host.send(route, [redirect])
+
+    def _serve_queries(self) -> bool:
+        """Run the queries whose read index is applied. Return True if some of them were left for later."""
+        queries = self._queries
+        if (leadership := self._leadership) is None:
+            queries.clear()
+            return False
+        reads, earlier_index = leadership
+        for serial, index, _, table, data, _ in reads.take():
+            # Until a leader has committed an entry of its own term, its commit index may be too low (thesis §6.4).
+            queries.append((reads, serial, max(index, earlier_index), table, data))
+        if not queries:
+            return False
+        host = self._host
+        deadline = math.inf if self.is_inline else host.now() + _QUERY_SLICE
+        while queries and not reads.is_full:
+            origin, serial, index, table, data = queries[0]
+            if origin is reads and index > host.last_applied:
+                break
+            queries.popleft()
+            if origin is reads:
+                self._answer(reads, serial, table, data)
+            if queries and host.now() >= deadline:
+                return True
+        return False
+
+    def _answer(self, reads: ReadQueue, serial: int, table: bytes, data: bytes) -> None:
+        try:
+            batch = QueryBatch(unpack_queries(table, data), self._explain_query)
+        except RemoteProtocolError:
+            reads.answer(serial, None)
+            self._in_peer_thread(self._count_malformed)
+            return
+        self._fail_running = partial(self._fail_query, reads, serial, batch)
+        self._run(self.run_queries, batch)
+        reads.answer(serial, encode_results(batch.results))
+
+    def run_queries(self, batch: QueryBatch) -> None:
+        """Give each query of a batch its result."""
+        query = self._machine.query
+        for data in batch:
+            try:
+                batch.add(query(data))
+            except Exception as error:
+                batch.fail(error)
+
+    def _explain_query(self, error: BaseException) -> str:
+        return self._explain("a query", error)
+
+    def _fail_query(self, reads: ReadQueue, serial: int, batch: QueryBatch, reason: str) -> None:
+        batch.is_answered = True
+        results = [*batch.results, failure(RequestError, reason)]
+        reads.answer(serial, encode_results(results[: len(batch)]))
+        self._host.send_committed_replies()
+
+    # --- custom messages ----------------------------------------------------------------------------------------------
+
+    def on_message(self, route: Route, message_type: bytes, frames: Sequence[bytes]) -> None:
+        if not self._has_handler:
+            return
+        size = len(message_type) + sum(map(len, frames)) + _FRAME_OVERHEAD * len(frames)
+        with self._messages_lock:
+            is_full = self._message_count >= MESSAGE_COUNT_MAX or self._message_size >= _MESSAGE_SIZE_MAX
+            if not is_full:
+                self._message_count += 1
+                self._message_size += size
+        if is_full:
+            self._host.engine.dropped["too many pending calls"] += 1
+            self._fail_message(route, f"too many messages wait for the state machine of {self.id}; try again later")
+        else:
+            self._host.submit(partial(self._handle_message, route, message_type, frames, size))
+
+    def _handle_message(self, route: Route, message_type: bytes, frames: Sequence[bytes], size: int) -> None:
+        with self._messages_lock:
+            self._message_count -= 1
+            self._message_size -= size
+        self._fail_running = partial(self._fail_message, route)
+        try:
+            self._run(self._machine.on_message, route, message_type, frames)
+        except Exception as error:
+            self._in_peer_thread(self._count_malformed)
+            self._fail_message(route, self._explain(f"a message {message_type[:100]!r}", error))
+
+    def _fail_message(self, route: Route, reason: str) -> None:
+        _, message_id = route
+        # A zmq-raft client would take the failure for a reply.
+        if message_id.startswith(CUSTOM_ID_PREFIX):
+            self.send(route, [FAILED, reason.encode()])
+
+    # --- `PeerHandle` -------------------------------------------------------------------------------------------------
+
+    def send(self, route: Route, frames: Sequence[bytes]) -> None:
+        """See `PeerHandle.send`."""
+        if not isinstance(frames, (list, tuple)) or not all(isinstance(frame, bytes) for frame in frames):
+            raise TypeError(f"the frames of a reply must be a list of bytes, not {shown(frames)}")
+        if [*map(type, route)] != [bytes, bytes]:
+            raise TypeError(f"the route of a reply must be the one that on_message() has received, not {shown(route)}")
+        identity, message_id = route
+        self._in_peer_thread(partial(self._send, (identity, message_id), [*frames]))
+
+    def _send(self, route: Route, frames: list[bytes]) -> None:
+        identity, _ = route
+        engine = self._host.engine
+        if engine.unread.has_capacity(identity, sum(map(len, frames))):
+            self._host.send(route, frames)
+        else:
+            engine.dropped["too many unread replies"] += 1
+
+    def _in_peer_thread(self, callback: Callable[[], object]) -> None:
+        if self._host.in_peer_thread():
+            callback()
+        else:
+            self._host.call_soon(callback)
+
+    def call_soon(self, callback: Callable[[], None]) -> None:
+        """See `PeerHandle.call_soon`."""
+        self._host.call_soon(partial(self._host.submit, partial(self._run, callback)))
+
+    # --- timers and status --------------------------------------------------------------------------------------------
+
+    def tick(self, now: float) -> float | None:
+        if self._has_status and now >= self._status_at and not (self.is_inline or self._is_status_queued):
+            self._is_status_queued = True
+            self._status_at = now + _STATUS_INTERVAL
+            self._host.submit(self._refresh_status)
+        if self.is_inline:
+            return self._machine.tick(now)
+        if now < (due := self._tick_at):
+            return due
+        if not self._is_tick_queued:
+            self._is_tick_queued = True
+            self._host.submit(self._expire_tick)
+        return None
+
+    def _expire_tick(self) -> None:
+        """End the deadline. `run_due` follows, as after every job."""
+        self._tick_at = math.inf
+        self._is_tick_queued = False
+
+    def _run_tick(self) -> None:
+        due = self._run(self._machine.tick, self._host.now())
+        previous = self._tick_at
+        self._tick_at = math.inf if due is None else float(due)
+        # The peer's thread reads a later deadline when the previous one expires.
+        if self._tick_at < previous:
+            self._host.call_soon(self._host.schedule_tick)
+
+    def _refresh_status(self) -> None:
+        try:
+            # A deep copy, which later entries cannot change.
+            self._status = json.loads(json.dumps(dict(self._run(self._machine.status))))
+        except Exception as error:
+            self._status = {"stateMachineError": f"status() has failed: {shown(error)}"}
+        self._is_status_queued = False
+
+    def status(self) -> Mapping[str, Any]:
+        if self.is_inline and self._has_status:
+            self._refresh_status()
+        return self._status
+
+
+def hosted(machine: StateMachineBase | HostedMachine) -> HostedMachine:
+    """Return a state machine of either kind as the host needs it."""
+    return machine if isinstance(machine, HostedMachine) else MachineAdapter(machine)

@@ -1,0 +1,122 @@
+"""The results of a state machine: their validation, and a cache from which any peer can answer a retry."""
+
+from __future__ import annotations
+
+import threading
+from bisect import bisect_left
+from collections.abc import Sequence
+from operator import attrgetter
+from typing import Any, Final, NamedTuple
+
+from zmqraft.constants import RESULT_SIZE_MAX
+from zmqraft.errors import CommandError, RequestError
+from zmqraft.protocol.results import FORGOTTEN, VALUE_TYPES, Result, failure, size_of
+
+#: The bytes of results from which a response takes no further one.
+REPLY_SIZE: Final = 4 * 1024 * 1024
+#: The memory for recent results, in bytes.
+CACHE_SIZE_MAX: Final = 32 * 1024 * 1024
+#: The approximate memory that a result, and a batch, take in addition to their content.
+_RESULT_OVERHEAD: Final = 64
+_BATCH_OVERHEAD: Final = 256
+
+
+def checked(value: object, what: str) -> Result:
+    """Return the result for a value from the state machine. ``what`` says what has happened, for error messages."""
+    if isinstance(value, CommandError):
+        return failure(CommandError, str(value))
+    if value is None:
+        return None
+    if not isinstance(value, bytes):
+        return failure(RequestError, f"{what}, but its result must be bytes or None, not {type(value).__name__}")
+    if len(value) > RESULT_SIZE_MAX:
+        return failure(RequestError, f"{what}, but its result has {len(value)} bytes; the limit is {RESULT_SIZE_MAX}")
+    return bytes(value)
+
+
+class _Batch(NamedTuple):
+    first_index: int
+    last_index: int
+    #: None if each result is None.
+    results: Sequence[Result] | None
+    size: int
+
+
+class ResultCache:
+    """The results of the most recently applied entries. Only one thread may add them, but any may read them."""
+
+    def __init__(self, size_max: int = CACHE_SIZE_MAX) -> None:
+        self._size_max = size_max
+        self._lock = threading.Lock()
+        self._batches: list[_Batch] = []
+        self._size = 0
+
+    def add(self, first_index: int, last_index: int, values: Sequence[Any] | None) -> Sequence[Result] | None:
+        """Store what the state machine has returned for some entries, and return it as results."""
+        results = None
+        size = _BATCH_OVERHEAD
+        if values is not None:
+            results, content_size = _checked_batch(first_index, values)
+            size += content_size + _RESULT_OVERHEAD * len(results)
+        batches = self._batches
+        with self._lock:
+            if (
+                results is None
+                and batches
+                and batches[-1].results is None
+                and batches[-1].last_index + 1 == first_index
+            ):
+                batches[-1] = _Batch(batches[-1].first_index, last_index, None, size)
+                return None
+            if self._size + size > self._size_max:
+                self._evict(size)
+            batches.append(_Batch(first_index, last_index, results, size))
+            self._size += size
+        return results
+
+    def _evict(self, needed_size: int) -> None:
+        """Free more than is needed, because each eviction moves the whole list."""
+        target = self._size_max * 15 // 16 - needed_size
+        count = 0
+        while count < len(self._batches) and self._size > target:
+            self._size -= self._batches[count].size
+            count += 1
+        del self._batches[:count]
+
+    def get(self, first_index: int, last_index: int) -> list[Result]:
+        """Return the results of some applied entries."""
+        results: list[Result] = []
+        index = first_index
+        with self._lock:
+            batches = self._batches
+            position = bisect_left(batches, first_index, key=attrgetter("last_index"))
+            while position < len(batches) and index <= last_index and batches[position].first_index <= last_index:
+                first, last, known, _ = batches[position]
+                start = max(first, index)
+                stop = min(last, last_index) + 1
+                results += [FORGOTTEN] * (start - index)
+                results += [None] * (stop - start) if known is None else known[start - first : stop - first]
+                index = stop
+                position += 1
+        results += [FORGOTTEN] * (last_index + 1 - index)
+        return results
+
+
+def _checked_batch(first_index: int, values: Sequence[Any]) -> tuple[list[Result], int]:
+    """Return the results for the values of consecutive entries, and their total size."""
+    if VALUE_TYPES.issuperset(map(type, values)) and (size := sum(map(len, filter(None, values)))) <= RESULT_SIZE_MAX:
+        return [*values], size
+    results = [checked(value, f"entry {index} was applied") for index, value in enumerate(values, first_index)]
+    return results, sum(map(size_of, results))
+
+
+def fitting(results: list[Result]) -> list[Result]:
+    """Return as many leading results as one response takes."""
+    if sum(map(len, filter(None, results))) < REPLY_SIZE:  # type: ignore[arg-type]
+        return results
+    size = 0
+    for count, result in enumerate(results, 1):
+        size += size_of(result)
+        if size >= REPLY_SIZE:
+            return results[:count]
+    return results
