@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from itertools import repeat
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -21,7 +22,7 @@ from zmqraft.api import SnapshotBase, StateMachineBase
 from zmqraft.client import ZmqRaftPeerClient
 from zmqraft.constants import INDEX_FILE_CAPACITY
 from zmqraft.protocol import EntryBatch
-from zmqraft.server import build_peer
+from zmqraft.server import CompactSettings, build_peer
 
 _MIB = 1 << 20
 _UPDATE = bytes(128)
@@ -46,7 +47,10 @@ class Blob(StateMachineBase):
 
 def _run_peer(connection: Connection, member: Member, mib: int) -> None:
     """Run a peer. Respond to "compact" with the duration of the compaction, and to anything else immediately."""
-    with build_peer(member.settings(), state_machine=lambda _: Blob(mib)) as peer:
+    settings = member.settings()
+    # An automatic snapshot would disturb the measurement.
+    settings = replace(settings, data=replace(settings.data, compact=CompactSettings(after_bytes=None)))
+    with build_peer(settings, state_machine=lambda _: Blob(mib)) as peer:
         while True:
             request, started = connection.recv(), time.monotonic()
             if request == "compact":

@@ -363,3 +363,21 @@ def test_both_read_recorded_state_files(node: NodeProcess, tmp_path: Path, name:
     with node_state(node, file):
         node.call("updateState", changes={"currentTerm": 2**41, "votedFor": None})
     check_state(node, file, 2**41, None, *arguments[2:])
+
+
+def test_log_whose_newest_file_was_deleted_for_space(
+    node: NodeProcess, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("zmqraft.storage.log.file_log._EARLY_ROLLOVER_SIZE", 1)
+    shared = SharedLog(node, tmp_path)
+    shared.append(False, fresh(1, 3, 1))
+    shared.compact(False, 3, b"state")
+    with python_log(tmp_path) as log:
+        assert log.shortage(1 << 60) is not None
+        remove = log.begin_prune()
+        assert remove is not None
+        remove()
+        assert [file[1:] for file in log.index_files()] == [(4, 3)]
+    shared.check()
+    shared.append(True, fresh(4, 20, 1))
+    shared.check()

@@ -158,7 +158,7 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
             Settings(
                 id=peer_id,
                 peers=addresses,
-                data=DataSettings("/data", compact=CompactSettings(keep_files=0)),
+                data=DataSettings("/data", compact=CompactSettings(keep_files=0, keep_snapshots=2)),
                 secret=SECRET,
                 router_bind=self.url_of(peer_id),
                 **self._settings,

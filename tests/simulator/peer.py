@@ -293,7 +293,7 @@ class SimulatedPeer:
             data.log_path,
             data.snapshot_path,
             capacity=self.settings.index_file_capacity,
-            old_snapshots_max=data.compact.keep_snapshots,
+            old_snapshots_max=self.settings.old_snapshots_max,
             request_id_ttl=self.settings.request_id_ttl,
             request_id_cache_max=self.settings.request_id_cache_max,
             allocation_size=_ALLOCATION_SIZE,

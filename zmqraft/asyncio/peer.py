@@ -223,6 +223,7 @@ class _LoopAdapter(MachineAdapter):
             raise ConfigurationError(f"{type(machine).__name__} must implement apply() or apply_entries()")
         self.caller = _LoopMachine(machine, loop)
         super().__init__(self.caller)
+        self.has_snapshots = has("snapshot") and has("restore")
         self._query = machine.query
 
     def run_queries(self, batch: QueryBatch) -> None:

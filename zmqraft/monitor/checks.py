@@ -611,7 +611,7 @@ def _disks(cluster: Cluster) -> Iterator[Finding]:
                 + (
                     "delete data with commands, which the cluster still accepts."
                     if peer.id in cluster.objects
-                    else "enable snapshots (data.compact.afterEntries)."
+                    else "enable snapshots, if the state machine lacks snapshot() and restore()."
                 )
                 + " Never delete log or snapshot files.",
                 blocks_writes=peer in low_on_space and len(with_space) < cluster.quorum <= len(cluster.up),
@@ -648,7 +648,8 @@ def _log_size(cluster: Cluster) -> Iterator[Finding]:
             f"The log has grown to {size / 1e9:.1f} GB, so restarts are slow.{waiting}",
             "Snapshots are enabled. Check the peers' logs for what delays them, or for one that has failed."
             if reasons or cluster.objects
-            else "Enable snapshots: set data.compact.afterEntries, and restart the peers one at a time.",
+            else "Enable snapshots: implement snapshot() and restore() in the state machine, and set neither "
+            "data.compact.afterBytes nor requestIdTtl to null. If that is done, check the peers' logs for errors.",
         )
 
 

@@ -152,8 +152,8 @@ def catalog_of(objects: Objects, types: Iterable[type] = ()) -> Catalog:
 def member_node(settings: Settings, catalog: Catalog, limits: ObjectLimits | None, *, serves_monitor: bool) -> Node:
     """Return the node of a member, embedded or in ``zmqraft run``. ``limits`` replaces those in the settings."""
     compact = settings.data.compact
-    if compact.keep_files is None:
-        # The log is compacted even without settings, so old files must not stay forever.
+    if compact.keep_files == "auto":
+        # Objects use no request ids, so their log is compacted even if those never expire.
         settings = replace(settings, data=replace(settings.data, compact=replace(compact, keep_files=0)))
 
     def monitor() -> contextlib.AbstractContextManager[object] | None:

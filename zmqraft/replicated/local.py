@@ -122,7 +122,7 @@ def _write(path: Path) -> None:
     while _is_listening(port := secrets.choice(_PORTS)):
         pass
     old = read_config_file(path) if path.exists() else {"local": True, "id": _PEER_ID, "secret": secrets.token_hex(16)}
-    data = {"path": str(path.parent), "appendIdToPath": True, "compact": {"keepSnapshots": 0}}
+    data = {"path": str(path.parent), "appendIdToPath": True}
     section = {**old, "peers": [{"id": _PEER_ID, "url": f"tcp://127.0.0.1:{port}"}], "data": data}
     (draft := path.with_suffix(".new")).touch(0o600)
     with draft.open("w", encoding="utf-8") as file:

@@ -8,7 +8,9 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent import futures
 from inspect import iscoroutinefunction
+from dataclasses import replace
 from pathlib import Path
+from zmqraft.server.runtime.parts import peer_settings
 from threading import TIMEOUT_MAX
 from typing import Any, ClassVar, Literal, NoReturn, ParamSpec, Self, TypeVar, cast, overload
 
@@ -49,7 +51,6 @@ from zmqraft.server.config.loading import (
 )
 from zmqraft.server.config.settings import (
     BroadcastSettings,
-    CompactSettings,
     DataSettings,
     ObjectLimits,
     PeerAddress,
@@ -95,24 +96,11 @@ class PeerBase(CallerBase):
         wait: bool = True,
         timeout: float | None = TIMEOUT,
     ) -> None:
-        options = client_options(secret, keys)
         if not isinstance(limits, ObjectLimits | None):
             raise TypeError(f"limits must be an ObjectLimits, not {shown(limits)}")
-        _check_peers(peers)
-        if plain is not None:
-            _check_peers(plain)
-        settings = Settings(
-            id=me,
-            peers=tuple(PeerAddress(peer_id, url, plain=(plain or {}).get(peer_id)) for peer_id, url in peers.items()),
-            secret=options.secret_bytes,
-            keys=cast("Keys | None", options.keys),
-            data=DataSettings(
-                data_dir, append_id_to_path=True, compact=CompactSettings(keep_files=0, keep_snapshots=0)
-            ),
-            router_bind=bind,
-            broadcast=BroadcastSettings(url=pub),
-            webmonitor=WebMonitorSettings() if www is None else WebMonitorSettings().with_url(www),
-        )
+        settings = peer_settings(me, peers, data_dir, secret=secret, keys=keys, bind=bind, pub=pub, plain=plain)
+        if www is not None:
+            settings = replace(settings, webmonitor=WebMonitorSettings().with_url(www))
         self._attach(member_node(settings, catalog_of(objects, types), limits, serves_monitor=True), wait, timeout)
 
     @classmethod

@@ -435,7 +435,7 @@ def test_hosted_objects_delete_old_files_by_default(tmp_path: Path) -> None:
         node.claim_start()
         node.start()
         assert client.apply(Shop.add) == 1
-        assert raft.settings.data.compact.keep_files == 0
+        assert raft.settings.old_files_max == 0
 
 
 def test_diverged_replica_is_repaired(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:

@@ -36,6 +36,7 @@ from zmqraft.server.config.settings import CompactSettings, Settings
 from zmqraft.server.engine.engine import Engine
 from zmqraft.server.engine.startup import open_raft
 from zmqraft.server.runtime.compaction import Compactor, configuration_at, rechunk
+from zmqraft.server.runtime.adapter import MachineAdapter
 from zmqraft.server.runtime.peer import ZmqRaft
 from zmqraft.storage import FileLog, MemoryLog, MemoryPersistence, MemorySnapshot, RaftPersistence, SnapshotFile
 
@@ -558,7 +559,7 @@ def test_leader_snapshot_overtakes_compaction() -> None:
         cluster.commit(b"%d" % number)
     peer = cluster.peers["1"]
     log, host = peer.log, ManualHost()
-    compactor = Compactor(peer.running, host, None, lambda: False, lambda index: None, lambda: 0)
+    compactor = Compactor(peer.running, host, MachineAdapter(Lines()), None)
     host.index = 5
     future = compactor.request(force=True, install=False)
     compactor.tick(0.0)

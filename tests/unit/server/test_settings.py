@@ -37,7 +37,8 @@ def test_defaults_match_specification() -> None:
     assert result.data.compact_install_path == Path("/data/compact/snap.new")
     assert (result.data.append_id_to_path, result.data.compact.watch) == (False, False)
     compact = result.data.compact
-    assert (compact.after_entries, compact.keep_files) == (None, None)
+    assert (compact.after_bytes, compact.after_entries) == (64 << 20, None)
+    assert (result.old_files_max, result.old_snapshots_max) == (0, 0)
     assert result.broadcast == BroadcastSettings(None, None, 0.5)
     assert result.broadcast.bind_url is None
     assert (result.webmonitor.enable, result.webmonitor.url) == (False, "http://localhost:8050")

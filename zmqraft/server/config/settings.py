@@ -12,7 +12,7 @@ import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from zmqraft import constants
 from zmqraft.constants import INTEGER_MAX
@@ -117,18 +117,29 @@ class CompactStateSettings(Section):
     options: Mapping[str, Any] = field(default_factory=dict, metadata={"check": table})
 
 
+def _kept_count(value: object) -> object:
+    return value if value == "auto" else integer(0)(value)
+
+
 @dataclass(frozen=True)
 class CompactSettings(Section):
-    """The compaction and retention policy. ``after_entries`` and the later settings are zmqraft extensions.
+    """The compaction and retention policy. ``after_bytes`` and the later settings are zmqraft extensions.
+
+    By default, a peer compacts its log if its state machine implements ``snapshot`` and ``restore``, and deletes the
+    obsolete files. If `Settings.request_id_ttl` is None, it does neither.
 
     Attributes:
         install: The path from which an externally created snapshot is installed.
         watch: Whether to poll ``install`` and install a snapshot found there.
         state: The state machine for offline compaction.
-        after_entries: The number of new entries that triggers a snapshot. None means no limit.
+        after_bytes: A snapshot is due once the entries since the last one have this many bytes, and at least as many
+            as that snapshot. It is taken earlier if the disk is nearly full. None disables automatic compaction, unless
+            ``after_entries`` is set. Replicated objects use `ObjectLimits.history_size` instead.
+        after_entries: The number of new entries that also triggers a snapshot. None means no limit.
         keep_files: The number of index files to keep after their entries and request ids are obsolete. None keeps all.
+            ``"auto"`` is 0, or None if `Settings.request_id_ttl` is None.
         keep_snapshots: The number of old snapshots to keep under timestamped names. Also limits the log backups made
-            when a leader's snapshot is installed.
+            when a leader's snapshot is installed. ``"auto"`` is 0, or 2 if `Settings.request_id_ttl` is None.
     """
 
     _PREFIX = "data.compact."
@@ -136,9 +147,10 @@ class CompactSettings(Section):
     install: str = setting("compact/snap.new", text)
     watch: bool = setting(False, flag)
     state: CompactStateSettings = field(default_factory=CompactStateSettings)
+    after_bytes: int | None = setting(64 * _MIB, _count, optional=True)
     after_entries: int | None = setting(None, _count)
-    keep_files: int | None = setting(None, integer(0))
-    keep_snapshots: int = setting(constants.ROTATED_FILES_MAX, integer(0))
+    keep_files: int | Literal["auto"] | None = setting("auto", _kept_count, optional=True)
+    keep_snapshots: int | Literal["auto"] = setting("auto", _kept_count)
 
 
 @dataclass(frozen=True)
@@ -463,6 +475,21 @@ class Settings(Section):
         elif self.data.compact.after_entries is not None:
             reason = "needs requestIdTtl, because entries are kept until their request ids expire"
             raise self.data.compact.error("after_entries", reason)
+
+    @property
+    def old_files_max(self) -> int | None:
+        """``data.compact.keep_files``, with ``"auto"`` resolved."""
+        if self.data.compact.keep_files != "auto":
+            return self.data.compact.keep_files
+        # zmq-raft reads request ids only from the index files, so ids that never expire need all of them.
+        return None if self.request_id_ttl is None else 0
+
+    @property
+    def old_snapshots_max(self) -> int:
+        """``data.compact.keep_snapshots``, with ``"auto"`` resolved."""
+        if self.data.compact.keep_snapshots != "auto":
+            return self.data.compact.keep_snapshots
+        return constants.ROTATED_FILES_MAX if self.request_id_ttl is None else 0
 
     def _check_less(self, name: str, limit: str, *, or_equal: bool = False) -> None:
         value, limit_value = getattr(self, name), getattr(self, limit)

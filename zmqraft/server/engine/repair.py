@@ -377,7 +377,7 @@ class Repair:
             self._record = replace(self._record, removed=sorted({*self._record.removed, *removed}))
             self._state.update_admission(self._record.encode())
         data = self._settings.data
-        kept_max = data.compact.keep_snapshots
+        kept_max = self._settings.old_snapshots_max
         return SnapshotWriter(data.snapshot_path, index, term, context=parsed, kept_max=kept_max, fs=self._fs)
 
     # --- serving ----------------------------------------------------------------------------------------------------

@@ -116,6 +116,7 @@ class MachineAdapter(HostedMachine):
         self._machine = machine
         self.is_inline = machine.inline
         self.has_own_thread = not machine.inline
+        self.has_snapshots = has("snapshot") and has("restore")
         self._has_tick = has("tick")
         self._has_status = has("status")
         self._has_handler = has("on_message")

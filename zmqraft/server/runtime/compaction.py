@@ -14,6 +14,9 @@ The peer keeps serving clients during all steps:
 Deleting data frees disk space only through a compaction. So writes must leave room for a snapshot, and a peer that is
 low on space gives up its retained history, and takes a snapshot as soon as that frees some.
 
+An application's state machine does not report its size, so its last snapshot serves as the estimate. The next one is
+due when the log has grown by as much, so snapshots cost about as many disk writes as the log does.
+
 One compaction runs at a time. Failing to write a snapshot is not fatal. A failure in step 4 or 5 stops the peer,
 because the state of the disk is then unknown.
 """
@@ -21,6 +24,7 @@ because the state of the disk is then unknown.
 from __future__ import annotations
 
 import contextlib
+import errno
 import logging
 import math
 import threading
@@ -48,6 +52,12 @@ _CHECK_INTERVAL = 1.0
 _RETRY_DELAY = 60.0
 #: The bytes that a snapshot must free to be taken early, while the disk is nearly full.
 _GAIN_MIN = 1 << 20
+#: Minimum seconds between early snapshots of an application's state machine that free fewer bytes than that.
+_EARLY_INTERVAL = 10.0
+#: The least bytes that a snapshot is assumed to need, if the state machine does not report its size.
+_ESTIMATE_MIN = 1 << 20
+#: The bytes per request id in a snapshot. The ids can outweigh a small state.
+_REQUEST_ID_SIZE = 20
 #: The size of each write to a snapshot, in bytes.
 _CHUNK_SIZE = 1 << 18
 #: Minimum seconds of snapshot writing between pauses.
@@ -80,6 +90,21 @@ class CompactionHost(Protocol):
         """Report that the log now starts after ``index``."""
 
 
+class CompactedMachine(Protocol):
+    """The members of `HostedMachine` that decide when to compact."""
+
+    has_snapshots: bool
+
+    def wants_snapshot(self) -> bool:
+        """See `HostedMachine.wants_snapshot`."""
+
+    def snapshot_size(self) -> int:
+        """See `HostedMachine.snapshot_size`."""
+
+    def retention_reason(self, index: int) -> str | None:
+        """See `HostedMachine.retention_reason`."""
+
+
 class _RejectedError(Exception):
     """A job was rejected. The reason is in ``__cause__``, and must not be logged again."""
 
@@ -110,29 +135,26 @@ class Compactor:
     """Runs the compactions of one peer. Create it before the engine's first iteration.
 
     Only `request` and `close` may be called from other threads. ``deferred`` is a snapshot from before the restart that
-    has not replaced its entries yet. The last three arguments are those methods of `HostedMachine`.
+    has not replaced its entries yet.
     """
 
     def __init__(
-        self,
-        engine: Engine,
-        host: CompactionHost,
-        deferred: SnapshotBase | None,
-        wants_snapshot: Callable[[], bool],
-        retention_reason: Callable[[int], str | None],
-        snapshot_size: Callable[[], int],
+        self, engine: Engine, host: CompactionHost, machine: CompactedMachine, deferred: SnapshotBase | None
     ) -> None:
         settings = engine.settings
         self._id = settings.id
         self._host = host
-        self._wants_snapshot = wants_snapshot
-        self._retention_reason = retention_reason
-        self._snapshot_size = snapshot_size
-        # The result of `snapshot_size` for the latest snapshot, if this process has written it.
-        self._saved_size: int | None = None
-        # The same for the latest snapshot that was begun.
+        self._machine = machine
+        # The size that the state machine reported for the latest snapshot, if this process has written it. Otherwise 0.
+        self._saved_size = 0
+        # The expected size of the latest snapshot that was begun.
         self._captured_size = 0 if deferred is None else deferred.size
-        self._compact = settings.data.compact
+        self._compact = compact = settings.data.compact
+        self._old_files_max = settings.old_files_max
+        is_enabled = settings.request_id_ttl is not None and bool(compact.after_bytes or compact.after_entries)
+        # Whether the log is compacted by its size. An exclusive state machine decides that by itself.
+        self._is_automatic = is_enabled and machine.has_snapshots and not engine.is_exclusive
+        self._growth = _LogGrowth(engine.log)
         self._external_path = settings.data.compact_install_path
         self._engine = engine
         self._log = engine.log
@@ -146,6 +168,8 @@ class Compactor:
         self._job: _Compaction | None = None
         self._next_check = -math.inf
         self._retry_at = -math.inf
+        # When the last automatic snapshot was begun.
+        self._begun_at = -math.inf
         self._is_unsupported = False
         # The last rejection that was logged.
         self._last_logged = ""
@@ -156,7 +180,8 @@ class Compactor:
 
     def on_snapshot_installed(self) -> None:
         """Handle the replacement of the log by a leader's snapshot."""
-        context, self._saved_size = self._log.snapshot.context, None
+        context = self._log.snapshot.context
+        self._saved_size = 0
         if context.peers is not None:
             self._base = (ClusterConfiguration.from_value(context.peers), context.peers_index)
         else:
@@ -195,7 +220,18 @@ class Compactor:
         # A compaction in progress occupies some of that space. That must neither begin a shortage nor end one.
         in_progress = self._job is not None or self._deferred is not None or self._next_check == -math.inf
         occupied = self._captured_size if in_progress and self._engine.spare_size == math.inf else 0
-        return max(self._snapshot_size() - occupied, 0)
+        return max(self._expected_size() - occupied, 0)
+
+    def _expected_size(self) -> int:
+        """Return the approximate bytes of the next snapshot, or 0 if none is planned."""
+        if not self._is_automatic or self._is_unsupported:
+            return self._machine.snapshot_size()
+        return max(self._estimated_size(), _ESTIMATE_MIN)
+
+    def _estimated_size(self) -> int:
+        """Return the bytes of the next snapshot if the state has kept its size since the last one."""
+        latest = self._deferred or self._log.snapshot
+        return latest.size + len(self._log.request_index) * _REQUEST_ID_SIZE
 
     def tick(self, now: float) -> float:
         """Start a job if one is due, and return the deadline for the next call. Also call this after `request`."""
@@ -216,10 +252,12 @@ class Compactor:
             self._begin(job, self._install if job.install else self._compact_from_state)
         elif deferred is not None and self._deferral_reason(deferred.index) is None:
             self._begin(_Compaction(), partial(self._replace_prefix, snapshot=deferred))
-        elif deferred is None and self._is_due(now):
-            self._begin(_Compaction(), self._compact_from_state)
-        elif (remove := self._log.begin_prune(self._compact.keep_files)) is not None:
+        elif (remove := self._log.begin_prune(self._old_files_max)) is not None:
+            # This precedes the next snapshot, which may always be due while the disk is nearly full.
             self._begin(_Compaction(is_critical=True), partial(self._prune, remove=remove))
+        elif deferred is None and self._is_due(now):
+            self._begun_at = now
+            self._begin(_Compaction(), self._compact_from_state)
         elif self._compact.watch:
             self._begin(_Compaction(install=True), self._install)
 
@@ -282,7 +320,7 @@ class Compactor:
             names = " and ".join(legacy)
             return f"the request ids up to entry {index} must expire first, because {names} might be running zmq-raft"
         has_space = self._engine.spare_size == math.inf
-        if has_space and (reason := self._retention_reason(index)) is not None:
+        if has_space and (reason := self._machine.retention_reason(index)) is not None:
             return reason
         # Followers copy the old snapshot, and observers a recent state.
         size = max(self._log.snapshot.size, 0 if self._deferred is None else self._deferred.size)
@@ -292,13 +330,24 @@ class Compactor:
         compact, log, applied = self._compact, self._log, self._engine.last_applied
         if self._is_unsupported or now < self._retry_at or applied <= log.snapshot.index:
             return False
-        if self._engine.spare_size < math.inf and (size := self._snapshot_size()):
-            saved_size = log.snapshot.size if self._saved_size is None else self._saved_size
-            gain = saved_size + log.size_between(log.snapshot.index + 1, applied) - size
+        if applied > log.last_index:
+            return False  # A persistent state machine can be ahead of a log that was repaired.
+        if self._engine.spare_size < math.inf and (size := self._expected_size()):
+            gain = self._growth.size_until(applied)
+            if self._is_automatic:
+                # Even one entry after the snapshot can keep a large file from being deleted.
+                is_useful = gain >= _GAIN_MIN or now >= self._begun_at + _EARLY_INTERVAL
+            else:
+                # The state may have shrunk since the last snapshot.
+                is_useful = gain + (self._saved_size or log.snapshot.size) - size >= _GAIN_MIN
             # A snapshot that does not fit would fill the disk, which stops the peer.
-            return gain >= _GAIN_MIN and size < self._engine.spare_size
-        if self._wants_snapshot():
+            return is_useful and size < self._engine.spare_size
+        if self._machine.wants_snapshot():
             return True
+        if self._is_automatic and compact.after_bytes is not None:
+            size_max = max(compact.after_bytes, self._estimated_size())
+            if self._growth.size_until(applied) >= size_max:
+                return True
         return compact.after_entries is not None and applied - log.snapshot.index >= compact.after_entries
 
     # --- steps --------------------------------------------------------------------------------------------------------
@@ -316,13 +365,17 @@ class Compactor:
             raise state
         if state is None:
             self._is_unsupported = True
-            reason = "the log cannot be compacted: the state machine does not implement snapshot()"
+            reason = "the log cannot be compacted: the state machine does not implement snapshot(), or it returned None"
             self._reject(job, ConfigurationError(reason), logging.ERROR)
         if index <= self._log.snapshot.index:
             return self._log.snapshot.index
-        self._captured_size = self._snapshot_size()
+        self._captured_size = self._expected_size()
+        reported_size = self._machine.snapshot_size()
+        if self._is_automatic and not job.futures:
+            # The state may have outgrown the estimate.
+            state = _limited(state, self._log.spare_size())
         index = yield from self._write(job, index, state)
-        self._saved_size = self._captured_size
+        self._saved_size = reported_size
         return index
 
     def _pack_requests(self, index: int) -> Generator[Callable[[], Any] | None, Any, bytes]:
@@ -444,6 +497,38 @@ class Compactor:
     def _remove_external(self) -> None:
         with contextlib.suppress(OSError):
             self._external_path.unlink()
+
+
+class _LogGrowth:
+    """Counts the bytes of the applied entries after a log's snapshot.
+
+    Each entry is measured once, because a custom log may have to read it for that.
+    """
+
+    def __init__(self, log: LogBase) -> None:
+        self._log = log
+        self._snapshot_index = self._counted_index = log.snapshot.index
+        self._size = 0
+
+    def size_until(self, applied: int) -> int:
+        if self._snapshot_index != self._log.snapshot.index:
+            self._snapshot_index = self._counted_index = self._log.snapshot.index
+            self._size = 0
+        if applied > self._counted_index:
+            self._size += self._log.size_between(self._counted_index + 1, applied)
+            self._counted_index = applied
+        return self._size
+
+
+def _limited(state: bytes | Iterable[bytes], size_max: float) -> Iterator[bytes]:
+    """Yield snapshot data, but raise OSError before it fills the disk, which would stop the peer."""
+    chunks = [bytes(state)] if isinstance(state, (bytes, bytearray, memoryview)) else state
+    size = 0
+    for chunk in chunks:
+        size += len(chunk)
+        if size > size_max:
+            raise OSError(errno.ENOSPC, f"it needs more than the {size_max:,.0f} available bytes; enlarge the disk")
+        yield chunk
 
 
 def rechunk(state: bytes | Iterable[bytes], throttle: Callable[[], None] = lambda: None) -> Iterator[bytes]:

@@ -145,6 +145,8 @@ class HostedMachine(ABC):
     is_inline = False
     #: Whether even `last_applied`, the first `restore`, `start` and `close` run in the applier thread.
     has_own_thread = False
+    #: Whether it implements both `snapshot` and `restore`. Otherwise, its log is not compacted by default.
+    has_snapshots = True
     #: Seconds that the applier thread rests after a batch, so that the next one is larger; see `Platform.hurry`.
     apply_delay = 0.0
     #: Whether `tick` must follow each batch.
@@ -273,9 +275,7 @@ class Host:
             on_request=self._on_message if machine.is_exclusive else None,
             limits=limits,
         )
-        self.compactor = Compactor(
-            engine, self, deferred, machine.wants_snapshot, machine.retention_reason, machine.snapshot_size
-        )
+        self.compactor = Compactor(engine, self, machine, deferred)
         self._results = ResultCache()
         self.local_updates = LocalUpdates(
             settings, engine.last_applied, self._results, platform.connect, self._check_can_wait

@@ -113,7 +113,7 @@ def open_log(settings: Settings, **options: Any) -> FileLog:
         settings.data.log_path,
         settings.data.snapshot_path,
         capacity=settings.index_file_capacity,
-        old_snapshots_max=settings.data.compact.keep_snapshots,
+        old_snapshots_max=settings.old_snapshots_max,
         request_id_ttl=settings.request_id_ttl,
         request_id_cache_max=settings.request_id_cache_max,
         must_exist=settings.has_state,

@@ -127,6 +127,8 @@ class FileLog(IndexedLog):
         self._files = contents.files
         # The file that takes no more entries, although it is not full.
         self._file_to_end: IndexFile | None = None
+        # The newest file, while the disk is nearly full and the file is worth deleting after a compaction.
+        self._file_to_free: IndexFile | None = None
         self._snapshots = snapshots
         self._limits = limits
         # Whether the newest file has unsynced writes. Older files are always synced.
@@ -513,8 +515,13 @@ class FileLog(IndexedLog):
             self._check_in_place()
             shortage, newest = self._space.shortage(snapshot_size), self._files[-1]
             # A compaction cannot delete the newest file.
+            self._file_to_free = None
             if shortage and snapshot_size and newest.data_size >= _EARLY_ROLLOVER_SIZE and self._space.spare_size():
-                self._file_to_end = newest
+                self._file_to_free = newest
+                # zmq-raft cannot read past a file that ends early. So unless this log has such files anyway, the file
+                # ends only once a compaction has reached it; see `_release_newest`.
+                if self._limits.data_size_max < INDEX_FILE_DATA_SIZE_MAX:
+                    self._file_to_end = newest
             return shortage
 
     def spare_size(self) -> float:
@@ -566,11 +573,15 @@ class FileLog(IndexedLog):
 
     def begin_prune(self, keep_files: int | None = 0) -> Callable[[], None] | None:
         self.check_writable()
+        if keep_files == 0:
+            self._release_newest()
         fs = self._directory.fs
-        old_logs = [] if self._cleanup_failed else rotated_paths(fs, self.path, self._snapshots.kept_max)
+        backups = []
+        if not self._cleanup_failed:
+            backups = rotated_paths(fs, self.path, self._snapshots.kept_max) + self._snapshots.surplus_paths()
         paths = [] if keep_files is None else self.removable_files()
         paths = paths[: max(len(paths) - (keep_files or 0), 0)]
-        if not paths and not old_logs:
+        if not paths and not backups:
             return None
         files = self._files
         with self._locked_files():
@@ -581,7 +592,7 @@ class FileLog(IndexedLog):
             file.close()
 
         def remove() -> None:
-            self._cleanup_failed = self._cleanup_failed or not try_remove(fs, old_logs)
+            self._cleanup_failed = self._cleanup_failed or not try_remove(fs, backups)
             with self._removing:
                 # Otherwise a snapshot has replaced the log, and its directory was archived.
                 if self._files is files:
@@ -589,6 +600,24 @@ class FileLog(IndexedLog):
                         self._directory.remove_files(paths)
 
         return remove
+
+    def _release_newest(self) -> None:
+        """End the newest file if its space is needed and a compaction has reached it, so that it can be deleted."""
+        newest = self._files[-1]
+        if newest is not self._file_to_free or self._obsolete_index < newest.first_index:
+            return
+        self._file_to_end = newest
+        # A full disk may reject the next append, which would otherwise start the new file.
+        if self._obsolete_index == newest.last_index:
+            with self.writing(f"start the file for entry {newest.last_index + 1}"):
+                self._start_file(newest.last_index + 1)
+
+    @property
+    def _obsolete_index(self) -> int:
+        """The last entry that is no longer needed, not even for its request id."""
+        if self.lacks_request_ids:
+            return min(self._snapshot.index, self.prune_index)
+        return self._snapshot.index
 
     def removable_files(self) -> list[str]:
         """List the index files that can be pruned.
@@ -598,9 +627,7 @@ class FileLog(IndexedLog):
         Returns:
             Their paths, oldest first.
         """
-        last = self._snapshot.index
-        if self.lacks_request_ids:
-            last = min(last, self.prune_index)
+        last = self._obsolete_index
         return [file.path for file in self._files[:-1] if file.last_index <= last]
 
     def find_snapshot(self) -> SnapshotBase | None:

@@ -350,7 +350,7 @@ def discard_log(
     # Every new peer starts with an empty log, so replacing that is not worth a warning.
     if contents.last_index:
         message = f"replacing the log, which ends with entry {contents.last_index}, with the snapshot of entry"
-        message += f" {snapshot.index} (term {snapshot.term}); the old log is kept under a timestamped name"
+        message += f" {snapshot.index} (term {snapshot.term}); the old log gets a timestamped name, see keepSnapshots"
         findings.on_repair(directory.path, message)
     directory.archive()
     old = contents.requests

@@ -25,7 +25,7 @@ from zmqraft.api.snapshot import SnapshotBase, SnapshotContext, SnapshotReceiver
 from zmqraft.errors import CorruptionError
 from zmqraft.storage.fs.data_directory import ensure_directory
 from zmqraft.storage.fs.file_system import FileSystem
-from zmqraft.storage.fs.rotation import TEMPORARY_SUFFIX, replace_file
+from zmqraft.storage.fs.rotation import TEMPORARY_SUFFIX, replace_file, rotated_paths
 from zmqraft.storage.snapshot.snapshot_file import SnapshotFile, SnapshotWriter
 
 _log = get_logger(__name__)
@@ -94,6 +94,10 @@ class LogSnapshots:
                 replace_file(self._fs, file.path, self._path, kept_max=self.kept_max)
                 self._current_index = file.index
                 file.path = self._path
+
+    def surplus_paths(self) -> list[str]:
+        """Return the replaced snapshots beyond ``kept_max``, which remain from before that limit was lowered."""
+        return rotated_paths(self._fs, self._path, self.kept_max)
 
     def find_pending(self) -> SnapshotBase | None:
         """Implement `LogBase.find_snapshot`."""

@@ -1,0 +1,231 @@
+"""An application's state machine is compacted without any setting, so that its disk does not fill. In the simulator."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from random import Random
+from typing import Any
+
+import pytest
+
+from simulator.clients import SimulatedClient
+from simulator.cluster import SimulatedCluster
+from simulator.disk import DISK_SIZE
+from zmqraft.api import StateMachineBase
+from zmqraft.server.config.settings import CompactSettings, DataSettings
+
+MIB = 1 << 20
+ENTRY_SIZE = MIB // 4
+#: The free bytes below which a peer rejects updates, apart from the room for a snapshot.
+RESERVE = min(64 * MIB, DISK_SIZE // 8)
+
+
+class NoSnapshots(StateMachineBase):
+    state_size = 10
+    snapshot_count = 0
+
+    def apply_entries(self, entries, term):
+        pass
+
+
+class NoRestore(NoSnapshots):
+    def snapshot(self):
+        self.snapshot_count += 1
+        return bytes(self.state_size)
+
+
+class Complete(NoRestore):
+    def restore(self, snapshot):
+        pass
+
+
+class ReturnsNone(Complete):
+    def snapshot(self):
+        super().snapshot()
+
+
+class Raises(Complete):
+    def snapshot(self):
+        super().snapshot()
+        raise RuntimeError("no snapshot today")
+
+
+class Cluster(SimulatedCluster):
+    """One peer with the given ``compact`` settings."""
+
+    def __init__(
+        self,
+        machine: Callable[[], NoSnapshots] = Complete,
+        compact: CompactSettings = CompactSettings(),  # noqa: B008
+        **settings: Any,
+    ) -> None:
+        super().__init__(1, **{"index_file_capacity": 2, **settings})
+        self.make_machine = lambda peer: machine()
+        for peer in self.peers.values():
+            peer.settings = replace(peer.settings, data=DataSettings("/data", compact=compact))
+        self.peer = self.peers["1"]
+        self.client = SimulatedClient(self, "c", Random(1), timeout=1.0, command=lambda _: bytes(ENTRY_SIZE))
+        self.client.stop()
+        self.start()
+        self.run_until(self.leader, 10.0)
+
+    def write(self, size: float) -> None:
+        """Write entries of ``size`` bytes in total, and leave time for a compaction."""
+        for _ in range(int(size // ENTRY_SIZE)):
+            self.client.update()
+            self.run_until(lambda: self.client.is_idle, 20.0, "the write")
+        self.run(5.0)
+
+    def leave_free(self, size: int) -> None:
+        self.peer.disk.free_size = size
+        self.run(5.0)
+
+    @property
+    def is_short(self) -> bool:
+        return self.peer.running.status(self.peer.now())["diskShortage"] is not None
+
+    @property
+    def old_snapshots(self) -> list[str]:
+        return [name for name in self.peer.disk.listdir("/data") if name.startswith("snap-")]
+
+
+SMALL = CompactSettings(after_bytes=MIB)
+
+
+def test_compacts_by_size_and_deletes_obsolete_files() -> None:
+    cluster = Cluster(compact=SMALL)
+    cluster.write(0.75 * MIB)
+    assert cluster.peer.machine.snapshot_count == 0
+    cluster.write(0.25 * MIB)
+    log = cluster.peer.log
+    assert log.snapshot.index == log.last_index
+    assert len(log.index_files()) == 1
+    assert cluster.old_snapshots == []
+
+
+def test_large_state_is_saved_less_often() -> None:
+    cluster = Cluster(compact=SMALL)
+    cluster.peer.machine.state_size = 3 * MIB
+    cluster.write(MIB)
+    cluster.write(2.75 * MIB)
+    assert cluster.peer.machine.snapshot_count == 1
+    cluster.write(0.5 * MIB)
+    assert cluster.peer.machine.snapshot_count == 2
+
+
+def test_compacts_early_when_space_is_short() -> None:
+    cluster = Cluster()
+    cluster.write(2 * MIB)
+    assert cluster.peer.machine.snapshot_count == 0
+    cluster.leave_free(RESERVE)
+    assert cluster.peer.log.snapshot.index == cluster.peer.log.last_index
+    assert len(cluster.peer.log.index_files()) == 1
+    cluster.run(120.0)
+    assert cluster.peer.machine.snapshot_count == 1
+
+
+@pytest.mark.parametrize("compact", [CompactSettings(), CompactSettings(after_bytes=9 * MIB)], ids=["first", "recent"])
+def test_newest_file_is_deleted_without_further_writes(compact: CompactSettings) -> None:
+    cluster = Cluster(compact=compact, index_file_capacity=1024)
+    cluster.write(9 * MIB)
+    cluster.write(ENTRY_SIZE)
+    cluster.leave_free(RESERVE)
+    cluster.run(10.0)
+    last = cluster.peer.log.last_index
+    assert [file[1:] for file in cluster.peer.log.index_files()] == [(last + 1, last)]
+    cluster.power_cut("1")
+    cluster.peer.disk.free_size = DISK_SIZE
+    cluster.start("1")
+    cluster.write(MIB)
+    assert cluster.peer.log.last_index > last
+
+
+def test_writes_leave_room_for_last_snapshot_after_restart() -> None:
+    cluster = Cluster(compact=SMALL)
+    cluster.peer.machine.state_size = 3 * MIB
+    cluster.write(MIB)
+    cluster.kill("1")
+    cluster.start("1")
+    cluster.leave_free(RESERVE + 4 * MIB)
+    assert not cluster.is_short
+    cluster.leave_free(RESERVE + 2 * MIB)
+    assert cluster.is_short
+
+
+def test_snapshot_that_does_not_fit_is_abandoned(caplog: pytest.LogCaptureFixture) -> None:
+    cluster = Cluster()
+    cluster.write(2 * MIB)
+    cluster.peer.machine.state_size = 3 * MIB
+    cluster.leave_free(RESERVE // 4 + 2 * MIB)
+    assert "enlarge the disk" in caplog.text
+    assert cluster.peer.machine.snapshot_count == 1
+    assert [name for name in cluster.peer.disk.listdir("/data") if name.startswith("snap")] == ["snap"]
+    assert cluster.peer.log.snapshot.index == 0
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"machine": NoSnapshots, "compact": SMALL},
+        {"machine": NoRestore, "compact": SMALL},
+        {"compact": SMALL, "request_id_ttl": None},
+        {"compact": CompactSettings(after_bytes=None)},
+    ],
+    ids=["no snapshot", "no restore", "ids never expire", "turned off"],
+)
+def test_log_is_kept_even_when_space_is_short(options: dict[str, Any], caplog: pytest.LogCaptureFixture) -> None:
+    cluster = Cluster(**options)
+    cluster.write(2 * MIB)
+    cluster.leave_free(RESERVE)
+    assert not cluster.is_short  # No room is reserved for a snapshot.
+    cluster.leave_free(RESERVE - 1)
+    assert cluster.is_short
+    assert cluster.peer.machine.snapshot_count == 0
+    assert "snapshot" not in caplog.text
+
+
+@pytest.mark.parametrize(("machine", "count"), [(ReturnsNone, 1), (Raises, 3)])
+def test_failing_snapshot_is_retried_at_most_every_minute(machine: type[Complete], count: int) -> None:
+    cluster = Cluster(machine, SMALL)
+    cluster.write(2 * MIB)
+    cluster.leave_free(RESERVE - 1)
+    cluster.run(140.0)
+    assert cluster.peer.machine.snapshot_count == count
+
+
+def test_shortage_does_not_end_wait_for_zmq_raft(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster(index_file_capacity=1024)
+    monkeypatch.setattr(type(cluster.peer.running), "zmq_raft_members", lambda _: ["2"])
+    cluster.write(9 * MIB)
+    cluster.leave_free(RESERVE)
+    cluster.run(120.0)
+    assert cluster.peer.machine.snapshot_count == 1
+    assert cluster.peer.log.snapshot.index == 0
+    cluster.leave_free(DISK_SIZE)
+    cluster.write(ENTRY_SIZE)
+    assert len(cluster.peer.log.index_files()) == 1  # zmq-raft could not read past a file that has ended early.
+
+
+def test_lowering_keep_snapshots_frees_space_without_compaction() -> None:
+    cluster = Cluster(compact=replace(SMALL, keep_snapshots=2))
+    cluster.write(MIB)
+    cluster.write(MIB)
+    assert len(cluster.old_snapshots) == 2
+    cluster.kill("1")
+    cluster.peer.settings = replace(cluster.peer.settings, data=DataSettings("/data"))
+    cluster.start("1")
+    cluster.run(5.0)
+    assert cluster.peer.machine.snapshot_count == 0
+    assert cluster.old_snapshots == []
+
+
+def test_files_are_kept_if_request_ids_never_expire() -> None:
+    cluster = Cluster(request_id_ttl=None)
+    cluster.write(MIB)
+    files = cluster.peer.log.index_files()
+    cluster.peer.host.compactor.request(force=True, install=False)
+    cluster.run(5.0)
+    assert cluster.peer.log.snapshot.index == cluster.peer.log.last_index
+    assert cluster.peer.log.index_files() == files
+    assert len(cluster.old_snapshots) == 1
