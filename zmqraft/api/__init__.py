@@ -7,9 +7,11 @@ from zmqraft.api.persistence import PeersValue, PersistenceBase
 from zmqraft.api.ready_emitter import ReadyEmitter
 from zmqraft.api.snapshot import SnapshotBase, SnapshotContext, SnapshotReceiver
 from zmqraft.api.state_machine import PeerHandle, StateMachineBase
+from zmqraft.api.stores import LogStore, SnapshotStore
 
 __all__ = [
     "LogBase",
+    "LogStore",
     "PeerHandle",
     "PeersValue",
     "PersistenceBase",
@@ -18,5 +20,6 @@ __all__ = [
     "SnapshotBase",
     "SnapshotContext",
     "SnapshotReceiver",
+    "SnapshotStore",
     "StateMachineBase",
 ]

@@ -66,7 +66,7 @@ class LogBase(ABC):
     `truncate_after` are visible immediately, but durable only after `sync`, and the peer must not acknowledge them
     before that. After a failed write or sync, every later write raises `StorageFailedError`.
 
-    The standard implementation is `zmqraft.server.FileLog`.
+    The standard implementation is `zmqraft.server.FileLog`. For custom storage, implement `LogStore` instead.
     """
 
     @property

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import zmqraft.api
-from zmqraft.api import LogBase, PeerHandle, PersistenceBase, SnapshotBase
+from zmqraft.api import LogBase, LogStore, PeerHandle, PersistenceBase, SnapshotBase
 from zmqraft.asyncio.clients import ZmqRaftClient
 from zmqraft.client.arguments import Bytes
 from zmqraft.errors import ClosedError, CommandError, ConfigurationError
@@ -266,7 +266,7 @@ class ZmqRaft(PeerProperties):
         keys: str | Path | None = None,
         bind: str | None = None,
         pub: str | None = None,
-        log: Callable[[Settings], LogBase] = open_log,
+        log: Callable[[Settings], LogBase | LogStore] = open_log,
         persistence: Callable[[Settings], PersistenceBase] = open_persistence,
     ) -> None:
         settings = peer_settings(me, peers, data_dir, secret=secret, keys=keys, bind=bind, pub=pub)
@@ -277,7 +277,7 @@ class ZmqRaft(PeerProperties):
         settings: Settings,
         state_machine: Callable[[Settings], StateMachineBase | zmqraft.api.StateMachineBase],
         persistence: Callable[[Settings], PersistenceBase],
-        log: Callable[[Settings], LogBase],
+        log: Callable[[Settings], LogBase | LogStore],
     ) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._adapter: _LoopAdapter | None = None
@@ -441,7 +441,7 @@ def build_peer(
     *,
     state_machine: Callable[[Settings], StateMachineBase | zmqraft.api.StateMachineBase] = make_state_machine,
     persistence: Callable[[Settings], PersistenceBase] = open_persistence,
-    log: Callable[[Settings], LogBase] = open_log,
+    log: Callable[[Settings], LogBase | LogStore] = open_log,
 ) -> ZmqRaft:
     """Create a peer without starting it. No files or sockets are opened until `ZmqRaft.start`.
 

@@ -7,18 +7,16 @@ import contextlib
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent import futures
-from inspect import iscoroutinefunction
 from dataclasses import replace
+from inspect import iscoroutinefunction
 from pathlib import Path
-from zmqraft.server.runtime.parts import peer_settings
 from threading import TIMEOUT_MAX
 from typing import Any, ClassVar, Literal, NoReturn, ParamSpec, Self, TypeVar, cast, overload
 
 from zmqraft.client.arguments import ClientOptions, deadline_after, parse_urls
 from zmqraft.client.io.io_thread import SIGNAL_CHECK_INTERVAL_S
 from zmqraft.client.io.waiting import run
-from zmqraft.errors import ConfigurationError, RequestTimeoutError, shown
-from zmqraft.protocol.keys import Keys
+from zmqraft.errors import RequestTimeoutError, shown
 from zmqraft.replicated.calls import (
     TIMEOUT,
     Callee,
@@ -50,26 +48,17 @@ from zmqraft.server.config.loading import (
     with_env_defaults,
 )
 from zmqraft.server.config.settings import (
-    BroadcastSettings,
-    DataSettings,
     ObjectLimits,
-    PeerAddress,
     Settings,
     WebMonitorSettings,
 )
+from zmqraft.server.runtime.parts import check_peers, peer_settings
 
 _K = TypeVar("_K")
 _V = TypeVar("_V")
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
 _Peer = TypeVar("_Peer", bound="PeerBase")
-
-
-def _check_peers(peers: object) -> None:
-    if not isinstance(peers, Mapping) or not peers:
-        raise ConfigurationError(
-            f"the peers must be a dict of their ids and addresses, like {{'a': '10.0.0.1:8047'}}, not {shown(peers)}"
-        )
 
 
 class PeerBase(CallerBase):
@@ -381,7 +370,7 @@ class ObserverBase(PeerBase):
         timeout: float | None = TIMEOUT,
     ) -> None:
         options = client_options(secret, keys)
-        _check_peers(peers)
+        check_peers(peers)
         urls = {str(peer_id): url for peer_id, url in parse_urls(peers, options)}
         config = NodeConfig("observer", urls, options.secret_bytes)
         self._attach(Node(config, catalog_of(objects, types), RealNodePlatform(options)), wait, timeout)

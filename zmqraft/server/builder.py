@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Callable
 from random import Random
 
-from zmqraft.api import LogBase, PersistenceBase, StateMachineBase
+from zmqraft.api import LogBase, LogStore, PersistenceBase, StateMachineBase
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.runtime.host import HostedMachine
 from zmqraft.server.runtime.parts import make_state_machine, open_log, open_parts, open_persistence
@@ -20,7 +20,7 @@ def build_peer(
     *,
     state_machine: Callable[[Settings], StateMachineBase | HostedMachine] = make_state_machine,
     persistence: Callable[[Settings], PersistenceBase] = open_persistence,
-    log: Callable[[Settings], LogBase] = open_log,
+    log: Callable[[Settings], LogBase | LogStore] = open_log,
     random: Random | None = None,
     stopped: Callable[[], bool] = lambda: False,
     while_locked: contextlib.AbstractContextManager[object] | None = None,
@@ -34,7 +34,7 @@ def build_peer(
         settings: The peer settings.
         state_machine: Creates the state machine. The default only broadcasts entries, if a broadcast URL is set.
         persistence: Opens the storage for the term, vote and configuration. The default is `RaftPersistence`.
-        log: Opens the log. The default is `FileLog`.
+        log: Opens the log, or a `LogStore` for its entries (docs/custom-storage.md). The default is `FileLog`.
         random: The random generator, used for election timeouts, for example.
         stopped: Polled during a log repair, which it aborts by returning True.
         while_locked: A context that is entered once the data directory is locked, and left before it is unlocked.

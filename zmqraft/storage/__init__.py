@@ -6,7 +6,7 @@ Each subpackage imports only from those listed before it:
 - ``state``: state files, which hold the term, the vote and the configuration.
 - ``snapshot``: snapshot files.
 - ``log``: the log on disk. Read ``checksum_segment``, ``index_file``, ``torn_tail``, ``opening`` and ``file_log``, in
-  that order.
+  that order. ``store_log`` is the log on top of an application's own storage.
 - ``recovery``: inspection, verification and repair.
 """
 

@@ -1,7 +1,18 @@
-"""In-memory peers for testing applications."""
+"""In-memory peers for testing applications, and contract tests for custom storage."""
 
 from __future__ import annotations
 
+from zmqraft.testing.contracts.log import LogContract
+from zmqraft.testing.contracts.persistence import PersistenceContract
+from zmqraft.testing.contracts.snapshot import SnapshotContract
+from zmqraft.testing.contracts.stores import LogStoreContract
 from zmqraft.testing.peers import AsyncMemoryPeer, MemoryPeer
 
-__all__ = ["AsyncMemoryPeer", "MemoryPeer"]
+__all__ = [
+    "AsyncMemoryPeer",
+    "LogContract",
+    "LogStoreContract",
+    "MemoryPeer",
+    "PersistenceContract",
+    "SnapshotContract",
+]

@@ -35,8 +35,8 @@ from zmqraft.server.builder import build_peer
 from zmqraft.server.config.settings import CompactSettings, Settings
 from zmqraft.server.engine.engine import Engine
 from zmqraft.server.engine.startup import open_raft
-from zmqraft.server.runtime.compaction import Compactor, configuration_at, rechunk
 from zmqraft.server.runtime.adapter import MachineAdapter
+from zmqraft.server.runtime.compaction import Compactor, configuration_at, rechunk
 from zmqraft.server.runtime.peer import ZmqRaft
 from zmqraft.storage import FileLog, MemoryLog, MemoryPersistence, MemorySnapshot, RaftPersistence, SnapshotFile
 

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from support.contracts.log import LogContract
-from support.contracts.persistence import PersistenceContract
-from support.contracts.snapshot import SnapshotContract
 from zmqraft.api import LogBase, PersistenceBase, SnapshotBase
 from zmqraft.protocol import EntryBatch
 from zmqraft.storage import MemoryLog, MemoryPersistence, MemorySnapshot
 from zmqraft.storage.log.indexed_log import TermRuns
+from zmqraft.testing.contracts.log import LogContract
+from zmqraft.testing.contracts.persistence import PersistenceContract
+from zmqraft.testing.contracts.snapshot import SnapshotContract
 
 
 class Logs(LogContract):

@@ -7,9 +7,6 @@ from pathlib import Path
 import pytest
 
 from simulator.disk import SimulatedDisk
-from support.contracts.log import LogContract
-from support.contracts.persistence import PersistenceContract
-from support.contracts.snapshot import SnapshotContract
 from support.logs import batch_of, make_entry, read_all
 from zmqraft.api import LogBase, PersistenceBase, SnapshotBase
 from zmqraft.errors import StorageError, StorageFailedError
@@ -23,6 +20,9 @@ from zmqraft.storage import (
     RaftPersistence,
     SnapshotFile,
 )
+from zmqraft.testing.contracts.log import LogContract
+from zmqraft.testing.contracts.persistence import PersistenceContract
+from zmqraft.testing.contracts.snapshot import SnapshotContract
 
 SMALL = {"capacity": 8, "data_size_max": 500, "open_files_max": 3, "tail_cache_size_max": 1500, "allocation_size": 1024}
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, cast
 
 from zmqraft._logging import get_logger
-from zmqraft.api import LogBase, PersistenceBase, SnapshotBase, StateMachineBase
+from zmqraft.api import LogBase, LogStore, PersistenceBase, SnapshotBase, StateMachineBase
 from zmqraft.client.arguments import ClientOptions
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.errors import RESYNC_REMEDY, ConfigurationError, StorageError, shown
@@ -26,7 +26,10 @@ from zmqraft.server.runtime.host import HostedMachine
 from zmqraft.server.runtime.repair import open_repaired
 from zmqraft.server.transport.broadcast import BroadcastStateMachine
 from zmqraft.storage import OS_FILE_SYSTEM, FileLog, FileSystem, RaftPersistence, StatePersistence, lock_directory
+from zmqraft.storage.fs.failure import wrap_os_errors
 from zmqraft.storage.fs.overlay import OverlayFileSystem
+from zmqraft.storage.log.directory import LogDirectory
+from zmqraft.storage.log.store_log import StoreLog, close_store
 
 logger = get_logger(__name__)
 
@@ -81,9 +84,9 @@ def peer_settings(
     if secret is None and keys is None:
         raise TypeError("pass keys (the path of a key file; see `zmqraft keys new --help`) or a secret")
     options = ClientOptions(secret=b"" if secret is None else secret, keys=keys)
-    _check_peers(peers)
+    check_peers(peers)
     if plain is not None:
-        _check_peers(plain)
+        check_peers(plain)
     return Settings(
         id=me,
         peers=tuple(PeerAddress(peer_id, url, plain=(plain or {}).get(peer_id)) for peer_id, url in peers.items()),
@@ -95,7 +98,8 @@ def peer_settings(
     )
 
 
-def _check_peers(peers: object) -> None:
+def check_peers(peers: object) -> None:
+    """Raise ConfigurationError unless the argument ``peers`` of a constructor is a mapping with some peers."""
     if not isinstance(peers, Mapping) or not peers:
         raise ConfigurationError(
             f"the peers must be a dict of their ids and addresses, like {{'a': '10.0.0.1:8047'}}, not {shown(peers)}"
@@ -123,6 +127,34 @@ def open_log(settings: Settings, **options: Any) -> FileLog:
     )
 
 
+def _as_log(settings: Settings, opened: object) -> LogBase:
+    """Return the result of a ``log`` factory as a log.
+
+    Raises:
+        ConfigurationError: It has the wrong type, or is a store that would ignore the entries in existing log files.
+    """
+    if isinstance(opened, LogBase):
+        return opened
+    if not isinstance(opened, LogStore):
+        raise ConfigurationError(f"the log factory must return a zmqraft.api.LogStore, not {type(opened).__name__}")
+    data = settings.data
+    with wrap_os_errors(f"read {data.log_path}"):
+        has_files = data.log_path.is_dir() and LogDirectory(OS_FILE_SYSTEM, str(data.log_path)).index_files()
+    if has_files:
+        close_store(opened)
+        raise ConfigurationError(
+            f"peer {settings.id!r} has log files in {data.log_path}, whose entries {type(opened).__name__} would "
+            "ignore; to change the storage, replace the peer with a new member that has an empty data directory"
+        )
+    return StoreLog(
+        opened,
+        data.snapshot_path,
+        request_id_ttl=settings.request_id_ttl,
+        request_id_cache_max=settings.request_id_cache_max,
+        old_snapshots_max=data.compact.keep_snapshots,
+    )
+
+
 def make_state_machine(settings: Settings) -> StateMachineBase:
     """Return a `BroadcastStateMachine` if a broadcast URL is set, and a no-op state machine otherwise."""
     if settings.broadcast.url is None:
@@ -134,7 +166,7 @@ def open_parts(
     settings: Settings,
     state_machine: Callable[[Settings], StateMachineBase | HostedMachine],
     persistence: Callable[[Settings], PersistenceBase],
-    log: Callable[[Settings], LogBase],
+    log: Callable[[Settings], LogBase | LogStore],
     stopped: Callable[[], bool],
     while_locked: contextlib.AbstractContextManager[object] | None = None,
 ) -> Parts:
@@ -152,7 +184,7 @@ def open_parts(
         state = persistence(settings)
         stack.callback(state.close)
         settings = _check_cluster(settings, state)
-        entries = open_repaired(settings, log, state, stopped)
+        entries = open_repaired(settings, lambda each: _as_log(each, log(each)), state, stopped)
         stack.callback(entries.close)
         _check_log(settings, entries, state)
         machine = state_machine(settings)

@@ -21,7 +21,7 @@ from typing import Any, Literal, TypeVar
 
 from zmqraft._accel import EXTENSIONS, EXTENSIONS_DISABLED, PURE_REASON, env_flag
 from zmqraft._logging import LOG_QUEUE, get_logger
-from zmqraft.api import LogBase, PersistenceBase, ReadyEmitter, StateMachineBase
+from zmqraft.api import LogBase, LogStore, PersistenceBase, ReadyEmitter, StateMachineBase
 from zmqraft.client.arguments import Bytes, check_integer
 from zmqraft.client.io.io_thread import check_interpreter, check_native_threads, complete, join
 from zmqraft.constants import PEER_STATUS, REQUEST_BROADCAST_URL, VERSION
@@ -200,7 +200,7 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
         keys: str | Path | None = None,
         bind: str | None = None,
         pub: str | None = None,
-        log: Callable[[Settings], LogBase] = open_log,
+        log: Callable[[Settings], LogBase | LogStore] = open_log,
         persistence: Callable[[Settings], PersistenceBase] = open_persistence,
     ) -> None:
         settings = peer_settings(me, peers, data_dir, secret=secret, keys=keys, bind=bind, pub=pub)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from random import Random
 
-from support.contracts.base import check
 from zmqraft.api.snapshot import SnapshotBase
 from zmqraft.constants import INTEGER_MAX
+from zmqraft.testing.contracts.base import check
 
 
 class SnapshotContract(ABC):

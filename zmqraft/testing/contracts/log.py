@@ -11,17 +11,24 @@ from concurrent.futures import ThreadPoolExecutor
 from random import Random
 from typing import ClassVar
 
-from support.contracts.base import check, check_raises
-from support.entries import batch_of, expire_request_ids, make_entry, random_entry, read_all, request_id_at
 from zmqraft.api.log import LogBase
 from zmqraft.api.snapshot import SnapshotBase, SnapshotContext
 from zmqraft.errors import StorageError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
+from zmqraft.testing.contracts.base import check, check_raises
+from zmqraft.testing.contracts.entries import (
+    batch_of,
+    expire_request_ids,
+    make_entry,
+    random_entry,
+    read_all,
+    request_id_at,
+)
 
 _PEERS = [("1", "tcp://127.0.0.1:8047"), ("2", "tcp://127.0.0.1:8147")]
 
 
-def _compact_log(log: LogBase, index: int, data: bytes) -> None:
+def compact_log(log: LogBase, index: int, data: bytes) -> None:
     """Take a snapshot, and compact the log with it."""
     context = SnapshotContext(_PEERS, 1, log.packed_requests(index), 7)
     snapshot = log.begin_snapshot(index, context)([data])
@@ -29,7 +36,7 @@ def _compact_log(log: LogBase, index: int, data: bytes) -> None:
     log.compact(snapshot)
 
 
-def _receive_snapshot(log: LogBase, index: int, term: int, data: bytes, context: SnapshotContext) -> SnapshotBase:
+def receive_snapshot(log: LogBase, index: int, term: int, data: bytes, context: SnapshotContext) -> SnapshotBase:
     """Receive a snapshot in chunks of 5 bytes, as if a leader had sent it."""
     receiver = log.begin_receive(index, term, len(data), context)
     for start in range(0, len(data), 5):
@@ -276,7 +283,7 @@ class LogContract(ABC):
         sizes = [len(entry.to_bytes()) for entry in entries]
         for index in (1, 14, 15, 30):
             before = log.snapshot
-            _compact_log(log, index, b"state at %d" % index)
+            compact_log(log, index, b"state at %d" % index)
             check((log.first_index, log.last_index), (index + 1, 30), "first_index and last_index")
             check((log.snapshot.index, log.snapshot.term), (index, entries[index - 1].term), "the snapshot")
             check(log.snapshot.read(0, 100), b"state at %d" % index, "the snapshot data")
@@ -315,7 +322,7 @@ class LogContract(ABC):
         entries = [make_entry(index) for index in range(1, 61)]
         log.append(batch_of(*entries))
         log.sync()
-        _compact_log(log, 50, b"state")
+        compact_log(log, 50, b"state")
         for expired in (20, 60):
             expire_request_ids(log, int.from_bytes(entries[expired - 1].request_id[:4], "big") + 1)
             remove = log.begin_prune()
@@ -404,7 +411,7 @@ class LogContract(ABC):
             log.sync()
             known_id = request_id_at(1_700_000_005, 5)
             context = SnapshotContext(_PEERS, 9, known_id + (11).to_bytes(8, "little"), 1_600_000_000)
-            log.install(_receive_snapshot(log, index, term, b"state of the leader", context))
+            log.install(receive_snapshot(log, index, term, b"state of the leader", context))
             for phase in ("", "after reopening"):
                 what = f"({name}) {phase}"
                 state = (log.first_index, log.last_index, log.last_term, log.snapshot.index, log.snapshot.term)
@@ -434,7 +441,7 @@ class LogContract(ABC):
         log = self.open_log("without context")
         log.append(batch_of(make_entry(1)))
         log.sync()
-        log.install(_receive_snapshot(log, 9, 2, b"", SnapshotContext.unknown(1_700_000_100)))
+        log.install(receive_snapshot(log, 9, 2, b"", SnapshotContext.unknown(1_700_000_100)))
         for _ in range(2):
             check((log.last_index, log.snapshot.context.peers), (9, None), "last_index, the configuration")
             check(log.requests_expired_until, 1_700_000_100, "requests_expired_until")
@@ -452,7 +459,7 @@ class LogContract(ABC):
         for index in (7, 25, 30):
             context = SnapshotContext(_PEERS, 3, b"", 1_600_000_000)
             before = log.snapshot
-            log.install(_receive_snapshot(log, index, entries[index - 1].term, b"state at %d" % index, context))
+            log.install(receive_snapshot(log, index, entries[index - 1].term, b"state at %d" % index, context))
             check(before.read(0, 100), b"state at %d" % before.index if before.index else b"", "the previous snapshot")
             for _ in range(2):
                 check((log.snapshot.index, log.snapshot.read(0, 100)), (index, b"state at %d" % index), "the snapshot")
@@ -467,13 +474,13 @@ class LogContract(ABC):
         entries = [make_entry(index) for index in range(1, 61)]
         log.append(batch_of(*entries))
         log.sync()
-        _compact_log(log, 40, b"state")
+        compact_log(log, 40, b"state")
         expire_request_ids(log, 1_700_000_000 + 61)
         remove = log.begin_prune()
         stale = log.begin_snapshot(50, SnapshotContext())([b"state at 50"])
         activate = log.begin_compaction(stale)
         late = log.begin_snapshot(55, SnapshotContext())
-        log.install(_receive_snapshot(log, 100, 2, b"state at 100", SnapshotContext()))
+        log.install(receive_snapshot(log, 100, 2, b"state at 100", SnapshotContext()))
         activate()
         check_raises(ValueError, "a superseded compaction", log.compact, stale)
         if remove is not None:

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from random import Random
 from typing import Any, ClassVar
 
-from support.contracts.base import check, check_raises
 from zmqraft.api.persistence import PeersValue, PersistenceBase
 from zmqraft.constants import INTEGER_MAX
+from zmqraft.testing.contracts.base import check, check_raises
 
 _PEERS: Sequence[tuple[str, str]] = [("1", "tcp://127.0.0.1:8047"), ("2", "tcp://127.0.0.1:8147")]
 _JOINT: dict[str, Sequence[tuple[str, str]]] = {"old": _PEERS, "new": [*_PEERS, ("3", "tcp://127.0.0.1:8247")]}
