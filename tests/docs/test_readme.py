@@ -103,7 +103,7 @@ def test_readme_counter(pages: Pages) -> None:
 
 def test_readme_log_layer(pages: Pages) -> None:
     _, program = blocks(pages.read("README.md"), "python")
-    assert pages.run(f"{sys.executable} -W error -", input=program) == "applied b'hello'\nreceived b'hello'\n"
+    assert pages.run(f"{sys.executable} -W error -", input=program) == "b'1'\nb'2'\nb'2'\n"
 
 
 def test_ci_runs_readme_test_command() -> None:

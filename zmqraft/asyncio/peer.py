@@ -23,7 +23,7 @@ from zmqraft.server.config.settings import Settings
 from zmqraft.server.runtime.adapter import MachineAdapter, QueryBatch, overrides, primed
 from zmqraft.server.runtime.local_updates import InternalClientBase, own_machine_error
 from zmqraft.server.runtime.parts import make_state_machine, open_log, open_parts, open_persistence, peer_settings
-from zmqraft.server.runtime.peer import PeerProperties
+from zmqraft.server.runtime.peer import PeerProperties, begin_close, local_updates_of, peer_from_parts
 from zmqraft.server.runtime.peer import ZmqRaft as ThreadedPeer
 
 _Result = TypeVar("_Result")
@@ -290,7 +290,7 @@ class ZmqRaft(PeerProperties):
             self._adapter = _LoopAdapter(machine, self._loop)
             return self._adapter
 
-        self._peer = ThreadedPeer._from_parts(settings, partial(open_parts, settings, make_machine, persistence, log))
+        self._peer = peer_from_parts(settings, partial(open_parts, settings, make_machine, persistence, log))
 
     @property
     def peer(self) -> ThreadedPeer:
@@ -322,7 +322,7 @@ class ZmqRaft(PeerProperties):
         In a method of the state machine, this returns immediately, and the peer stops after that method.
         """
         if self._in_machine():
-            self.peer._begin_close()
+            begin_close(self.peer)
         else:
             await uninterrupted(self.peer.close)
 
@@ -337,7 +337,7 @@ class ZmqRaft(PeerProperties):
     def _open_client(self) -> _InternalClient:
         self._check_can_wait()
         if self._client is None:
-            self._client = self.peer._started().local_updates.client(_InternalClient)
+            self._client = local_updates_of(self.peer).client(_InternalClient)
         return self._client
 
     async def wait_closed(self) -> None:
@@ -365,7 +365,7 @@ class ZmqRaft(PeerProperties):
         try:
             return await self._open_client().apply(data, request_id=request_id, timeout=timeout)
         except ClosedError as error:
-            raise self.peer._host.local_updates.explained(error) from None
+            raise local_updates_of(self.peer).explained(error) from None
 
     async def query(self, data: Bytes, *, timeout: float | None = None) -> bytes | None:
         """Run a linearizable query on the leader's state machine, and return its result.
@@ -378,7 +378,7 @@ class ZmqRaft(PeerProperties):
         try:
             return await self._open_client().query(data, timeout=timeout)
         except ClosedError as error:
-            raise self.peer._host.local_updates.explained(error) from None
+            raise local_updates_of(self.peer).explained(error) from None
 
     async def wait_applied(self, index: int) -> int:
         """Wait until this peer's state machine has applied an entry.

@@ -10,7 +10,7 @@ from zmqraft.api import LogBase, LogStore, PersistenceBase, StateMachineBase
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.runtime.host import HostedMachine
 from zmqraft.server.runtime.parts import make_state_machine, open_log, open_parts, open_persistence
-from zmqraft.server.runtime.peer import ZmqRaft
+from zmqraft.server.runtime.peer import ZmqRaft, peer_from_parts
 
 __all__ = ["Settings", "build_peer"]
 
@@ -49,4 +49,4 @@ def build_peer(
         ClosedError: ``stopped`` returned True.
     """
     parts = open_parts(settings, state_machine, persistence, log, stopped, while_locked)
-    return ZmqRaft._from_parts(settings, parts, random)
+    return peer_from_parts(settings, parts, random)

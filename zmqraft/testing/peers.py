@@ -32,7 +32,7 @@ from zmqraft.replicated.store.objects import path_of, source_of
 from zmqraft.replicated.store.view import View
 from zmqraft.server.config.settings import DataSettings, ObjectLimits, PeerAddress, Settings
 from zmqraft.server.runtime.parts import Parts
-from zmqraft.server.runtime.peer import ZmqRaft
+from zmqraft.server.runtime.peer import ZmqRaft, peer_from_parts
 from zmqraft.storage.memory import MemoryLog, MemoryPersistence
 
 _O = TypeVar("_O", bound=PeerBase)
@@ -77,7 +77,7 @@ class _MemoryPeerBase(PeerBase):
 
         def open_peer(member: Member, _: Callable[[], bool]) -> ZmqRaft:
             parts = Parts(settings, MemoryLog(), MemoryPersistence(), member, contextlib.ExitStack())
-            return ZmqRaft._from_parts(settings, parts)
+            return peer_from_parts(settings, parts)
 
         self._types = value_types(types)
         self._platform = _FrozenPlatform(ClientOptions(secret=secret))

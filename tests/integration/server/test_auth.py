@@ -25,7 +25,7 @@ from zmqraft import constants
 from zmqraft.api import StateMachineBase
 from zmqraft.cli.keys import create_key
 from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient, ZmqRaftSubscriber
-from zmqraft.errors import AccessDeniedError, ConfigurationError, PeerFailedError, RequestTimeoutError
+from zmqraft.errors import AccessDeniedError, CommandError, ConfigurationError, PeerFailedError, RequestTimeoutError
 from zmqraft.protocol import FramesProtocol, Protocols
 from zmqraft.protocol.keys import AUTHORIZED_NAME, KeyRole, Keys, connect
 from zmqraft.protocol.url import split_key, with_key
@@ -127,6 +127,17 @@ def test_required_role_per_message_type() -> None:
     # Only peers append their id.
     assert role_for(constants.CAPABILITIES, 5) is KeyRole.PEER
     assert role_for(b"custom", 4) is KeyRole.WRITER
+
+
+def test_roles_of_apply_and_query(peer: ZmqRaft, keys: Path) -> None:
+    with ZmqRaftClient(peer.url, keys=keys / "writer", timeout=WAIT_TIMEOUT_S) as writer:
+        assert writer.apply(b"data") is None
+    with ZmqRaftClient(peer.url, keys=keys / "reader", timeout=WAIT_TIMEOUT_S) as reader:
+        for _ in range(3):
+            with pytest.raises(CommandError, match="does not implement query"):
+                reader.query(b"data")
+            with pytest.raises(AccessDeniedError):
+                reader.apply(b"data")
 
 
 def test_reader_and_writer_permissions(peer: ZmqRaft, keys: Path) -> None:

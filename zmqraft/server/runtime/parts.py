@@ -151,7 +151,7 @@ def _as_log(settings: Settings, opened: object) -> LogBase:
         data.snapshot_path,
         request_id_ttl=settings.request_id_ttl,
         request_id_cache_max=settings.request_id_cache_max,
-        old_snapshots_max=data.compact.keep_snapshots,
+        old_snapshots_max=settings.old_snapshots_max,
     )
 
 

@@ -34,7 +34,7 @@ from zmqraft.server.engine.engine import Changes, Engine
 from zmqraft.server.engine.queues import Wakeup
 from zmqraft.server.runtime.adapter import hosted
 from zmqraft.server.runtime.host import Host, HostedMachine, Route, ThreadName
-from zmqraft.server.runtime.local_updates import InternalClientBase
+from zmqraft.server.runtime.local_updates import InternalClientBase, LocalUpdates
 from zmqraft.server.runtime.parts import Parts, open_log, open_parts, open_persistence, peer_settings
 from zmqraft.server.transport.auth import exposed_files
 from zmqraft.server.transport.broadcast import BroadcastStateMachine
@@ -209,15 +209,6 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
             settings, functools.partial(open_parts, settings, lambda _: state_machine, persistence, log), None
         )
 
-    @classmethod
-    def _from_parts(
-        cls, settings: Settings, parts: Parts | Callable[[Callable[[], bool]], Parts], random: Random | None = None
-    ) -> ZmqRaft:
-        """Create a peer that owns some open parts, or opens them at its start, with a function like `open_parts`."""
-        peer = cls.__new__(cls)
-        peer._prepare(settings, parts, random)
-        return peer
-
     def _prepare(
         self, settings: Settings, parts: Parts | Callable[[Callable[[], bool]], Parts], random: Random | None
     ) -> None:
@@ -315,11 +306,6 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
             self._stopped.wait()
         elif thread is not threading.current_thread() and not (platform is not None and platform.in_helper_thread()):
             join(thread)
-
-    def _begin_close(self) -> None:
-        """Make a running peer stop, without waiting for that."""
-        self._is_closing = True
-        self._opened.wake()
 
     def wait_closed(self, timeout: float | None = None) -> bool:
         """Wait until the peer has stopped.
@@ -569,6 +555,26 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
         LOG_QUEUE.flush()  # The application may exit as soon as it learns that the peer has stopped.
         self._stopped.set()
         self.emit("close")
+
+
+def peer_from_parts(
+    settings: Settings, parts: Parts | Callable[[Callable[[], bool]], Parts], random: Random | None = None
+) -> ZmqRaft:
+    """Return a peer that owns some open parts, or opens them at its start, with a function like `open_parts`."""
+    peer = ZmqRaft.__new__(ZmqRaft)
+    peer._prepare(settings, parts, random)
+    return peer
+
+
+def local_updates_of(peer: ZmqRaft) -> LocalUpdates:
+    """Return what tracks the calls through a peer. Raises ClosedError if it has not been started."""
+    return peer._started().local_updates
+
+
+def begin_close(peer: ZmqRaft) -> None:
+    """Make a running peer stop, without waiting for that."""
+    peer._is_closing = True
+    peer._opened.wake()
 
 
 class _RealPlatform:

@@ -1,0 +1,61 @@
+"""The cache of results, and the frames in which results and queries travel."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+import msgpack
+import pytest
+
+from zmqraft.errors import CommandError, RemoteProtocolError
+from zmqraft.protocol.results import FORGOTTEN, decode, encode_results, failure, to_outcomes, unpack_queries
+from zmqraft.server.runtime.results import ResultCache
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_cache_has_the_right_result_or_none(seed: int) -> None:
+    """Some batches have no results, and some indexes are skipped, as by a snapshot."""
+    random = Random(seed)
+    cache = ResultCache(5000)
+    truth: dict[int, Any] = {}
+    last = 0
+    for _ in range(200):
+        first = last + random.choice([1, 1, 1, 5])
+        last = first + random.randrange(6)
+        indexes = range(first, last + 1)
+        values = random.choice([None, [b"%d" % index for index in indexes]])
+        cache.add(first, last, values)
+        truth |= zip(indexes, values or [None] * len(indexes), strict=True)
+        assert cache.get(first, last) == [truth[index] for index in indexes]
+        start = random.randint(1, last)
+        stop = random.randint(start, last)
+        for index, result in zip(range(start, stop + 1), cache.get(start, stop), strict=True):
+            assert result is FORGOTTEN or result == truth[index]
+    assert 10 < sum(isinstance(result, bytes) for result in cache.get(1, last)) < 5000 / 64
+
+
+def test_cache_copies_the_list_of_the_state_machine() -> None:
+    cache = ResultCache()
+    values = [b"first"]
+    cache.add(1, 1, values)
+    values[0] = b"second"
+    assert cache.get(1, 1) == [b"first"]
+
+
+def test_any_message_can_be_sent() -> None:
+    (error,) = to_outcomes(decode(encode_results([failure(CommandError, "\ud800" + "x" * 10_000)])), 1)
+    assert isinstance(error, CommandError)
+    assert str(error) == "?" + "x" * 4095
+
+
+@pytest.mark.parametrize("value", [[], [b"", b"", b""], [1], [0], ["text"], [[2, "x"]], [[0]], {"a": 1}, b"x", [True]])
+def test_rejects_malformed_results(value: object) -> None:
+    with pytest.raises(RemoteProtocolError):
+        to_outcomes(decode(msgpack.packb(value)), 2)
+
+
+@pytest.mark.parametrize("table", [b"", b"\2\0\0", b"\1\0\0\0", b"\3\0\0\0\2\0\0\0", b"\2\0\0\0" * 513])
+def test_rejects_malformed_queries(table: bytes) -> None:
+    with pytest.raises(RemoteProtocolError):
+        unpack_queries(table, b"ab")
