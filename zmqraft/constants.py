@@ -100,6 +100,8 @@ PEER_STATUS: Final = b"zmqraft.status"
 #: Extension: a follower reports low disk space to its leader. No response. A zmq-raft peer passes it to its state
 #: machine.
 DISK_NOTICE: Final = b"zmqraft.disk"
+#: Extension: like DISK_NOTICE, but the follower reports that its state machine is behind.
+APPLY_NOTICE: Final = b"zmqraft.behind"
 
 #: Extension: a read-only query of a peer's replicated objects.
 OBJECT_QUERY: Final = b"replicated"

@@ -291,6 +291,17 @@ class ZmqRaftClient(ClusterClientBase, RaftRequests):
         result: bytes | None = await (await self._submit(self._queries, None, data, timeout))
         return result
 
+    async def transfer_leadership(self, peer_id: str | None = None, *, timeout: float | None = None) -> str:
+        """Make another member the leader, and wait until it leads.
+
+        The arguments and errors are those of `zmqraft.client.ZmqRaftClient.transfer_leadership`. If the call is
+        cancelled, the leader may still change.
+
+        Returns:
+            The id of the new leader.
+        """
+        return await self._transfer_leadership(peer_id, timeout)
+
 
 class ZmqRaftSubscriber(SubscriberBase, ZmqRaftClient):
     """An endless async iterator over the committed entries of a cluster.

@@ -589,6 +589,29 @@ class ZmqRaftClient(ClusterClientBase, RaftRequests):
         """
         return cast("bytes | None", self._result(run(self._submit(self._queries, None, data, timeout))))
 
+    def transfer_leadership(self, peer_id: str | None = None, *, timeout: float | None = None) -> str:
+        """Make another member the leader, and wait until it leads (Raft thesis, §3.10).
+
+        Writes pause briefly, and none is lost. If no member takes over within an election timeout, the leader stays.
+
+        Args:
+            peer_id: The id of the new leader, or None for any member that is up to date. If it already leads, nothing
+                happens.
+            timeout: The time limit in seconds. Defaults to the ``timeout`` option of the client.
+
+        Returns:
+            The id of the new leader.
+
+        Raises:
+            ConfigurationError: The id does not belong to a member.
+            RequestError: The member is down, runs zmq-raft, or did not take over.
+            NotSupportedError: The leader runs zmq-raft.
+            AccessDeniedError: The client's key does not have the admin role.
+            RequestTimeoutError: The timeout expired. The leader may or may not change; check `request_config`.
+            ClosedError: The client is closed.
+        """
+        return run(self._transfer_leadership(peer_id, timeout))
+
 
 class ZmqRaftSubscriber(SubscriberBase, ZmqRaftClient):
     """An endless iterator over the committed entries of a cluster.

@@ -18,6 +18,7 @@ from zmqraft.constants import NO_SPACE
 from zmqraft.monitor.probe import Cluster
 from zmqraft.protocol.outgoing import Failure
 from zmqraft.protocol.url import split_key, with_key
+from zmqraft.server.engine.apply_monitor import STALL_DELAY
 from zmqraft.server.engine.peers.identities import STATE_MACHINE_REMEDY, Rejection
 from zmqraft.server.engine.status import is_planned
 from zmqraft.utils import PeerResponse
@@ -140,6 +141,7 @@ def run_checks(cluster: Cluster) -> list[Finding]:
         _duplicate_processes,
         _links,
         _lost_data,
+        _stalled,
         _replicas,
         _migrations,
         _commands,
@@ -332,6 +334,25 @@ def _leader(cluster: Cluster) -> Iterator[Finding]:
             f"The cluster cannot accept writes: a quorum is up, but has no leader ({reason}).",
             "Check that the hosts can reach each other, and that none is overloaded.",
             blocks_writes=True,
+            transient=True,
+        )
+
+
+def _is_stalled(peer: PeerResponse) -> bool:
+    return bool(peer.status.get("applyDelaySeconds", 0.0) >= STALL_DELAY)
+
+
+def _stalled(cluster: Cluster) -> Iterator[Finding]:
+    for peer in filter(_is_stalled, cluster.up):
+        status = peer.status
+        yield Finding(
+            "stalled state machine",
+            (peer.id,),
+            f"The state machine of {peer.id} has kept work waiting for {status['applyDelaySeconds']:,.0f} s. It has "
+            f"applied {status['lastApplied']:,} of {status['commitIndex']:,} committed entries.",
+            f"If {peer.id} is restoring a snapshot or replaying its log, wait. Otherwise a call is slow or hangs: find "
+            f"it with a stack dump (py-spy dump), and restart {peer.id}.",
+            blocks_writes=cluster.leader is not None and cluster.leader[0] is peer,
             transient=True,
         )
 
@@ -671,8 +692,10 @@ def _lag(cluster: Cluster) -> Iterator[Finding]:
             remedy,
         )
     for peer in cluster.up:
+        if peer.id in lagging or _is_stalled(peer):
+            continue
         log = peer.log
-        if log is not None and peer.id not in lagging and commit_index - log.last_applied > _LAG_MAX:
+        if log is not None and commit_index - log.last_applied > _LAG_MAX:
             yield Finding(
                 "behind",
                 (peer.id,),

@@ -356,12 +356,12 @@ class Protocols:
         "ok:bool reason:string?",
     )
     #: Extension: ask the leader to transfer leadership to ``target_id``, or to any member if it is empty. The response
-    #: only says whether the transfer has begun.
+    #: only says whether the transfer has begun, and after how long the leader gives up.
     REQUEST_TRANSFER: Final = FramesProtocol(
         "RequestTransfer",
         constants.REQUEST_TRANSFER,
         "target_id:string",
-        "ok:bool reason:string?",
+        "ok:bool reason:string timeout_ms:uint",
     )
     #: Extension: the leader transfers leadership to ``target_id``, whose log is up to date. Other peers may vote for it
     #: despite recent leader contact. ``reason`` is shown to operators. No response.
@@ -399,6 +399,13 @@ class Protocols:
     DISK_NOTICE: Final = FramesProtocol(
         "DiskNotice",
         constants.DISK_NOTICE,
+        "peer_id:string",
+        "",
+    )
+    #: Extension: notifies the leader that a follower's state machine is behind. No response.
+    APPLY_NOTICE: Final = FramesProtocol(
+        "ApplyNotice",
+        constants.APPLY_NOTICE,
         "peer_id:string",
         "",
     )

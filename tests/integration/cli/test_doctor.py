@@ -165,6 +165,8 @@ CASES: list[tuple[str | None, list[str], str, dict[str, Any]]] = [
     ("partitioned", ["a"], "leader", {"followers": {"a": {"contactSeconds": 60, "hasLostData": False}}}),
     ("lost data", ["a"], "leader", {"followers": {"a": {"contactSeconds": 0, "hasLostData": True}}}),
     ("behind", ["a"], "a", {"log": {"last_applied": -20_000}}),
+    ("stalled state machine", ["a"], "a", {"applyDelaySeconds": 5.0, "log": {"last_applied": -20_000}}),
+    (None, [], "a", {"applyDelaySeconds": 2.0}),
     ("cannot catch up", ["a"], "leader", {"laggingReaders": {"a": "slow"}}),
     ("cannot catch up", [], "leader", {"laggingReaders": {"an observer": "disk"}}),
     ("disk full", ["a"], "a", {"diskShortage": "0 KiB are free"}),

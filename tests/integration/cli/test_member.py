@@ -198,4 +198,7 @@ def test_transfer(tmp_path: Path) -> None:
         with ZmqRaftPeerClient(peers[2].url, secret=SECRET, timeout=WAIT_TIMEOUT_S) as client:
             assert client.request(Protocols.REQUEST_TRANSFER, "9")[0] is False
         peers[2].close()
-        wait_for(lambda: b"nothing was changed: 3: " in transfer("3").stderr, "the refusal of a stopped member")
+        wait_for(
+            lambda: b"nothing was changed: 3 does not respond" in transfer("3").stderr,
+            "the refusal of a stopped member",
+        )

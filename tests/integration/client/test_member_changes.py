@@ -1,4 +1,4 @@
-"""`add_member`, `remove_member` and `change_members` of the blocking and asyncio clients."""
+"""Membership changes and leadership transfers with the blocking and asyncio clients."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import contextlib
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -16,9 +17,10 @@ from support.fake_peers import SECRET as FAKE_SECRET
 from support.fake_peers import FakePeers
 from support.local_cluster import SECRET, cluster_settings
 from zmqraft.client import ZmqRaftClient
-from zmqraft.errors import ConfigUpdateInProgressError, ConfigurationError
+from zmqraft.errors import ConfigUpdateInProgressError, ConfigurationError, NotSupportedError, RequestError
 from zmqraft.protocol import Protocols, decode_json
 from zmqraft.server.builder import build_peer
+from zmqraft.server.engine.leadership_transfer import LeadershipTransfer
 
 
 @pytest.fixture
@@ -40,6 +42,41 @@ def test_concurrent_changes_all_take_effect(clients: Clients, urls: dict[str, st
             assert (await client.request_config()).peers == (("1", urls["1"]),)
 
     clients.run(scenario(), count_descriptors=False)
+
+
+def test_transfers_leadership(clients: Clients, urls: dict[str, str]) -> None:
+    async def transfer(client: Any, peer_id: str | None) -> str:
+        """Retry, because a transfer may time out on a busy machine."""
+        while True:
+            with contextlib.suppress(RequestError):
+                return str(await client.transfer_leadership(peer_id))
+
+    async def scenario() -> None:
+        async with clients.ZmqRaftClient(urls["1"], secret=SECRET, timeout=WAIT_TIMEOUT_S) as client:
+            assert await client.transfer_leadership("1") == "1"
+            with pytest.raises(RequestError, match="nothing was changed: 1 is the only member"):
+                await client.transfer_leadership()
+            with pytest.raises(ConfigurationError, match="'2' is not a member"):
+                await client.transfer_leadership("2")
+            await client.add_member("2", urls["2"])
+            assert await transfer(client, "2") == (await client.request_config()).leader_id == "2"
+            assert await transfer(client, None) == (await client.request_config()).leader_id == "1"
+
+    clients.run(scenario(), count_descriptors=False)
+
+
+def test_failed_transfer_ends_without_timeout(urls: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(LeadershipTransfer, "_is_ready", lambda *_: False)
+    with ZmqRaftClient(urls["1"], secret=SECRET) as client:
+        client.add_member("2", urls["2"], timeout=WAIT_TIMEOUT_S)
+        with pytest.raises(RequestError, match="2 did not take over, and 1 is the leader"):
+            client.transfer_leadership("2")
+
+
+def test_zmq_raft_leader_has_no_transfers(scripted: FakePeers) -> None:
+    client = ZmqRaftClient(scripted["1"].url, secret=FAKE_SECRET, timeout=WAIT_TIMEOUT_S)
+    with client, pytest.raises(NotSupportedError, match="the leader runs zmq-raft"):
+        client.transfer_leadership()
 
 
 def test_edits_again_after_concurrent_change(urls: dict[str, str]) -> None:

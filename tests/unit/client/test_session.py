@@ -12,10 +12,11 @@ from zmqraft.client.session.requests import (
     ConfigUpdateRequest,
     LogInfoRequest,
     MessageRequest,
+    TransferRequest,
     UpdateRequest,
 )
 from zmqraft.client.session.session import ClientSession
-from zmqraft.constants import ABSENT, INTEGER_MAX
+from zmqraft.constants import ABSENT, INTEGER_MAX, REQUEST_TRANSFER
 from zmqraft.errors import (
     ClosedError,
     ConfigUpdateInProgressError,
@@ -933,3 +934,16 @@ class TestClosing:
         for request in requests[:-1]:
             driver.session.cancel(request)
         assert driver.read_one(b"=").arguments == (b"999",)
+
+
+def test_transfer_request_is_not_repeated_to_new_leader() -> None:
+    driver = Driver.following()
+    request = TransferRequest(SECRET, None)
+    request.sink = sink = Sink()
+    driver.start(request)
+    driver.cluster_info(driver.read_one(b"^"), "1", is_leader=True, cluster_id="c")
+    driver.read_one(REQUEST_TRANSFER)
+    driver.hint("2", cluster_id="c")
+    driver.cluster_info(driver.read_one(b"^"), "2", is_leader=True, cluster_id="c")
+    assert driver.read() == []
+    assert sink.result == 0.0

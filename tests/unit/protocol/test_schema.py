@@ -50,6 +50,7 @@ REQUESTS = {
     "COPY_ENTRIES": (b"zmqraft.copy", b"secret", 7, 9),
     "COPY_SNAPSHOT": (b"zmqraft.copy-snapshot", b"secret", 4096),
     "DISK_NOTICE": (b"zmqraft.disk", b"secret", "01"),
+    "APPLY_NOTICE": (b"zmqraft.behind", b"secret", "01"),
     "UPDATES": (b"zmqraft.updates", b"secret", b"table", b"data"),
     "APPLY": (b"zmqraft.apply", b"secret", b"table", b"data"),
     "QUERY": (b"zmqraft.query", b"secret", b"table", b"data"),

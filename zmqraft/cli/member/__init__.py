@@ -13,9 +13,9 @@ import click
 from zmqraft.cli.member.changes import LEADS_OTHER_CLUSTER, MemberChange, Peers, edit_members, set_members
 from zmqraft.cli.options import ClusterAddress, OrderedGroup, cluster_options, json_option
 from zmqraft.cli.output import Output, notice
-from zmqraft.client import ClusterInfo, LogInfo, ZmqRaftClient, ZmqRaftPeerClient
+from zmqraft.client import ClusterInfo, LogInfo, ZmqRaftClient
+from zmqraft.client.io.base import check_member
 from zmqraft.errors import ConfigurationError, RequestError, RequestTimeoutError
-from zmqraft.protocol import Protocols
 from zmqraft.protocol.url import split_key
 from zmqraft.server.config.settings import PeerAddress
 from zmqraft.utils import NO_RESPONSE, PeerResponse, query_peers
@@ -124,20 +124,12 @@ def transfer(cluster: ClusterAddress, target: str | None, source: str | None, as
     """
     with ZmqRaftClient(cluster.urls, timeout=cluster.timeout, **cluster.credentials) as client:
         info = client.request_config()
-        old, urls = info.leader_id or "", dict(info.peers)
+        old = info.leader_id
         for name in (target, source):
-            if name is not None and name not in urls:
-                raise ConfigurationError(f"{name!r} is not a member; the members are {', '.join(urls)}")
-        if old != target and source in (None, old):
-            _request_transfer(cluster, _routes(cluster, urls), old, target)
-            deadline = time.monotonic() + cluster.timeout
-            while (info := client.request_config()).leader_id == old and time.monotonic() < deadline:
-                time.sleep(_POLL_INTERVAL_S)
-            if info.leader_id == old or target not in (None, info.leader_id):
-                raise RequestError(
-                    f"{target or 'another member'} did not take over, and {info.leader_id} is the leader. The new "
-                    "leader must run zmqraft, and be up to date; see zmqraft doctor"
-                )
+            if name is not None:
+                check_member(name, dict(info.peers))
+        if source in (None, old):
+            info = dataclasses.replace(info, leader_id=client.transfer_leadership(target))
     _print_members(as_json, info)
     notice(f"nothing to do: {old} is the leader" if info.leader_id == old else f"{info.leader_id} took over from {old}")
 
@@ -148,23 +140,6 @@ def _routes(cluster: ClusterAddress, members: dict[str, str]) -> dict[str, str]:
         return members
     aliases = dataclasses.replace(cluster, timeout=min(_PROBE_TIMEOUT_S, cluster.timeout)).probe().aliases
     return {name: aliases.get(name, url) for name, url in members.items()}
-
-
-def _request_transfer(cluster: ClusterAddress, urls: Mapping[str, str], leader_id: str, target: str | None) -> None:
-    """Ask the leader to begin a transfer. A failed one pauses writes for an election timeout, so check first."""
-    if urls.keys() == {leader_id}:
-        raise RequestError(f"nothing was changed: {leader_id} is the only member")
-    involved = {name: url for name, url in urls.items() if name in (leader_id, target)}
-    if leader_id not in involved:
-        raise RequestError(f"nothing was changed: {leader_id} is leaving the cluster; retry")
-    responses = query_peers([*involved.values()], timeout=cluster.timeout, **cluster.credentials)
-    for name, url in involved.items():
-        if not responses[url].status:
-            raise RequestError(f"nothing was changed: {name}: {responses[url].error or 'zmq-raft has no transfers'}")
-    with ZmqRaftPeerClient(urls[leader_id], timeout=cluster.timeout, **cluster.credentials) as leader:
-        has_begun, reason = leader.request(Protocols.REQUEST_TRANSFER, target or "")
-    if not has_begun:
-        raise RequestError(f"{leader_id} refused the transfer: {reason}")
 
 
 def _only_once(edit: Callable[[Peers], Peers]) -> Callable[[Peers], Peers]:

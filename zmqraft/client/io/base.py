@@ -30,10 +30,18 @@ from zmqraft.client.session.requests import (
     ConfigUpdateRequest,
     Request,
     SessionCounters,
+    TransferRequest,
 )
 from zmqraft.client.session.session import ClientSession
 from zmqraft.client.session.subscription import Broadcast, Feed, PeerBroadcast, Subscription, broadcast_size
-from zmqraft.errors import ClosedError, ConfigUpdateInProgressError, ConfigurationError, LocalProtocolError
+from zmqraft.errors import (
+    ClosedError,
+    ConfigUpdateInProgressError,
+    ConfigurationError,
+    LocalProtocolError,
+    RequestError,
+    RequestTimeoutError,
+)
 from zmqraft.protocol.entries_flow import EntriesFlow, EntriesItem
 from zmqraft.protocol.frames import encode_request_id
 from zmqraft.protocol.request_id import new_request_id
@@ -50,6 +58,10 @@ _IN_FLIGHT_SIZE_MAX = 64 * 1024 * 1024
 _CHANGE_PAUSE_S = 0.1
 #: The time that must be left for such a retry, in seconds. A timeout would turn a known outcome into an unknown one.
 _CHANGE_ATTEMPT_S = 1.0
+#: Interval at which a client checks whether a leadership transfer is complete, in seconds.
+_TRANSFER_POLL_S = 0.02
+#: How much longer than the leader a client waits for a transfer, in seconds.
+_TRANSFER_MARGIN_S = 0.5
 
 _T = TypeVar("_T")
 
@@ -66,9 +78,14 @@ def with_member(peer_id: str, url: str, members: dict[str, str]) -> dict[str, st
 
 def without_member(peer_id: str, members: dict[str, str]) -> dict[str, str]:
     """Return the members without one. Raises ConfigurationError if it is not a member."""
+    check_member(peer_id, members)
+    return {name: url for name, url in members.items() if name != peer_id}
+
+
+def check_member(peer_id: str, members: Mapping[str, str]) -> None:
+    """Raise ConfigurationError if an id does not belong to a member."""
     if peer_id not in members:
         raise ConfigurationError(f"{peer_id!r} is not a member; the members are {', '.join(members)}")
-    return {name: url for name, url in members.items() if name != peer_id}
 
 
 class RequestFutureBase:
@@ -294,6 +311,32 @@ class LogClientBase:
                 if retry_at + _CHANGE_ATTEMPT_S > deadline:
                     raise
             await self._driver.new_signal().wait(retry_at)
+
+    async def _transfer_leadership(self, peer_id: str | None, timeout: float | None) -> str:
+        """Ask the leader to hand over, and wait until another member leads or the leader has given up."""
+        deadline = self._deadline(timeout)
+        info = await self._wait(self._send_until(ClusterInfoRequest(self._secret), deadline))
+        old_id = info.leader_id
+        if peer_id is not None:
+            check_member(peer_id, dict(info.peers))
+            if peer_id == old_id:
+                return peer_id
+        attempt_s = await self._wait(self._send_until(TransferRequest(self._secret, peer_id), deadline))
+        give_up_at = self._driver.now() + attempt_s + _TRANSFER_MARGIN_S
+        while info.leader_id == old_id and self._driver.now() < give_up_at:
+            await self._driver.new_signal().wait(self._driver.now() + _TRANSFER_POLL_S)
+            try:
+                info = await self._wait(self._send_until(ClusterInfoRequest(self._secret), deadline))
+            except RequestTimeoutError as error:
+                raise RequestTimeoutError(
+                    f"{old_id} has begun the leadership transfer, but no new leader was found in time"
+                ) from error
+        if info.leader_id == old_id or peer_id not in (None, info.leader_id):
+            raise RequestError(
+                f"{peer_id or 'another member'} did not take over, and {info.leader_id} is the leader. The new leader "
+                "must run zmqraft, and be up to date; see zmqraft doctor"
+            )
+        return cast(str, info.leader_id)
 
     def _new_update(
         self, request_id: bytes | None, data: object, timeout: float | None, what: str = "update"

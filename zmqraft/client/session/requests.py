@@ -24,6 +24,7 @@ from zmqraft.constants import (
     CONFIG_UPDATE,
     CUSTOM_ID_PREFIX,
     FAILED,
+    REQUEST_TRANSFER,
     REQUEST_UPDATE,
     UPDATE_REFUSED,
     UPDATES,
@@ -413,6 +414,41 @@ class ConfigUpdateRequest(Request):
             f"the membership change with request id {self.id.hex()} timed out, and may or may not take effect."
             " Retry it with the same request id."
         )
+
+
+class TransferRequest(Request):
+    """RequestTransfer (an extension). The result is the number of seconds after which the leader gives up."""
+
+    __slots__ = ("_is_sent",)
+
+    liveness = Liveness.REPLIES_ONCE
+
+    def __init__(self, secret: bytes, target_id: str | None) -> None:
+        super().__init__([b"", *Protocols.REQUEST_TRANSFER.encode_request(REQUEST_TRANSFER, secret, target_id or "")])
+        self._is_sent = False
+
+    def prepare(self, session: RequestContext, now: float) -> bool:
+        if self._is_sent:
+            # The reply was lost. A retry could reach the new leader, and make it hand leadership back.
+            session.finish(self, 0.0)
+            return False
+        if not session.is_zmqraft:
+            session.fail(
+                self, NotSupportedError("nothing was changed: the leader runs zmq-raft, which has no transfers")
+            )
+            return False
+        self._is_sent = True
+        return True
+
+    def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
+        has_begun, reason, timeout_ms = Protocols.REQUEST_TRANSFER.decode_response(frames)
+        if has_begun:
+            session.finish(self, timeout_ms / 1000)
+        else:
+            session.fail(self, RequestError(f"nothing was changed: {reason}"))
+
+    def timeout_message(self) -> str:
+        return "the leadership transfer timed out, and may or may not take effect. Check which member is the leader."
 
 
 class _ReadRequest(Request):

@@ -34,6 +34,7 @@ from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, encode_
 from zmqraft.protocol.keys import ANONYMOUS, Caller, KeyRole
 from zmqraft.protocol.results import encode_redirect
 from zmqraft.server.config.settings import Limits, Settings
+from zmqraft.server.engine.apply_monitor import BEHIND_DELAY, ApplyMonitor
 from zmqraft.server.engine.clients._router import split_entries
 from zmqraft.server.engine.clients.backpressure import COUNTED_SIZE_MIN
 from zmqraft.server.engine.clients.config_updates import ConfigChange
@@ -190,9 +191,10 @@ class Engine:
         self.admission = Admission(raft, settings, identities, poller, self._catch_up, record, now)
         self._promotion = Promotion(raft, settings, identities, poller)
         self._disk = DiskMonitor(raft, log, settings)
+        self._apply_monitor = ApplyMonitor(raft, settings.secret)
         sync_timeout = settings.election_timeout_max
         self.writer = LogWriter(raft, log, persistence, limits, sync_timeout, clients.reject_updates)
-        self.transfer = LeadershipTransfer(raft, settings, clients, self.outbound)
+        self.transfer = LeadershipTransfer(raft, settings, clients, self.outbound, identities, self._apply_monitor)
 
         #: The last index returned by `take_committed`.
         self.submitted_index = last_applied
@@ -318,6 +320,7 @@ class Engine:
         return {
             **raft_status(self.raft, self.outbound.peers, now),
             "lastApplied": clients.last_applied,
+            "applyDelaySeconds": self._apply_monitor.delay,
             **log_status(self.log),
             "updatesPending": clients.waiting_count,
             "updatesRefused": dict(clients.rejected),
@@ -520,6 +523,8 @@ class Engine:
             self.clients.replies.append([identity, message_id, *self.transfer.handle_request(frames[2:], now)])
         elif message_type == constants.DISK_NOTICE:
             self._disk.receive_notice(frames[2:], now)
+        elif message_type == constants.APPLY_NOTICE:
+            self._apply_monitor.receive_notice(frames[2:], now)
         elif InboundRpcs.is_peer_type(message_type):
             reply = self.inbound.handle(identity, message_id, frames[2:], entries, now, self.clock.latest)
             if reply is not None:
@@ -946,6 +951,25 @@ class Engine:
     def on_apply(self, index: int) -> None:
         """Record that the state machine has applied every entry up to ``index``."""
         self.clients.on_apply(index)
+
+    def check_state_machine(
+        self, now: float, busy_since: float | None, fail_running_call: Callable[[], None]
+    ) -> list[LinkAction]:
+        """Hand over leadership or notify the leader if the state machine is behind. Return the messages to send.
+
+        Call this at least once a second, and after each change of the leader. See `HostedMachine` for the arguments.
+        """
+        monitor = self._apply_monitor
+        monitor.check(now, self.last_applied, busy_since)
+        if monitor.is_stalled_leader(now) and (successor := self.transfer.successor_for_stall(now)) is not None:
+            # A call that has only just begun is not the cause, so its client may retry it.
+            if busy_since is not None and now - busy_since >= BEHIND_DELAY:
+                fail_running_call()
+            self.transfer.begin(successor, now, f"the state machine of {self.raft.id} is stalled", force=False)
+        actions: list[LinkAction] = []
+        if (notice := monitor.next_notice(now)) is not None:
+            self.outbound.notify(actions, *notice)
+        return actions
 
     def compact(self, snapshot: SnapshotBase) -> None:
         """Discard the entries covered by a snapshot that `LogBase.begin_compaction` has put in place."""

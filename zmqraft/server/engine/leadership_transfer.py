@@ -26,7 +26,9 @@ from zmqraft.core.raft import Raft
 from zmqraft.errors import NotLeaderError, shown
 from zmqraft.protocol import Protocols
 from zmqraft.server.config.settings import Settings
+from zmqraft.server.engine.apply_monitor import ApplyMonitor
 from zmqraft.server.engine.clients.requests import ClientRequests
+from zmqraft.server.engine.peers.identities import Identities
 from zmqraft.server.engine.peers.outbound import LinkAction, OutboundRpcs
 from zmqraft.server.engine.status import planned
 
@@ -38,6 +40,10 @@ _STEP_DOWN_DELAY = 0.002
 _POLL_INTERVAL = 0.0005
 #: Interval between transfer attempts of a leader whose disk is nearly full, in seconds.
 _DISK_RETRY_INTERVAL = 1.0
+#: Pause after a failed transfer attempt of a leader whose state machine is stalled, in seconds.
+_STALL_RETRY_PAUSE = 2.0
+#: Minimum seconds without a response before a member is treated as unavailable.
+_CONTACT_TIMEOUT_MIN = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,12 +57,22 @@ class _Attempt:
 class LeadershipTransfer:
     """The leader's side of leadership transfers, one at a time. Times are in seconds."""
 
-    def __init__(self, raft: Raft, settings: Settings, clients: ClientRequests, outbound: OutboundRpcs) -> None:
+    def __init__(
+        self,
+        raft: Raft,
+        settings: Settings,
+        clients: ClientRequests,
+        outbound: OutboundRpcs,
+        identities: Identities,
+        apply_monitor: ApplyMonitor,
+    ) -> None:
         self._raft = raft
         self._secret = settings.secret
         self._timeout = settings.election_timeout_max
         self._clients = clients
         self._outbound = outbound
+        self._identities = identities
+        self._apply_monitor = apply_monitor
         #: The transfer in steps 1 to 3, if any.
         self.attempt: _Attempt | None = None
         #: Whether the notice has been sent, so that the leader must send nothing more.
@@ -67,6 +83,7 @@ class LeadershipTransfer:
         # removal.
         self._removal_deadline = math.inf
         self._disk_retry_at = -math.inf
+        self._stall_retry_at = -math.inf
 
     @property
     def in_progress(self) -> bool:
@@ -77,7 +94,8 @@ class LeadershipTransfer:
         """Begin a transfer. Do nothing if this peer is not the leader, or is already transferring.
 
         Args:
-            target_id: The new leader, or None for any zmqraft peer that has the whole log.
+            target_id: The new leader, or None for any zmqraft peer that has the whole log, preferably one whose
+                state machine has caught up.
             now: The monotonic time.
             reason: The explanation shown to operators.
             force: Whether to step down even if no peer can take over within the election timeout.
@@ -88,38 +106,99 @@ class LeadershipTransfer:
         raft = self._raft
         if not raft.is_leader or self.attempt is not None:
             return
-        candidates = [peer_id for peer_id, _ in raft.configuration.peers if peer_id != raft.id]
-        if target_id is not None and target_id not in candidates:
-            raise ValueError(f"invalid transfer target {shown(target_id)}; expected one of {candidates}")
-        self.attempt = _Attempt(raft.current_term, candidates if target_id is None else [target_id], reason, force)
+        if target_id is None:
+            targets = self._default_targets(now)
+        elif target_id in self._other_members:
+            targets = [target_id]
+        else:
+            raise ValueError(f"invalid transfer target {shown(target_id)}; expected one of {self._other_members}")
+        self.attempt = _Attempt(raft.current_term, targets, reason, force)
         self._deadline = now + self._timeout
 
     def handle_request(self, frames: Sequence[bytes], now: float) -> Sequence[bytes]:
         """Handle a RequestTransfer message, and return the response."""
         _, _, target_id = Protocols.REQUEST_TRANSFER.decode_request(frames)
+        if (refusal := self._refusal(target_id, now)) is not None:
+            return Protocols.REQUEST_TRANSFER.encode_response(False, refusal, 0)
+        self.begin(target_id or None, now, planned(f"{self._raft.id} received a transfer request"), force=False)
+        return Protocols.REQUEST_TRANSFER.encode_response(True, "", math.ceil(self._timeout * 1000))
+
+    def _refusal(self, target_id: str, now: float) -> str | None:
+        """Return why a requested transfer cannot succeed, or None. A failed one would pause writes for nothing."""
+        members = self._other_members
         if not self._raft.is_leader:
-            return Protocols.REQUEST_TRANSFER.encode_response(False, str(NotLeaderError(self._raft.leader_id)))
-        try:
-            self.begin(target_id or None, now, planned(f"{self._raft.id} received a transfer request"), force=False)
-        except ValueError as error:
-            return Protocols.REQUEST_TRANSFER.encode_response(False, str(error))
-        return Protocols.REQUEST_TRANSFER.encode_response(True)
+            return str(NotLeaderError(self._raft.leader_id))
+        if not members:
+            return f"{self._raft.id} is the only member"
+        if target_id and target_id not in members:
+            return f"{shown(target_id)} is not one of the other members, which are {', '.join(members)}"
+        problems = []
+        for peer_id in [target_id] if target_id else members:
+            if not self._is_responsive(peer_id, now):
+                problems.append(f"{peer_id} does not respond to the leader")
+            elif self._identities.is_zmqraft(peer_id) is False:
+                problems.append(f"{peer_id} runs zmq-raft, which has no transfers")
+            else:
+                return None
+        return "; ".join(problems)
 
     def transfer_on_low_disk(self, peer_ids: Iterable[str], now: float) -> bool:
         """Transfer leadership to the most up-to-date peer in ``peer_ids``, which must all have free disk space.
 
-        Returns False if no peer is eligible.
+        Returns False if no peer is eligible. One whose state machine is behind is not, because it would hand back.
         """
         raft, members = self._raft, dict(self._raft.configuration.peers)
         eligible = [
             (raft.progress[peer_id].match, peer_id)
             for peer_id in peer_ids
-            if peer_id in members and self._outbound.is_zmqraft(peer_id)
+            if peer_id in members
+            and self._outbound.is_zmqraft(peer_id)
+            and not self._apply_monitor.is_behind(peer_id, now)
         ]
         if eligible and now >= self._disk_retry_at:
             self._disk_retry_at = now + _DISK_RETRY_INTERVAL
             self.begin(max(eligible)[1], now, f"the disk of {raft.id} is nearly full", force=False)
         return bool(eligible)
+
+    def successor_for_stall(self, now: float) -> str | None:
+        """Return a member that can take over from a stalled state machine, if an attempt is due. It must follow."""
+        raft = self._raft
+        if self.in_progress or now < self._stall_retry_at:
+            return None
+        # A member that lacks committed entries cannot know yet whether its state machine keeps up with them.
+        eligible = [
+            peer_id for peer_id in self._caught_up_members(now) if raft.progress[peer_id].match >= raft.commit_index
+        ]
+        if not eligible:
+            return None
+        self._stall_retry_at = now + self._timeout + _STALL_RETRY_PAUSE
+        return max(eligible, key=lambda peer_id: raft.progress[peer_id].match)
+
+    @property
+    def _other_members(self) -> list[str]:
+        return [peer_id for peer_id, _ in self._raft.configuration.peers if peer_id != self._raft.id]
+
+    def _is_responsive(self, peer_id: str, now: float) -> bool:
+        progress = self._raft.progress.get(peer_id)
+        return progress is not None and now - progress.last_contact <= max(self._timeout, _CONTACT_TIMEOUT_MIN)
+
+    def _caught_up_members(self, now: float) -> list[str]:
+        """Return the other zmqraft members that replicate the log, and whose state machines are not behind."""
+        return [
+            peer_id
+            for peer_id in self._other_members
+            if self._is_responsive(peer_id, now)
+            and self._outbound.is_zmqraft(peer_id)
+            and self._raft.progress[peer_id].state is ProgressState.REPLICATE
+            and not self._apply_monitor.is_behind(peer_id, now)
+        ]
+
+    def _default_targets(self, now: float) -> list[str]:
+        """Return the members that may take over. One that is behind is better than an election timeout."""
+        members = self._other_members
+        if any(self._apply_monitor.is_behind(peer_id, now) for peer_id in members):
+            return self._caught_up_members(now) or members
+        return members
 
     def advance(self, actions: list[LinkAction], peer_ids: Collection[str], now: float) -> None:
         """Advance the current transfer, or start a transfer if this leader was removed from the cluster.

@@ -503,6 +503,8 @@ class Host:
             self.busy_at, self.idle_at, self._tick_at = now + _BUSY_INTERVAL, now + _IDLE_INTERVAL, now
             log.maintain()
             engine.check_disk(now, self.compactor.reserved_size)
+            if actions := engine.check_state_machine(now, self.machine.busy_since, self.machine.fail_running_call):
+                self._platform.send(actions)
             self._maintain_at = min(self.compactor.tick(now), now + _INTERVAL_MAX)
         if now >= self._tick_at:
             self._tick_machine(now)
