@@ -122,7 +122,9 @@ SERVER = (
     Mutant(
         "a retried update is acknowledged only on its first connection",
         "W22",
-        changed(ClientRequests, "_await_entry", "self._waiting.add(index, identity, message_id, 0)", "pass"),
+        changed(
+            ClientRequests, "_await_entry", "self._waiting.add(index, identity, message_id, 0, result_count)", "pass"
+        ),
         f"{_UPDATES}::test_retry_before_commit_moves_reply_to_new_route",
     ),
     RareMutant(

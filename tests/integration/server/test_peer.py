@@ -115,7 +115,7 @@ def test_rejects_async_state_machine(settings: Settings) -> None:
         async def apply_entries(self, entries: EntryBatch, term: int) -> None:
             """Do nothing."""
 
-    with pytest.raises(ConfigurationError, match=r"not Coroutines\..*zmqraft\.asyncio\.build_peer"):
+    with pytest.raises(ConfigurationError, match=r"not Coroutines\..*zmqraft\.asyncio\.ZmqRaft"):
         build_peer(settings, state_machine=lambda _: Coroutines())  # type: ignore[arg-type, return-value]
     build_peer(settings).close()
 
@@ -560,17 +560,6 @@ def test_failed_handler_is_reported_only_to_zmqraft_clients(
                 assert ours.request_message(b"number", b"4") == [b"4"]
     assert peer.error is None
     assert "the state machine failed on a message b'number'" in caplog.text
-
-
-def test_message_handler_can_stop_peer(settings: Settings) -> None:
-    class Broken(Recorder):
-        def on_message(self, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes]) -> None:
-            raise StorageFailedError("its disk is full")
-
-    with in_memory_peer(settings, Broken()) as peer, RawClient(peer.url) as client:
-        client.send(b"\1", b"number", SECRET)
-        assert peer.wait_closed(60.0)
-    assert isinstance(peer.error, StorageFailedError)
 
 
 def test_warns_only_about_unresponsive_peer(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:

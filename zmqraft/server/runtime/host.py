@@ -153,6 +153,7 @@ class HostedMachine(ABC):
     ticks_after_apply = False
     #: The number of messages that a leader reads per iteration, so that a flood cannot delay heartbeats.
     message_count_max = 4096
+    #: When the running call began, if it is none of `apply_entries`, `snapshot` and `restore`. Any thread may set it.
     busy_since: float | None = None
 
     @property
@@ -188,7 +189,7 @@ class HostedMachine(ABC):
         return False
 
     def fail_running_call(self) -> None:
-        """Fail the running query or message for good."""
+        """Fail the running query or message for good, so that a retry cannot hang the next leader."""
 
     def wants_snapshot(self) -> bool:
         """Return whether a snapshot is due, regardless of the thresholds. Not called while a snapshot is deferred."""
