@@ -7,6 +7,8 @@ import json
 import re
 import signal
 import sqlite3
+import subprocess
+import sys
 from collections.abc import Iterator
 from http.client import HTTPConnection
 from pathlib import Path
@@ -43,9 +45,16 @@ def cluster(tmp_path: Path) -> Iterator[ScriptCluster]:
 def test_page_matches_examples(name: str) -> None:
     page = (ROOT / f"docs/{name}.md").read_text(encoding="utf-8")
     shown = re.findall(r"^`examples/([\w/]+\.py)`:\n\n```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
-    assert len(shown) == page.count("```python")
+    # `test_log_layer_testing_example` runs the one snippet that is not a file.
+    assert len(shown) == page.count("```python") - (name == "log-layer")
     for name, source in shown:
         assert source == (ROOT / "examples" / name).read_text(encoding="utf-8"), name
+
+
+def test_log_layer_testing_example() -> None:
+    page = (ROOT / "docs/log-layer.md").read_text(encoding="utf-8")
+    (snippet,) = re.findall(r"^```python\n(from words import.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    subprocess.run([sys.executable, "-W", "error", "-c", snippet], cwd=ROOT / "examples", check=True)
 
 
 # --- web applications -------------------------------------------------------------------------------------------------
