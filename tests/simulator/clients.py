@@ -123,19 +123,22 @@ class SimulatedClient:
         if self.stopped:
             return
         if len(self._pending) < self._in_flight:
-            kind = self._random.random()
-            if self._random.random() < self._reads:
-                self._read_index()
-            elif kind < 0.08:
-                self._read()
-            elif kind < 0.18 and self.acknowledged:
-                self._resend_acknowledged()
-            elif kind > _BATCH_THRESHOLD:
-                self._update_batch()
-            else:
-                self.update()
+            self._request()
         delay = self._random.expovariate(1 / self._think_s) if self._think_s else 0.0
         self._cluster.call_at(self._cluster.now + delay, self._next)
+
+    def _request(self) -> None:
+        kind = self._random.random()
+        if self._random.random() < self._reads:
+            self._read_index()
+        elif kind < 0.08:
+            self._read()
+        elif kind < 0.18 and self.acknowledged:
+            self._resend_acknowledged()
+        elif kind > _BATCH_THRESHOLD:
+            self._update_batch()
+        else:
+            self.update()
 
     def burst(self, count: int = _BURST_LENGTH) -> None:
         """Send about ``count`` updates without waiting for their responses, unless many are pending."""

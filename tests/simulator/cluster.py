@@ -396,7 +396,7 @@ class SimulatedCluster(ClusterBase[SimulatedPeer]):
             self.invariants.requested_changes.add(frames[1])
         elif frames[2] == constants.REQUEST_UPDATE:
             self.responses.on_request(peer, frames, frames[1])
-        elif frames[2] == constants.UPDATES:
+        elif frames[2] in (constants.UPDATES, constants.APPLY):
             ids = [update.request_id for update in unpack(0, *frames[4:6])]
             self.responses.on_batch(peer, ids)
             self.responses.on_request(peer, frames, ids[-1])

@@ -7,14 +7,15 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
 from random import Random
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, cast
 
 from simulator.network import Network
-from zmqraft.client.io.driver import Command
+from zmqraft.client.io.driver import Command, Driver
 from zmqraft.client.session.entries_request import ReadIndexRequest
 from zmqraft.client.session.requests import Request
 from zmqraft.client.session.session import ClientSession
 from zmqraft.errors import ClosedError
+from zmqraft.server.runtime.local_updates import LocalUpdates, _LocalQueue
 
 #: The delays until a thread wakes up, in seconds.
 WAKE_UP_SECONDS: Final = (0.0,) * 7 + (0.003,)
@@ -97,6 +98,10 @@ class SimulatedDriver:
         self._commands.append(command)
 
     call_if_open = post
+    call_soon = call
+
+    def flush_early(self) -> None:
+        """See `Driver.flush_early`. The next step comes soon enough."""
 
     def wake(self) -> None:
         """See `LoopDriver.wake`."""
@@ -178,8 +183,9 @@ class SimulatedConnection:
         self._session = session
         self._driver = driver
 
-    def attach(self, local: object) -> None:
-        """Do nothing, because only reads use this connection."""
+    def attach(self, local: LocalUpdates) -> None:
+        """See `InternalClient.attach`. The updates of ``peer.apply`` go into ``applies``."""
+        self.applies = _LocalQueue(cast(Driver, self._driver), self._session, local)
 
     def stop(self) -> None:
         """Do nothing, because the connection ends with its process."""

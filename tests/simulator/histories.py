@@ -24,13 +24,14 @@ class Operation:
 
     Attributes:
         client: The name of the client.
-        request_id: The id of the update, which retries share.
+        request_id: The id of the update, which retries share. Empty for a query.
         command: ``("get", key)``, ``("put", key, value)`` or ``("cas", key, expected, value)``. Empty for an opaque
             update.
         called_at: The call time, in seconds.
         returned_at: The return time in seconds, or infinity if it never returned.
         index: The log index, if known.
         result: The returned value.
+        is_forgotten: Whether the operation is known to have taken effect, but its result is not known.
     """
 
     client: str
@@ -40,11 +41,17 @@ class Operation:
     returned_at: float = math.inf
     index: int | None = None
     result: Any = None
+    is_forgotten: bool = False
 
     @property
     def is_done(self) -> bool:
         """Whether the operation has returned."""
         return self.returned_at < math.inf
+
+    @property
+    def has_result(self) -> bool:
+        """Whether `result` is valid."""
+        return self.is_done and not self.is_forgotten
 
     def finish(self, returned_at: float, index: int | None, result: Any = None) -> None:
         """Set `returned_at`, `index` and `result` when the operation returns."""
@@ -145,8 +152,8 @@ def check_key_values(history: Iterable[Operation], *, initial: object = None, st
     """
     by_key: dict[str, list[Operation]] = defaultdict(list)
     for operation in history:
-        # A get that never returned has no effect.
-        if operation.is_done or operation.command[0] != "get":
+        # A get that has no result constrains nothing.
+        if operation.has_result or operation.command[0] != "get":
             by_key[operation.command[1]].append(operation)
     for key, operations in sorted(by_key.items()):
         _search(key, sorted(operations, key=lambda operation: operation.called_at), initial, steps_max)
@@ -162,7 +169,7 @@ def _outcome(operation: Operation, value: object) -> tuple[bool, object]:
         return True, arguments[0]
     if kind == "cas":
         matches = value == arguments[0]
-        return not operation.is_done or operation.result is matches, arguments[1] if matches else value
+        return not operation.has_result or operation.result is matches, arguments[1] if matches else value
     raise HistoryError(f"unknown key-value operation: {operation.command!r}")
 
 

@@ -1,16 +1,18 @@
 """The default state machine of simulated clusters: a key-value store with get, put and compare-and-swap.
 
-All commands go through the log, including get. A hash chain over all entries reveals the first divergence between
-replicas. As with many real state machines, snapshots at the same index differ between replicas, but have the same size.
+A get is either a command or a query. Each result is JSON, ``[index, value]``, so that clients can tell which entry it
+belongs to. A hash chain over all entries reveals the first divergence between replicas. As with many real state
+machines, snapshots at the same index differ between replicas, but have the same size.
 """
 
 from __future__ import annotations
 
 import json
 import zlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from zmqraft.api import SnapshotBase, StateMachineBase
+from zmqraft.errors import CommandError
 from zmqraft.protocol import EntryBatch
 
 
@@ -37,14 +39,26 @@ class KeyValueMachine(StateMachineBase):
         self.chain = 0
         self._batches = 0
 
-    def apply_entries(self, entries: EntryBatch, term: int) -> None:
+    def apply_entries(self, entries: EntryBatch, term: int) -> Sequence[bytes | CommandError | None] | None:
         """Apply the commands in a batch. Other entry types only advance ``index`` and ``chain``."""
         self._batches += 1
+        results: list[bytes | CommandError | None] = []
         for entry in entries:
             self.index = entry.index
             self.chain = zlib.crc32(entry.to_bytes(), self.chain)
-            if entry.is_state:
-                self.results[entry.index] = self._apply(json.loads(entry.data.decode()))
+            results.append(self._result_of(entry.data) if entry.is_state else None)
+        return results
+
+    def query(self, data: bytes) -> bytes:
+        """Answer a get."""
+        _, key = json.loads(data.decode())
+        return json.dumps([self.index, self.values.get(key)]).encode()
+
+    def _result_of(self, data: bytes) -> bytes | CommandError:
+        """Apply a command. A failed swap is an error, so that errors travel too."""
+        value = self.results[self.index] = self._apply(json.loads(data.decode()))
+        text = json.dumps([self.index, value])
+        return CommandError(text) if value is False else text.encode()
 
     def _apply(self, command: list[object]) -> object:
         kind, key, *rest = command

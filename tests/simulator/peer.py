@@ -173,6 +173,8 @@ class SimulatedPeer:
         #: The host of the latest process.
         self.host: Host
         self.incarnation = 0
+        #: The highest index of a snapshot that any of its processes has restored.
+        self.restored_index = 0
         #: The fatal error that stopped the peer, if any.
         self.failure: BaseException | None = None
         #: Whether the peer is down permanently.
@@ -233,6 +235,7 @@ class SimulatedPeer:
         self.failure, self.timeout_extension = None, 0.0
         self.disk.wall_seconds = self.wall_seconds()
         self._open()
+        self.restored_index = max(self.restored_index, self.log.snapshot.index)
         self.machine, self.random = self._make_machine(), Random(self._random.random())
         self.peer_wakeup, self.applier_wakeup = self._new_wakeup(self._notify), self._new_wakeup(self._wake_applier)
         host = self.host = Host(
@@ -272,6 +275,7 @@ class SimulatedPeer:
 
         def observed_restore(snapshot: SnapshotBase) -> None:
             restore(snapshot)
+            self.restored_index = max(self.restored_index, snapshot.index)
             self._cluster.on_restore(self, snapshot.index)
 
         def strict_request(*arguments: Any) -> Any:

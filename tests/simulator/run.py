@@ -15,13 +15,12 @@ from random import Random
 from typing import Any
 
 from simulator.applications import Applications
-from simulator.clients import SimulatedClient
+from simulator.calls import CallingClient, RoleCheckingMachine, simulated_calls
 from simulator.cluster import SimulatedCluster
 from simulator.environment import Violation
 from simulator.fault_plan import Fault, draw_faults
 from simulator.faults import Faults
 from simulator.histories import HistoryError, check_key_values, check_log
-from simulator.machine import KeyValueMachine
 from zmqraft import constants
 from zmqraft.protocol import EntryType, Protocols
 
@@ -67,7 +66,7 @@ class RunResult:
         leaders: The number of terms with a leader.
         written_entries: The number of entries that peers have written to their logs.
         loop_entries: How many of them the commit loop has written.
-        counts: The number of faults that had an effect, and of notable events in the applications, by kind.
+        counts: The number of faults that had an effect, and of notable events in the workload, by kind.
     """
 
     seed: int
@@ -128,11 +127,16 @@ def run_seed(
     level = logger.level
     logger.setLevel(logging.CRITICAL + 1)
     try:
-        return _run_seed(seed, faults, trace_kept, workload)
+        with simulated_calls(has_tiny_limits=_has_tiny_results(seed)):
+            return _run_seed(seed, faults, trace_kept, workload)
     finally:
         logger.setLevel(level)
         if was_enabled:
             gc.enable()
+
+
+def _has_tiny_results(seed: int) -> bool:
+    return Random(f"{seed} results").random() < 0.25
 
 
 def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None, workload: Workload) -> RunResult:
@@ -162,7 +166,7 @@ def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None,
         request_id_ttl=random.choice((20 * 60.0, 24 * 3600.0)),
         **settings,
     )
-    cluster.make_machine = lambda peer: KeyValueMachine(inline=peer.incarnation % 2 == seed % 2)
+    cluster.make_machine = lambda peer: RoleCheckingMachine(cluster, peer.id, inline=peer.incarnation % 2 == seed % 2)
     cluster.uses_commit_loop = workload.uses_commit_loop
     applications = Applications(cluster, drawn) if workload.has_applications else None
     run = _Run(cluster, drawn, random, applications, has_bursts=not has_small_limits)
@@ -197,7 +201,7 @@ def _run_seed(seed: int, faults: Sequence[Fault] | None, trace_kept: int | None,
         len(cluster.invariants.leaders),
         cluster.written_entries,
         cluster.loop_entries,
-        run.faults.delivered + (Counter() if applications is None else applications.counts),
+        run.faults.delivered + run.counts,
     )
 
 
@@ -215,7 +219,14 @@ class _Run:
         self.faults = Faults(cluster, faults, applications)
         self._applications = applications
         self._random = random
-        self._clients: list[SimulatedClient] = []
+        self._clients: list[CallingClient] = []
+
+    @property
+    def counts(self) -> Counter[str]:
+        """The notable events in the applications or the clients."""
+        if self._applications is not None:
+            return self._applications.counts
+        return sum((client.counts for client in self._clients), Counter())
 
     def execute(self, seconds: float) -> None:
         cluster, applications = self.cluster, self._applications
@@ -246,10 +257,13 @@ class _Run:
     def _start_clients(self) -> None:
         cluster, random = self.cluster, self._random
         self._clients = [
-            SimulatedClient(
+            CallingClient(
                 cluster,
                 f"c{number}",
                 Random(f"{cluster.seed} client {number}"),
+                calls=random.choice((0.0, 0.3, 0.6)),
+                host_id=random.choice((None, random.choice(cluster.ids))),
+                has_tiny_limits=_has_tiny_results(cluster.seed),
                 in_flight=random.choice((1, 1, 4)),
                 think_s=random.choice((0.02, 0.05, 0.1, 0.2)),
                 keys=random.choice((1, 3)),
@@ -325,7 +339,7 @@ class _Run:
         history = [operation for client in self._clients for operation in client.history]
         committed = self.cluster.invariants.committed
         log = [entry.request_id if entry.kind is EntryType.STATE else None for entry in committed]
-        check_log(history, log)
+        check_log([operation for operation in history if operation.request_id], log)
         indexes = self.cluster.invariants.indexes
         for operation in history:
             operation.index = indexes.get(operation.request_id)

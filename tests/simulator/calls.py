@@ -1,0 +1,275 @@
+"""Clients that call ``apply`` and ``query`` through the real queues, requests and session, and check the results."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import math
+from collections import Counter
+from collections.abc import Callable, Iterator
+from functools import partial
+from random import Random
+from typing import Any, Final, cast
+from unittest import mock
+
+from simulator.clients import SimulatedClient
+from simulator.cluster import SECRET, SimulatedCluster
+from simulator.driver import SimulatedConnection, SimulatedDriver
+from simulator.environment import Violation
+from simulator.histories import Operation
+from simulator.machine import KeyValueMachine, encode_command
+from simulator.peer import SimulatedPeer
+from zmqraft.client.io.base import _ApplyQueue, _QueryQueue
+from zmqraft.client.io.updates import UpdateQueue
+from zmqraft.client.session import requests
+from zmqraft.client.session.session import ClientSession
+from zmqraft.errors import CommandError, DiskFullError, RequestExpiredError, RequestTimeoutError, ResultForgottenError
+from zmqraft.server.runtime import adapter, host, results
+from zmqraft.server.runtime.local_updates import InternalClient
+
+#: Limits in bytes, at which a cache holds a few batches, and a response one or two results.
+_TINY_CACHE_SIZE: Final = 1000
+_TINY_REPLY_SIZE: Final = 16
+#: The timeout of ``peer.apply``, in seconds. A peer that has left the cluster never applies the entry.
+_LOCAL_TIMEOUT_S: Final = 1.0
+#: The choices for the number of calls that begin together, and so share a message.
+_CALL_COUNTS: Final = (1, 1, 1, 2, 4)
+
+
+@contextlib.contextmanager
+def simulated_calls(*, has_tiny_limits: bool) -> Iterator[None]:
+    """Make the message ids of batches reproducible, and optionally shrink the limits for results."""
+    numbers = itertools.count()
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(mock.patch.object(requests, "new_request_id", lambda: b"many" + next(numbers).to_bytes(8)))
+        if has_tiny_limits:
+            stack.enter_context(mock.patch.object(host, "ResultCache", partial(results.ResultCache, _TINY_CACHE_SIZE)))
+            stack.enter_context(mock.patch.object(results, "REPLY_SIZE", _TINY_REPLY_SIZE))
+            stack.enter_context(mock.patch.object(adapter, "REPLY_SIZE", _TINY_REPLY_SIZE))
+        yield
+
+
+class RoleCheckingMachine(KeyValueMachine):
+    """Checks that it learns of a leadership only after it has applied the entries of earlier terms."""
+
+    def __init__(self, cluster: SimulatedCluster, peer_id: str, *, inline: bool) -> None:
+        super().__init__(inline=inline)
+        self._cluster = cluster
+        self._peer_id = peer_id
+
+    def on_role_change(self, role: str, term: int) -> None:
+        unapplied = self._cluster.invariants.logs.get(self._peer_id, [])[self.index :]
+        if role == "leader" and unapplied and unapplied[0].term < term:
+            raise Violation("early leader", f"{self._peer_id} announces term {term} before entry {self.index + 1}")
+
+
+class _Future:
+    """The part of a client's future that the queues use. It also stands in for the client and its in-flight limit."""
+
+    _size = 0
+    _request = None
+
+    def __init__(self, on_outcome: Callable[[Any], None]) -> None:
+        self._client: _Future | None = self
+        self._on_outcome = on_outcome
+
+    @property
+    def _limit(self) -> _Future:
+        return self
+
+    def release(self, size: int, count: int) -> None:
+        pass
+
+    def resolve(self, outcome: object) -> None:
+        self._client = self._request = None
+        self._on_outcome(outcome)
+
+    set_result = set_exception = resolve
+
+
+class _Process:
+    """A `Scheduler` that never pauses or exits."""
+
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        self._cluster = cluster
+
+    def now(self) -> float:
+        return self._cluster.now
+
+    def call_at(self, when: float, step: Callable[[], None]) -> None:
+        self._cluster.call_at(max(when, self.now()), step)
+
+
+class CallingClient(SimulatedClient):
+    """A client that replaces some of its requests by calls of a `KeyValueMachine`.
+
+    Args:
+        cluster: The cluster to connect to.
+        name: A unique name.
+        random: The source of all random choices.
+        calls: The fraction of requests to replace.
+        host_id: The machine that the calls come from. If it is a peer's, partitions affect the calls too.
+        has_tiny_limits: Whether peers may evict any result.
+        **options: The options of `SimulatedClient`.
+
+    Attributes:
+        counts: The number of completed calls, by kind.
+    """
+
+    def __init__(
+        self,
+        cluster: SimulatedCluster,
+        name: str,
+        random: Random,
+        *,
+        calls: float = 1.0,
+        host_id: str | None = None,
+        has_tiny_limits: bool = False,
+        **options: Any,
+    ) -> None:
+        super().__init__(cluster, name, random, **options)
+        self.counts: Counter[str] = Counter()
+        self._calls = calls
+        self._has_tiny_limits = has_tiny_limits
+        self._call_count = 0
+        self._applied: list[Operation] = []
+        self._seed_count = len(cluster.ids)
+        seeds = self._seeds(random.sample(cluster.ids, len(cluster.ids)))
+        self._session = ClientSession(seeds, secret=SECRET, timeout=self._timeout_s, grace_delay_s=0.1)
+        driver: Any = SimulatedDriver(cluster, _Process(cluster), host_id or name, self._session, random)
+        self._applies = _ApplyQueue(driver, self._session)
+        self._queries = _QueryQueue(driver, self._session)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no request is pending, other than those of ``peer.apply``, which end with their peer."""
+        return super().is_idle and not self._call_count
+
+    def stop(self) -> None:
+        super().stop()
+        self._add_new_peers()
+
+    def _seeds(self, ids: list[str]) -> list[tuple[str | None, str]]:
+        return [(None, self._cluster.url_of(peer_id)) for peer_id in ids]
+
+    def _add_new_peers(self) -> None:
+        """Tell the session of new peers, because all that it knows may have been replaced."""
+        if new_ids := self._cluster.ids[self._seed_count :]:
+            self._session.add_seeds(self._seeds(new_ids))
+            self._seed_count += len(new_ids)
+
+    # --- calls --------------------------------------------------------------------------------------------------------
+
+    def _request(self) -> None:
+        random = self._random
+        if random.random() >= self._calls or self._call_count >= self._in_flight:
+            super()._request()
+            return
+        self._add_new_peers()
+        kind = random.random()
+        call: Callable[[], object] = self.apply
+        if random.random() < self._reads:
+            call = self.query
+        elif kind < 0.2 and self._applied:
+            call = self._apply_again
+        elif kind < 0.4 and self._cluster.alive:
+            call = partial(self.apply_through, random.choice(self._cluster.alive))
+        for _ in range(random.choice(_CALL_COUNTS)):
+            call()
+
+    def apply(self) -> Operation:
+        """Begin a ``client.apply`` of a random command."""
+        operation = self._new_operation()
+        self._call(self._applies, operation, self._on_remote_apply)
+        return operation
+
+    def _apply_again(self) -> None:
+        """Repeat a completed call, like a caller that missed the result."""
+        self._call(self._applies, self._random.choice(self._applied), self._on_remote_apply)
+
+    def apply_through(self, peer: SimulatedPeer) -> Operation:
+        """Begin a ``peer.apply`` of a random command."""
+        operation = self._new_operation()
+        connection = cast(SimulatedConnection, peer.host.local_updates.client(InternalClient))
+        future = _Future(partial(self._on_local_apply, peer, operation))
+        deadline = peer.now() + _LOCAL_TIMEOUT_S
+        connection.applies.put((operation.request_id, encode_command(*operation.command), deadline, future))
+        return operation
+
+    def query(self) -> Operation:
+        """Begin a ``client.query`` of a random key."""
+        operation = Operation(self.name, b"", ("get", f"k{self._random.randrange(self._keys)}"), self._cluster.now)
+        self.history.append(operation)
+        self._call(self._queries, operation, partial(self._on_query, len(self._cluster.invariants.committed)))
+        return operation
+
+    def _new_operation(self) -> Operation:
+        operation = self._new_update().operation
+        assert operation is not None
+        return operation
+
+    def _call(self, queue: UpdateQueue, operation: Operation, on_outcome: Callable[[Operation, Any], None]) -> None:
+        def finish(outcome: object) -> None:
+            self._call_count -= 1
+            on_outcome(operation, outcome)
+
+        self._call_count += 1
+        queue.put((operation.request_id, encode_command(*operation.command), math.inf, _Future(finish)))
+
+    # --- outcomes -----------------------------------------------------------------------------------------------------
+
+    @property
+    def _responder(self) -> SimulatedPeer:
+        assert self._session.url is not None
+        return self._cluster.peers[self._cluster.id_of(self._session.url)]
+
+    def _on_query(self, committed_until: int, operation: Operation, outcome: object) -> None:
+        index, value = _decode(operation, outcome)
+        if index < committed_until:
+            raise Violation(
+                "stale read",
+                f"{self._responder.id} runs a query at entry {index}, but {committed_until} was committed before",
+            )
+        operation.finish(self._cluster.now, None, value)
+        self.counts["queries"] += 1
+
+    def _on_remote_apply(self, operation: Operation, outcome: object) -> None:
+        self._on_apply(self._responder, operation, outcome)
+
+    def _on_local_apply(self, peer: SimulatedPeer, operation: Operation, outcome: object) -> None:
+        if isinstance(outcome, RequestTimeoutError):
+            return
+        self._on_apply(peer, operation, outcome)
+        if operation.index is not None:
+            if operation.index > cast(KeyValueMachine, peer.machine).index:
+                raise Violation("result", f"{peer.id} returns from entry {operation.index} before it has applied that")
+            self.counts["local results"] += 1
+
+    def _on_apply(self, peer: SimulatedPeer, operation: Operation, outcome: object) -> None:
+        if isinstance(outcome, (RequestExpiredError, DiskFullError)):
+            return  # An earlier attempt may still take effect. `SimulatedClient` checks the reasons for refusals.
+        is_forgotten = isinstance(outcome, ResultForgottenError)
+        if isinstance(outcome, ResultForgottenError):
+            index = outcome.index
+            result = None
+            if index > peer.restored_index and not self._has_tiny_limits:
+                raise Violation("result", f"{peer.id} has applied entry {index} itself, but forgets its result")
+        else:
+            index, result = _decode(operation, outcome)
+        self._cluster.invariants.on_update_ack(operation.request_id, index)
+        self.counts["forgotten results" if is_forgotten else "results"] += 1
+        if not operation.is_done:
+            operation.finish(self._cluster.now, index, result)
+            operation.is_forgotten = is_forgotten
+            self._applied.append(operation)
+        elif not (is_forgotten or operation.is_forgotten or result == operation.result):
+            raise Violation("result", f"entry {index} has returned {operation.result!r}, and now {result!r}")
+
+
+def _decode(operation: Operation, outcome: object) -> tuple[int, object]:
+    """Return the index and the value in a result of a `KeyValueMachine`."""
+    if not isinstance(outcome, (bytes, CommandError)):
+        raise Violation("result", f"{operation.command} of {operation.client} ends with {outcome!r}")
+    index, value = json.loads(outcome if isinstance(outcome, bytes) else str(outcome))
+    return index, value
