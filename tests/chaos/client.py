@@ -2,9 +2,9 @@
 
     python -m chaos.client KIND --name NAME --url URL... --secret SECRET --history FILE --throttle FILE --seed N
 
-KIND selects the log or the key-value store, and the blocking or the asyncio client. Each operation gets exactly one
-line in the history. If it times out, the client either retries it with the same request id or idempotency key, or
-records its result as unknown.
+KIND selects the log or the key-value store, and the blocking or the asyncio client. Log clients send raw updates, and
+call the state machine of `chaos.peer`. Each operation gets exactly one line in the history. If it times out, the client
+either retries it with the same request id or idempotency key, or records its result as unknown.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import json
 import signal
 import time
 from collections.abc import Awaitable, Callable, Iterator
@@ -28,6 +29,7 @@ from zmqraft import DiskFullError, KeyValue, RequestExpiredError, RequestTimeout
 from zmqraft.asyncio import Client as AsyncStoreClient
 from zmqraft.asyncio import ZmqRaftClient as AsyncZmqRaftClient
 from zmqraft.client import ZmqRaftClient
+from zmqraft.errors import ResultForgottenError
 from zmqraft.protocol import new_request_id
 
 KINDS = ("log", "asyncio log", "store", "asyncio store")
@@ -108,6 +110,25 @@ class Client:
             self._seen[key] = (values[-1] if values else None, result)
         self._recorder.write(operation)
 
+    def finish_call(self, operation: Operation, result: Any) -> None:
+        """Record the result of an ``apply`` or a ``query``, which may be `_UNKNOWN` or a ResultForgottenError."""
+        now = time.monotonic()
+        kind, key, *values = operation.command
+        if result is _UNKNOWN:
+            pass
+        elif isinstance(result, ResultForgottenError):
+            operation.finish(now, result.index)
+            operation.is_forgotten = True
+        elif kind == "get":
+            operation.finish(now, None, json.loads(result))
+            self._seen[key] = (operation.result, 0)
+        else:
+            index, is_written = json.loads(result)
+            operation.finish(now, index, is_written)
+            if is_written:
+                self._seen[key] = (values[-1], index)
+        self._recorder.write(operation)
+
     def _operation(self, *command: Any) -> Operation:
         request_id = b"" if command[:1] == ("get",) else new_request_id()
         return Operation(self.name, request_id, command, time.monotonic())
@@ -128,7 +149,7 @@ class Clients:
 
     async def run(self) -> None:
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, self._stopping.set)
-        runs = [self._run_store] * 3 if self._is_store else [self._run_log, self._run_log, self._run_stream]
+        runs = [self._run_store] * 3 if self._is_store else [self._run_call, self._run_log, self._run_stream]
         tasks = [asyncio.ensure_future(self._run_client(*pair)) for pair in zip(runs, self._clients, strict=True)]
         try:
             await asyncio.gather(*tasks)
@@ -165,7 +186,23 @@ class Clients:
                 break
         return _UNKNOWN
 
+    async def _run_call(self, client: Client, connection: Any) -> None:
+        operation = client.store_operation()
+        data = json.dumps(operation.command).encode()
+        if operation.request_id:
+            call = partial(connection.apply, data, request_id=operation.request_id)
+        else:
+            call = partial(connection.query, data)
+        try:
+            result = await self._try(client, call)
+        except ResultForgottenError as error:
+            result = error
+        client.finish_call(operation, result)
+
     async def _run_log(self, client: Client, connection: Any) -> None:
+        if client.random.random() < 0.7:
+            await self._run_call(client, connection)
+            return
         operation = client.update()
         call = partial(connection.request_update, operation.request_id, client.data(operation))
         client.finish(operation, await self._try(client, call))

@@ -16,7 +16,7 @@ from typing import Any
 from chaos.history import read_history
 from chaos.network import CLIENTS, Network
 from simulator.histories import Operation
-from support.process import PYTHON, ZMQRAFT, Process
+from support.process import PYTHON, Process
 from support.process_cluster import SECRET, ProcessCluster
 from zmqraft.client import LogInfo, ZmqRaftPeerClient
 from zmqraft.errors import RequestError
@@ -28,11 +28,13 @@ _PROBE_TIMEOUT_S = 0.4
 _REQUEST_TIMEOUT_S = 3.0
 #: The exit statuses of a peer whose disk fails at run time, and at startup.
 _FAILED = (1, 2)
+#: The module and the arguments that run a peer, by workload.
+_COMMANDS = {"log": ("chaos.peer", "run"), "store": ("zmqraft", "kv", "run")}
 #: libfaketime also shifts the monotonic deadline of clock_nanosleep, so that time.sleep fails with EINVAL.
 _MAIN_UNDER_FAKETIME = """
 import runpy, select, time
 time.sleep = lambda seconds: select.select([], [], [], seconds)
-runpy.run_module("zmqraft", run_name="__main__")
+runpy.run_module({module!r}, run_name="__main__")
 """
 
 
@@ -61,7 +63,7 @@ def is_stopped(pid: int) -> bool:
 
 
 class Cluster(ProcessCluster):
-    """Peers with a plain log or a key-value store. ``environments`` loads libfaketime into some of them."""
+    """Peers with a state machine or the key-value store. ``environments`` loads libfaketime into some of them."""
 
     def __init__(
         self,
@@ -108,8 +110,9 @@ class Cluster(ProcessCluster):
         with self._lock:
             if not self._closed and self.process(peer_id) is None:
                 env = self._environments.get(peer_id)
-                run = ("kv", "run") if self.workload == "store" else ("run",)
-                self.command = (*((*PYTHON, "-c", _MAIN_UNDER_FAKETIME) if env else ZMQRAFT), *run)
+                module, *run = _COMMANDS[self.workload]
+                main = ("-c", _MAIN_UNDER_FAKETIME.format(module=module)) if env else ("-m", module)
+                self.command = (*PYTHON, *main, *run)
                 super().launch(peer_id, "--log-level=info", prefix=self._network.prefix(peer_id), env=env)
 
     def process(self, peer_id: str) -> Process | None:

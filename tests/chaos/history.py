@@ -58,8 +58,12 @@ def value_of(request_id: bytes) -> str:
 
 
 def check_updates(history: Iterable[Operation], entries: Sequence[LogEntry]) -> None:
-    """Check that a log explains all updates. Raise HistoryError."""
-    check_log(history, [entry.request_id if entry.is_state else None for entry in entries])
+    """Check that a log explains all updates, and that the calls are linearizable. Raise HistoryError."""
+    operations = list(history)
+    ids = [entry.request_id if entry.is_state else None for entry in entries]
+    check_log([each for each in operations if each.request_id], ids)
+    logged = set(ids)
+    check_key_values(each for each in operations if each.command and (each.is_done or each.request_id in logged))
 
 
 def check_store(history: Iterable[Operation], entries: Sequence[LogEntry]) -> None:

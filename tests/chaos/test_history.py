@@ -69,6 +69,13 @@ def test_updates_occur_once() -> None:
         check_updates([update], [entry, entry])
 
 
+def test_queries_of_state_machine_are_linearizable() -> None:
+    log = [LogEntry(1, 1, EntryType.STATE, request_id(1), b"")]
+    check_updates([put(1, "a", 1, 2, 1), get("a", 3, 4)], log)
+    with pytest.raises(HistoryError, match="not linearizable"):
+        check_updates([put(1, "a", 1, 2, 1), get(None, 3, 4)], log)
+
+
 @pytest.mark.parametrize(
     ("history", "log", "message"),
     [
