@@ -1,4 +1,4 @@
-"""Fuzz the messages that the commit loop parses: appends, commit notices, their replies, and updates.
+"""Fuzz the messages that the commit loop parses: appends, commit notices, their replies, updates and queries.
 
 Two equal clusters, one with the loop and one without, get the same damaged messages, and must behave equally. The
 messages are damaged on delivery, so that the rest of each one fits the state of its receiver.
@@ -26,11 +26,12 @@ from support.fuzzing import mutated, mutated_frames
 from zmqraft import constants
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
 from zmqraft.protocol.packing import pack
+from zmqraft.protocol.results import pack_queries
 
 pytestmark = pytest.mark.skipif(COMPILED not in BUILDS, reason="needs the compiled modules")
 
 #: The number of runs, unless a duration is given, and the number of client requests in each.
-_RUNS, _REQUESTS = 10, 60
+_RUNS, _REQUESTS = 10, 80
 _REPLY = b"reply"
 _KINDS = {
     constants.APPEND_ENTRIES,
@@ -38,6 +39,8 @@ _KINDS = {
     constants.COMMIT_NOTICE,
     constants.REQUEST_UPDATE,
     constants.UPDATES,
+    constants.APPLY,
+    constants.QUERY,
     _REPLY,
 }
 
@@ -55,9 +58,13 @@ class Unchecked:
 class RecordingMachine(KeyValueMachine):
     """Accepts any data."""
 
-    def apply_entries(self, entries: EntryBatch, term: int) -> None:
+    def apply_entries(self, entries: EntryBatch, term: int) -> list[bytes]:
         self.index = entries.last_index
         self.results.update((entry.index, entry.to_bytes().hex()) for entry in entries)
+        return [entry.data for entry in entries]
+
+    def query(self, data: bytes) -> bytes:
+        return b"%d %b" % (self.index, data)
 
 
 def damaged(random: Random, frames: list[bytes]) -> list[bytes]:
@@ -105,17 +112,21 @@ class FuzzedCluster(SimulatedCluster):
                 return
         deliver(source, frames)
 
-    def send_updates(self, peer: SimulatedPeer) -> None:
+    def send_request(self, peer: SimulatedPeer) -> None:
         random, seconds = self.random, int(peer.wall_seconds()).to_bytes(4, "big")
         updates = [
             LogEntry(index, 0, EntryType.STATE, seconds + random.randbytes(8), random.randbytes(random.randint(1, 9)))
             for index in range(1, random.choice((2, 2, 3, 5)))
         ]
-        if len(updates) == 1:
+        message_type = random.choice((constants.UPDATES, constants.UPDATES, constants.APPLY, constants.QUERY))
+        if message_type == constants.QUERY:
+            queries = pack_queries([update.data for update in updates])
+            peer.deliver("", [b"client", random.randbytes(4), message_type, SECRET, *queries])
+        elif message_type == constants.UPDATES and len(updates) == 1:
             peer.deliver("", [b"client", updates[0].request_id, constants.REQUEST_UPDATE, SECRET, updates[0].data])
         else:
             packed = pack(EntryBatch.from_entries(updates))
-            peer.deliver("", [b"client", updates[-1].request_id, constants.UPDATES, SECRET, *map(bytes, packed)])
+            peer.deliver("", [b"client", updates[-1].request_id, message_type, SECRET, *map(bytes, packed)])
 
     def fuzz(self) -> list[object]:
         """Run the cluster, and return all that must not depend on the loop."""
@@ -126,7 +137,7 @@ class FuzzedCluster(SimulatedCluster):
             peer.deliver = partial(self.deliver_damaged, peer, peer.deliver)  # type: ignore[method-assign]
         try:
             for _ in range(_REQUESTS):
-                self.send_updates(self.leader() or self.peers["1"])
+                self.send_request(self.leader() or self.peers["1"])
                 self.run(self.random.choice((0.0, 0.002, 0.01, 0.03)))
         except Violation as violation:
             return [self.trace.hexdigest(), str(violation)]

@@ -27,13 +27,24 @@ from support.embedded import Cluster
 from support.fuzzing import mutated_frames
 from support.local_cluster import SECRET, RawClient, cluster_settings, wait_for
 from zmqraft import Replicated, command, query
+from zmqraft.api import StateMachineBase
 from zmqraft.cli.keys import create_key
-from zmqraft.constants import APPEND_ENTRIES, OBJECT_CALL, OBJECT_QUERY, READ_INDEX, REQUEST_UPDATE, UPDATES
+from zmqraft.constants import (
+    APPEND_ENTRIES,
+    APPLY,
+    OBJECT_CALL,
+    OBJECT_QUERY,
+    QUERY,
+    READ_INDEX,
+    REQUEST_UPDATE,
+    UPDATES,
+)
 from zmqraft.core.raft import Raft
 from zmqraft.errors import RemoteProtocolError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, decode_uint
 from zmqraft.protocol.keys import Keys
 from zmqraft.protocol.packing import pack
+from zmqraft.protocol.results import pack_queries
 from zmqraft.replicated.node import messages
 from zmqraft.replicated.store.codec import Codec
 from zmqraft.server.builder import build_peer
@@ -48,7 +59,7 @@ _STEPS = 100
 _MESSAGE_SIZE_MAX = 64 * 1024
 #: The connections. With keys, these are also their roles.
 _ROLES = ("reader", "writer", "peer")
-_TYPES = {REQUEST_UPDATE, UPDATES, OBJECT_CALL, OBJECT_QUERY, READ_INDEX, APPEND_ENTRIES, b"unknown", b""}
+_TYPES = {REQUEST_UPDATE, UPDATES, APPLY, QUERY, OBJECT_CALL, OBJECT_QUERY, READ_INDEX, APPEND_ENTRIES, b"unknown", b""}
 
 
 class Tally(Replicated):
@@ -64,6 +75,14 @@ class Tally(Replicated):
     def get(self, is_large: bool) -> tuple[int, bytes]:
         """The loop leaves large replies to the engine."""
         return self.total, bytes(2000 if is_large else 0)
+
+
+class Echo(StateMachineBase):
+    def apply(self, entry: LogEntry) -> bytes:
+        return entry.data
+
+    def query(self, data: bytes) -> bytes:
+        return data
 
 
 def request(operation: messages.Operation) -> list[bytes]:
@@ -100,7 +119,8 @@ class Leader(contextlib.ExitStack):
             for role in ("reader", "writer") if keys else ():
                 create_key(self.directory / "keys" / role, role)
             (settings,) = cluster_settings(self.directory, 1, keys=keys, request_id_ttl=None)
-            self.peer, url = self.enter_context(build_peer(settings)), settings.peers[0].url
+            self.peer = self.enter_context(build_peer(settings, state_machine=lambda _: Echo()))
+            url = settings.peers[0].url
             wait_for(lambda: self.peer.leader_id, "a leader")
         self.loop = self.peer._host.loop
         for role in _ROLES:
@@ -131,7 +151,7 @@ class Leader(contextlib.ExitStack):
 
     @property
     def read(self) -> list[bytes]:
-        return request(messages.Queries(calls("get"))) if self.has_objects else [READ_INDEX, SECRET]
+        return request(messages.Queries(calls("get"))) if self.has_objects else [QUERY, SECRET, *pack_queries([b""])]
 
     def exchange(self, role: str, frames: list[bytes]) -> list[tuple[str, Any]]:
         """Send a message, and return all that any connection receives. A role as a frame stands for its routing id."""
@@ -177,8 +197,10 @@ def valid_message(random: Random, session_id: bytes, step: int, has_objects: boo
         [ids[0][-4:], *request(messages.Queries([]))],
         [ids[0][-random.choice((4, 4, 8, 9)) :], READ_INDEX, SECRET],
         [b"\1", random.choice((APPEND_ENTRIES, b"unknown")), SECRET, b"1", b"\0", b"\0", b"\0", b"\0"],
+        [ids[count - 1], APPLY, SECRET, *map(bytes, pack(updates))],
+        [ids[0][-4:], QUERY, SECRET, *pack_queries([bytes(2000 if is_large else 1), *ids[1:]])],
     )
-    return random.choices(choices, (1, 1, 6, 1, 6, 3, 3, 2) if has_objects else (6, 6, 1, 0, 1, 0, 4, 2))[0]
+    return random.choices(choices, (1, 1, 6, 1, 6, 3, 3, 2, 1, 1) if has_objects else (6, 6, 1, 0, 1, 0, 4, 2, 6, 6))[0]
 
 
 def is_repeatable(frames: list[bytes]) -> bool:

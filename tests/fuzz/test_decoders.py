@@ -17,8 +17,9 @@ from support.builds import BUILDS, build_module, module_over
 from support.fuzzing import check_cost, corpus_of, fuzz, mutated, mutated_frames
 from support.golden import golden_frames, load
 from zmqraft.client.session.requests import decode_cluster_info
-from zmqraft.errors import RemoteProtocolError
+from zmqraft.errors import CommandError, RemoteProtocolError
 from zmqraft.protocol import EntryBatch, LogEntry, Protocols
+from zmqraft.protocol import results as call_frames
 from zmqraft.storage.snapshot.context import parse_context
 
 CASES = load("frames.json")
@@ -157,6 +158,29 @@ def test_tables(seed: int, fuzz_seconds: float | None) -> None:
             assert modules[0].pack(modules[0].unpack(1, table, data)) == [table, data]
 
     assert fuzz(seed, fuzz_seconds, draw, check)
+
+
+def test_queries(seed: int, fuzz_seconds: float | None) -> None:
+    def draw(random: Random) -> list[bytes]:
+        frames = call_frames.pack_queries(random.choices(FRAMES, k=random.randint(1, 5)))
+        return [mutated(random, frame) if random.random() < 0.5 else frame for frame in frames]
+
+    def check(frames: object) -> None:
+        assert isinstance(frames, list)
+        if isinstance(outcome(lambda: call_frames.unpack_queries(*frames)), str):
+            assert [*call_frames.pack_queries(call_frames.unpack_queries(*frames))] == frames
+
+    assert fuzz(seed, fuzz_seconds, draw, check)
+
+
+def test_results(seed: int, fuzz_seconds: float | None) -> None:
+    good = call_frames.encode_results([b"value", None, call_frames.FORGOTTEN, call_frames.failure(CommandError, "no")])
+
+    def check(frame: object) -> None:
+        assert isinstance(frame, bytes)
+        outcome(lambda: call_frames.to_outcomes(call_frames.decode(frame), 4))
+
+    assert fuzz(seed, fuzz_seconds, lambda random: mutated(random, good, FRAMES), check)
 
 
 def test_packed_request_ids(seed: int, fuzz_seconds: float | None) -> None:
