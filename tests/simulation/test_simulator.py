@@ -31,6 +31,8 @@ from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, encode_
 from zmqraft.storage import MemorySnapshot
 
 ROOT = Path(__file__).parent.parent.parent
+#: What must happen to the calls of `CallingClient` for its checks to mean something.
+CALL_EVENTS = ("forgotten results", "local results", "queries", "results")
 #: What must happen in the applications for their checks to mean something.
 OBJECT_EVENTS = (
     "corrupted replicas",
@@ -104,7 +106,10 @@ def test_seed_replays_exactly(options: list[str], tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("workload", "kinds"),
-    [(Workload(), [*KINDS, "disk wipe during a membership change"]), (OBJECTS, [*APPLICATION_KINDS, *OBJECT_EVENTS])],
+    [
+        (Workload(), [*KINDS, "disk wipe during a membership change", *CALL_EVENTS]),
+        (OBJECTS, [*APPLICATION_KINDS, *OBJECT_EVENTS]),
+    ],
     ids=["log", "objects"],
 )
 def test_every_fault_kind_is_delivered(workload: Workload, kinds: Iterable[str]) -> None:

@@ -40,9 +40,9 @@ _CALL_COUNTS: Final = (1, 1, 1, 2, 4)
 @contextlib.contextmanager
 def simulated_calls(*, has_tiny_limits: bool) -> Iterator[None]:
     """Make the message ids of batches reproducible, and optionally shrink the limits for results."""
-    numbers = itertools.count()
+    message_ids = (b"many" + number.to_bytes(8) for number in itertools.count())
     with contextlib.ExitStack() as stack:
-        stack.enter_context(mock.patch.object(requests, "new_request_id", lambda: b"many" + next(numbers).to_bytes(8)))
+        stack.enter_context(mock.patch.object(requests, "new_request_id", partial(next, message_ids)))
         if has_tiny_limits:
             stack.enter_context(mock.patch.object(host, "ResultCache", partial(results.ResultCache, _TINY_CACHE_SIZE)))
             stack.enter_context(mock.patch.object(results, "REPLY_SIZE", _TINY_REPLY_SIZE))
@@ -172,7 +172,7 @@ class CallingClient(SimulatedClient):
         if random.random() < self._reads:
             call = self.query
         elif kind < 0.2 and self._applied:
-            call = self._apply_again
+            call = partial(self.apply_again, random.choice(self._applied))
         elif kind < 0.4 and self._cluster.alive:
             call = partial(self.apply_through, random.choice(self._cluster.alive))
         for _ in range(random.choice(_CALL_COUNTS)):
@@ -184,9 +184,9 @@ class CallingClient(SimulatedClient):
         self._call(self._applies, operation, self._on_remote_apply)
         return operation
 
-    def _apply_again(self) -> None:
+    def apply_again(self, operation: Operation) -> None:
         """Repeat a completed call, like a caller that missed the result."""
-        self._call(self._applies, self._random.choice(self._applied), self._on_remote_apply)
+        self._call(self._applies, operation, self._on_remote_apply)
 
     def apply_through(self, peer: SimulatedPeer) -> Operation:
         """Begin a ``peer.apply`` of a random command."""

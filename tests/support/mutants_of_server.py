@@ -12,10 +12,18 @@ from zmqraft.server.engine.log_writer import LogWriter
 from zmqraft.server.engine.peers.inbound import InboundRpcs
 from zmqraft.server.engine.peers.snapshot_transfer import Chunk, IncomingSnapshot
 from zmqraft.server.runtime import compaction
+from zmqraft.server.runtime.adapter import MachineAdapter
+from zmqraft.server.runtime.host import Host
+from zmqraft.server.runtime.local_updates import LocalUpdates
+from zmqraft.server.runtime.results import ResultCache
 
 _ELECTIONS, _READS = "simulation/engine/test_elections.py", "simulation/engine/test_read_index.py"
 _UPDATES, _SCENARIOS = "simulation/engine/test_updates.py", "simulation/test_scenarios.py"
 _INSTALL, _SYNC = "simulation/engine/test_install_snapshot.py", "simulation/engine/test_background_sync.py"
+
+
+def _call_test(name: str) -> tuple[str, dict[str, bool]]:
+    return f"simulation/test_calls.py::{name}", {"inline": False}
 
 
 SERVER = (
@@ -52,6 +60,50 @@ SERVER = (
         "50",
         changed(Engine, "__init__", "self.submitted_index = last_applied", "self.submitted_index = log.last_index"),
         transcript("08_figure_8"),
+    ),
+    # --- results and queries ---
+    Mutant(
+        "a query ignores its read index",
+        "38",
+        changed(MachineAdapter, "_serve_queries", "max(index, earlier_index)", "earlier_index"),
+        _call_test("test_query_waits_for_its_read_index"),
+    ),
+    # Needs a query between an election and the first commit.
+    RareMutant(
+        "a query on a new leader ignores the entries of earlier terms",
+        "38",
+        changed(MachineAdapter, "_serve_queries", "max(index, earlier_index)", "index"),
+        _call_test("test_new_leader_first_applies_earlier_terms"),
+    ),
+    RareMutant(
+        "a query is answered without a quorum, even by a deposed leader",
+        "38, W11",
+        changed(Engine, "take_confirmed_reads", "self.raft.confirmed_read()", "1 << 60"),
+        _call_test("test_deposed_leader_answers_no_query"),
+    ),
+    Mutant(
+        "a leader is announced before it has applied the entries of earlier terms",
+        "38",
+        changed(MachineAdapter, "_announce_leadership", "self._host.last_applied >= last_index", "True"),
+        _call_test("test_new_leader_first_applies_earlier_terms"),
+    ),
+    Mutant(
+        "a client gets the result of the previous entry",
+        "figure 3",
+        changed(Host, "send_results", "get(index - count + 1, index)", "get(index - count, index - 1)"),
+        _call_test("test_each_call_of_a_batch_gets_its_own_result"),
+    ),
+    Mutant(
+        "a local caller gets the result of the previous entry",
+        "figure 3",
+        changed(LocalUpdates, "_find_results", "results[position]", "results[position - 1]"),
+        _call_test("test_each_call_of_a_batch_gets_its_own_result"),
+    ),
+    Mutant(
+        "a peer forgets each result when it applies the next batch",
+        "figure 3",
+        changed(ResultCache, "add", "self._size += size", "del batches[:-1]"),
+        _call_test("test_next_leader_repeats_an_earlier_result"),
     ),
     # --- background syncs ---
     RareMutant(

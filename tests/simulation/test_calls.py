@@ -1,0 +1,133 @@
+"""``apply`` and ``query`` in the situations that could make them wrong. `CallingClient` checks each result."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from simulator.calls import CallingClient, RoleCheckingMachine, simulated_calls
+from simulator.cluster import SimulatedCluster
+from simulator.histories import HistoryError, Operation, check_key_values
+from simulator.peer import SimulatedPeer
+
+both_threads = pytest.mark.parametrize("inline", [True, False], ids=["inline", "threaded"])
+
+
+class Cluster(SimulatedCluster):
+    """Three peers with a leader, and a client that makes only the calls of the test."""
+
+    def __init__(self, inline: bool) -> None:
+        super().__init__(3, syncs_in_background=True, election_timeout_min=1.0, election_timeout_max=1.5)
+        self.make_machine = lambda peer: RoleCheckingMachine(self, peer.id, inline=inline)
+        self.start()
+        self.run_until(self.leader)
+        self.client = self.new_client("c")
+        self.finish(self.client.apply())
+
+    @property
+    def current_leader(self) -> SimulatedPeer:
+        leader = self.leader()
+        assert leader is not None
+        return leader
+
+    def new_client(self, name: str, host_id: str | None = None) -> CallingClient:
+        client = CallingClient(self, name, Random(name), host_id=host_id, keys=1)
+        client.stop()
+        return client
+
+    def finish(self, *operations: Operation) -> None:
+        self.run_until(lambda: all(operation.is_done for operation in operations), 20.0)
+
+    def commit(self, operation: Operation) -> None:
+        self.run_until(lambda: operation.request_id in self.invariants.indexes)
+
+
+@both_threads
+def test_each_call_of_a_batch_gets_its_own_result(inline: bool) -> None:
+    cluster = Cluster(inline)
+    client = cluster.client
+    for call in (client.apply, client.query, lambda: client.apply_through(cluster.peers["2"])):
+        cluster.finish(*(call() for _ in range(5)))
+    assert client.counts == {"results": 11, "queries": 5, "local results": 5}
+    check_key_values(client.history)
+
+
+@both_threads
+def test_batches_finish_despite_small_responses(inline: bool) -> None:
+    with simulated_calls(has_tiny_limits=True):
+        cluster = Cluster(inline)
+        for call in (cluster.client.apply, cluster.client.query):
+            cluster.finish(*(call() for _ in range(5)))
+    assert cluster.client.counts == {"results": 6, "queries": 5}
+
+
+@both_threads
+def test_query_waits_for_its_read_index(inline: bool) -> None:
+    """The followers commit an entry, which the leader applies only after its own, slow sync."""
+    cluster = Cluster(inline)
+    cluster.current_leader.disk.sync_s = 0.2
+    update = cluster.client.apply()
+    cluster.commit(update)
+    assert cluster.current_leader.running.last_applied < len(cluster.invariants.committed)
+    cluster.finish(cluster.client.query(), update)
+
+
+@both_threads
+def test_new_leader_first_applies_earlier_terms(inline: bool) -> None:
+    """The leader dies before it tells anyone of a commit. Its successor then needs long for its first commit."""
+    cluster = Cluster(inline)
+    old_leader = cluster.current_leader
+    followers = [peer for peer in cluster.alive if peer is not old_leader]
+    first, second = followers
+    for link in ((first.id, second.id), (second.id, first.id)):
+        cluster.network.slow[link] = 0.15
+    for follower in followers:
+        cluster.network.slow[old_leader.id, follower.id] = 0.05
+    update = cluster.client.apply()
+    cluster.commit(update)
+    cluster.partition([old_leader.id], [first.id, second.id])
+    cluster.kill(old_leader.id)
+    cluster.run_until(lambda: any(peer.role == "leader" for peer in followers))
+    assert all(peer.running.raft.commit_index < len(cluster.invariants.committed) for peer in followers)
+    cluster.finish(cluster.new_client("reader").query(), update)
+    assert not update.is_forgotten
+
+
+@both_threads
+def test_deposed_leader_answers_no_query(inline: bool) -> None:
+    """Its clock nearly stops, so it does not step down."""
+    cluster = Cluster(inline)
+    old_leader = cluster.current_leader
+    reader = cluster.new_client("reader", old_leader.id)
+    cluster.finish(reader.query())
+    old_leader.clock.set_rate(0.01, cluster.now)
+    cluster.partition([old_leader.id], [peer_id for peer_id in cluster.ids if peer_id != old_leader.id])
+    cluster.run_until(lambda: cluster.leader() not in (None, old_leader))
+    cluster.finish(cluster.client.apply())
+    query = reader.query()
+    cluster.run(0.3)
+    assert old_leader.role == "leader"
+    assert not query.is_done
+    old_leader.clock.set_rate(1.0, cluster.now)
+    cluster.heal()
+    cluster.finish(query)
+
+
+@both_threads
+def test_next_leader_repeats_an_earlier_result(inline: bool) -> None:
+    cluster = Cluster(inline)
+    client = cluster.client
+    (first,) = client.history
+    cluster.finish(client.apply())
+    cluster.kill(cluster.current_leader.id)
+    client.apply_again(first)
+    cluster.run_until(lambda: client.is_idle)
+    assert client.counts == {"results": 3}
+
+
+def test_forgotten_swap_has_taken_effect() -> None:
+    swap = Operation("c", b"id", ("cas", "k", None, "new"), 1.0, 2.0, is_forgotten=True)
+    check_key_values([swap, Operation("c", b"", ("get", "k"), 3.0, 4.0, result="new")])
+    with pytest.raises(HistoryError):
+        check_key_values([swap, Operation("c", b"", ("get", "k"), 3.0, 4.0, result=None)])
