@@ -141,7 +141,7 @@ class StateMachineBase:
         """
 
 
-class _LoopMachine(zmqraft.api.StateMachineBase):
+class LoopMachine(zmqraft.api.StateMachineBase):
     """Runs each call in the event loop, and blocks the applier thread until it has finished."""
 
     def __init__(self, machine: StateMachineBase, loop: asyncio.AbstractEventLoop) -> None:
@@ -221,7 +221,7 @@ class _LoopAdapter(MachineAdapter):
         has = partial(overrides, machine, StateMachineBase)
         if not (has("apply") or has("apply_entries")):
             raise ConfigurationError(f"{type(machine).__name__} must implement apply() or apply_entries()")
-        self.caller = _LoopMachine(machine, loop)
+        self.caller = LoopMachine(machine, loop)
         super().__init__(self.caller)
         self.has_snapshots = has("snapshot") and has("restore")
         self._query = machine.query

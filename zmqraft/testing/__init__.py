@@ -1,4 +1,4 @@
-"""In-memory peers for testing applications, and contract tests for custom storage."""
+"""In-memory peers for testing applications, a check for state machines, and contract tests for custom storage."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from zmqraft.testing.contracts.log import LogContract
 from zmqraft.testing.contracts.persistence import PersistenceContract
 from zmqraft.testing.contracts.snapshot import SnapshotContract
 from zmqraft.testing.contracts.stores import LogStoreContract
+from zmqraft.testing.machines import check_state_machine
 from zmqraft.testing.peers import AsyncMemoryPeer, MemoryPeer
 
 __all__ = [
@@ -15,4 +16,5 @@ __all__ = [
     "MemoryPeer",
     "PersistenceContract",
     "SnapshotContract",
+    "check_state_machine",
 ]

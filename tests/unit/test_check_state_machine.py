@@ -1,0 +1,220 @@
+"""`check_state_machine` accepts correct state machines, and names the defect of each incorrect one."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+import time
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import zmqraft.asyncio
+from zmqraft.api import SnapshotBase, StateMachineBase
+from zmqraft.errors import CommandError
+from zmqraft.protocol import EntryBatch, LogEntry
+from zmqraft.testing import check_state_machine
+
+UPDATES = [b"tea", b"milk", b"?", b"tea", b"jam", b"tea"]
+
+
+class Basket(StateMachineBase):
+    def __init__(self) -> None:
+        self.items: list[str] = []
+
+    def apply(self, entry: LogEntry) -> bytes:
+        if not entry.data.isalpha():
+            raise CommandError("no item")
+        self.items.append(entry.data.decode())
+        return b"%d" % self.items.count(entry.data.decode())
+
+    def query(self, data: bytes) -> bytes:
+        return " ".join(self.items).encode()
+
+    def snapshot(self) -> Iterator[bytes]:
+        items = [*self.items]
+        yield b""
+        yield json.dumps(items).encode()
+
+    def restore(self, snapshot: SnapshotBase) -> None:
+        self.items = json.loads(b"".join(snapshot.chunks()))
+
+
+class Stored(Basket):
+    last_applied = 0
+
+    def __init__(self, directory: Path) -> None:
+        self.path = directory / "basket"
+        self.last_applied, self.items = json.loads(self.path.read_text()) if self.path.exists() else (0, [])
+
+    def apply_entries(self, entries: EntryBatch, term: int) -> Any:
+        results = super().apply_entries(entries, term)
+        self.store(entries.last_index)
+        return results
+
+    def store(self, index: int) -> None:
+        self.path.write_text(json.dumps([index, self.items]))
+
+
+class AsyncBasket(zmqraft.asyncio.StateMachineBase):
+    def __init__(self) -> None:
+        self.basket = Basket()
+
+    async def apply(self, entry: LogEntry) -> bytes:
+        await asyncio.sleep(0)
+        return self.basket.apply(entry)
+
+    async def query(self, data: bytes) -> bytes:
+        return self.basket.query(data)
+
+    async def snapshot(self) -> AsyncIterator[bytes]:
+        for chunk in self.basket.snapshot():
+            yield chunk
+
+    async def restore(self, snapshot: SnapshotBase) -> None:
+        self.basket.restore(snapshot)
+
+
+class WithoutSnapshots(Basket):
+    snapshot = StateMachineBase.snapshot
+    restore = StateMachineBase.restore
+
+
+@pytest.mark.parametrize("factory", [Stored, AsyncBasket, lambda: WithoutSnapshots()])
+def test_returns_the_results(factory: Any) -> None:
+    results = check_state_machine(factory, iter(UPDATES), queries=[b""])
+    assert repr(results.pop(2)) == "CommandError('no item')"
+    assert results == [b"1", b"1", b"2", b"1", b"3", b"tea milk tea jam tea"]
+
+
+def test_runs_inside_an_event_loop() -> None:
+    async def main() -> object:
+        return check_state_machine(lambda: AsyncBasket(), [b"tea"])
+
+    assert asyncio.run(main()) == [b"1"]
+
+
+class Random(Basket):
+    def apply(self, entry: LogEntry) -> bytes:
+        return random.randbytes(16)
+
+
+class Clock(Basket):
+    def apply(self, entry: LogEntry) -> bytes:
+        return b"%d" % (time.time() // 30_000_000)
+
+
+class SetOrder(Basket):
+    def apply(self, entry: LogEntry) -> bytes:
+        return "".join(set("abcdefghijklmnopqrstuvwxyz")).encode()
+
+
+class CurrentTerm(Basket):
+    def apply_entries(self, entries: EntryBatch, term: int) -> Any:
+        return [b"%d" % term] * len(entries)
+
+
+class PerBatch(Basket):
+    def apply_entries(self, entries: EntryBatch, term: int) -> Any:
+        self.items = self.items[-1:]
+        return super().apply_entries(entries, term)
+
+
+class Aliased(Basket):
+    def snapshot(self) -> Iterator[bytes]:
+        yield b""
+        yield json.dumps(self.items).encode()
+
+
+class AsyncAliased(AsyncBasket):
+    def __init__(self) -> None:
+        self.basket = Aliased()
+
+
+class Draining(Basket):
+    def snapshot(self) -> Iterator[bytes]:
+        yield from super().snapshot()
+        self.items.clear()
+
+
+class Lossy(Basket):
+    def restore(self, snapshot: SnapshotBase) -> None:
+        super().restore(snapshot)
+        self.items = [item for item in self.items if item != "milk"]
+
+
+class Merging(Basket):
+    def restore(self, snapshot: SnapshotBase) -> None:
+        self.items += json.loads(b"".join(snapshot.chunks()))
+
+
+class Unreadable(Basket):
+    def restore(self, snapshot: SnapshotBase) -> None:
+        raise KeyError("items")
+
+
+class WithoutIndex(Stored):
+    def store(self, index: int) -> None:
+        super().store(0)
+
+
+class Ahead(Stored):
+    def store(self, index: int) -> None:
+        super().store(index + 1)
+
+
+class Mistyped(Basket):
+    def apply(self, entry: LogEntry) -> Any:
+        return 1
+
+
+DEFECTS = {
+    Random: r"in a replay: updates\[0\] \(b'tea'\) gave .* random numbers",
+    CurrentTerm: r"in a replay: updates\[0\] \(b'tea'\) gave b'2' instead of b'1'",
+    PerBatch: r"in batches of 7 entries: updates\[3\] \(b'tea'\) gave b'2' instead of b'1'",
+    Aliased: r"with a snapshot that follows updates\[0\], but is read later: updates\[1\] .* first yield",
+    AsyncAliased: r"with a snapshot that follows updates\[0\], but is read later",
+    Draining: r"after taking a snapshot that follows updates\[0\]: updates\[3\]",
+    Lossy: r"after restoring a snapshot that follows updates\[1\]: queries\[0\] .* all of the state",
+    Merging: r"after restoring a snapshot that follows updates\[1\] over an older state",
+    Unreadable: r"after restoring .*: the state machine raised KeyError\('items'\)",
+    WithoutIndex: r"after a restart that follows updates\[0\]: updates\[0\] .* last_applied",
+    Ahead: r"after a restart .*: last_applied is 3, but the last entry had index 2",
+    Mistyped: r"updates\[0\] \(b'tea'\) returned 1; a result must be bytes or None",
+}
+
+
+@pytest.mark.parametrize("machine", DEFECTS)
+def test_names_the_defect(machine: Any) -> None:
+    # A local function saves the time of starting a process.
+    def factory(path: Path) -> Any:
+        return machine(path) if issubclass(machine, Stored) else machine()
+
+    with pytest.raises(AssertionError, match=f"^{DEFECTS[machine]}"):
+        check_state_machine(factory, UPDATES, queries=[b""])
+
+
+@pytest.mark.parametrize("machine", [Clock, SetOrder])
+def test_finds_what_is_constant_within_a_process(machine: Any) -> None:
+    with pytest.raises(AssertionError, match=r"^in another process: updates\[0\] \(b'tea'\) gave .* order of a set"):
+        check_state_machine(machine, UPDATES)
+
+
+def test_warns_if_another_process_cannot_import_the_factory(monkeypatch: pytest.MonkeyPatch) -> None:
+    machine = type("Generated", (Basket,), {"__module__": __name__})
+    monkeypatch.setitem(globals(), "Generated", machine)
+    with pytest.warns(UserWarning, match="cannot import the factory .*Generated"):
+        assert check_state_machine(machine, [b"tea"]) == [b"1"]
+
+
+def test_refuses_shared_storage(tmp_path: Path) -> None:
+    with pytest.raises(AssertionError, match="has last_applied 7, not 0; give the factory one parameter"):
+        check_state_machine(lambda: Stored(tmp_path), UPDATES)
+
+
+def test_refuses_to_check_nothing() -> None:
+    with pytest.raises(ValueError, match="no updates"):
+        check_state_machine(Basket, [])

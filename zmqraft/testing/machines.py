@@ -1,0 +1,344 @@
+"""Checks that a state machine gives the same results in the situations that differ between peers."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+import os
+import pickle
+import subprocess
+import sys
+import tempfile
+import threading
+import warnings
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from zmqraft.api import SnapshotBase, StateMachineBase
+from zmqraft.asyncio.peer import LoopMachine
+from zmqraft.asyncio.peer import StateMachineBase as AsyncStateMachineBase
+from zmqraft.errors import CommandError, shown
+from zmqraft.protocol import EntryBatch, EntryType
+from zmqraft.protocol.log_index import BatchBuilder
+from zmqraft.protocol.results import Outcome, Result, to_outcomes
+from zmqraft.server.runtime.adapter import MachineAdapter, overrides
+from zmqraft.server.runtime.results import checked
+from zmqraft.storage.memory import MemorySnapshot
+from zmqraft.utils.id import new_request_id
+
+_Machine = StateMachineBase | AsyncStateMachineBase
+_Factory = Callable[[], _Machine] | Callable[[Path], _Machine]
+
+#: The number of positions for restarts and snapshots. Each costs several runs of all updates.
+_POSITION_COUNT_MAX: Final = 12
+#: The index of the first update. As in a real log, one of Raft's own entries precedes it.
+_FIRST_INDEX: Final = 2
+#: Seconds for which the replay in another process may run.
+_PROCESS_TIMEOUT: Final = 300
+#: The program of that process. It moves the clock before the imports, which may bind `time.time` to other names.
+_PROGRAM: Final = """
+import importlib.util, pickle, sys, time
+time.time = lambda now=time.time: now() + 40_000_000
+sys.path[:], files = pickle.load(sys.stdin.buffer)
+
+class Unpickler(pickle.Unpickler):
+    def find_class(self, module, name):
+        try:
+            return super().find_class(module, name)
+        except ModuleNotFoundError:
+            # pytest can load a test file that is not on the path.
+            spec = importlib.util.spec_from_file_location(module, files[module])
+            sys.modules[module] = found = importlib.util.module_from_spec(spec)
+            spec.loader.exec_module(found)
+            for part in name.split("."):
+                found = getattr(found, part)
+            return found
+
+try:
+    check = Unpickler(sys.stdin.buffer).load()
+except Exception as error:
+    print(repr(error), file=sys.stderr)
+    sys.exit(77)
+check.replay()
+"""
+#: Its exit status if it cannot load the factory.
+_NOT_LOADED: Final = 77
+
+
+def check_state_machine(factory: _Factory, updates: Iterable[bytes], *, queries: Iterable[bytes] = ()) -> list[Outcome]:
+    """Apply some updates, and check that every peer would get the same results. This uses no sockets.
+
+    The updates are applied one by one. Their results are then compared with those of:
+
+    - A replay. If the factory can be imported by its name, unlike a lambda, another replay runs in a new process, in
+      which `time.time` and the order of sets differ, and mocks do not apply.
+    - Larger batches.
+    - A restart, which resumes after ``last_applied``.
+    - A snapshot that is read at once or only after further updates, and restored into an empty or an older state.
+
+    Only results are compared, so include updates or queries that reveal the whole state. Restarts and snapshots are
+    tried at up to 12 positions. Crashes are not simulated.
+
+    Args:
+        factory: Creates a blocking or asyncio state machine, and may be its class. If it requires an argument, that is
+            the `~pathlib.Path` of a temporary directory for its storage: an empty one, or the same one for a restart.
+            An asyncio state machine runs in an event loop of its own, so there is nothing to await.
+        updates: The data of the entries.
+        queries: Queries to run after the last update, each time.
+
+    Returns:
+        The result of each update, and then of each query: bytes, None, or a `~zmqraft.errors.CommandError`.
+
+    Raises:
+        AssertionError: A result differs or is invalid, or the state machine fails only in one of those situations.
+            Its exceptions in the first run propagate unchanged.
+        ValueError: There are no updates.
+    """
+    builder = BatchBuilder()
+    builder.append_entry(bytes(12), EntryType.CHECKPOINT, 1, b"\xc0")
+    for update in updates:
+        builder.append_entry(new_request_id(), EntryType.STATE, 1, update)
+    if len(builder) == 1:
+        raise ValueError("there are no updates to check; pass at least one")
+    check = _Check(factory, builder.finish(1).frames(), [*queries], [])
+    check.run()
+    return [*to_outcomes(check.expected, len(check.expected))]
+
+
+@dataclass
+class _Check:
+    """The input of `check_state_machine`, and its scenarios."""
+
+    factory: _Factory
+    frames: list[bytes]
+    queries: list[bytes]
+    #: The results of the first run: those of the updates, and then those of the queries.
+    expected: list[Result]
+
+    def run(self) -> None:
+        with self._new_peer(term=1) as peer:
+            peer.finish()
+            has_snapshots = peer.has_snapshots
+        with _scenario("in a replay", "Do not depend on the clock, random numbers, the current term or global state."):
+            self.replay()
+        self._replay_in_process()
+        count = len(self.frames)
+        for size in (count, 2, 3):
+            with _scenario(f"in batches of {size} entries", "Do not depend on where a batch ends."):
+                self.replay(size)
+        # Evenly spaced, from the last update backward.
+        step = -((count - 1) // -_POSITION_COUNT_MAX)
+        for index in reversed(range(count, _FIRST_INDEX - 1, -step)):
+            self._restart(index)
+            if has_snapshots:
+                self._snapshot(index)
+
+    def replay(self, batch_size: int = 1) -> None:
+        with self._new_peer() as peer:
+            peer.finish(batch_size)
+
+    def _replay_in_process(self) -> None:
+        modules = [*sys.modules.items()]
+        files = {name: inspect.getattr_static(module, "__file__", None) for name, module in modules}
+        try:
+            message = pickle.dumps((sys.path, files)) + pickle.dumps(self)
+        except (pickle.PicklingError, AttributeError, TypeError):
+            return
+        seed = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"
+        process = subprocess.run(
+            [sys.executable, "-c", _PROGRAM],
+            input=message,
+            env={**os.environ, "PYTHONHASHSEED": seed},
+            capture_output=True,
+            timeout=_PROCESS_TIMEOUT,
+            check=False,
+        )
+        *_, reason = process.stderr.decode(errors="replace").splitlines() or [f"exit status {process.returncode}"]
+        if process.returncode == _NOT_LOADED:
+            advice = "define it in a module, or pass a lambda to skip this check"
+            warnings.warn(f"another process cannot import the factory ({reason}); {advice}", stacklevel=4)
+        elif process.returncode != 0:
+            with _scenario("in another process", "Do not depend on the clock, hash() or the order of a set."):
+                raise AssertionError(reason.removeprefix("AssertionError: "))
+
+    def _restart(self, index: int) -> None:
+        advice = "Store last_applied in the same transaction as the state, and load all of the state."
+        with _scenario(f"after a restart that follows {_name(index)}", advice), tempfile.TemporaryDirectory() as path:
+            with self._open_peer(Path(path)) as peer:
+                peer.apply_until(index)
+            with self._open_peer(Path(path)) as peer:
+                if peer.index > index:
+                    raise AssertionError(f"last_applied is {peer.index}, but the last entry had index {index}")
+                peer.finish()
+
+    def _snapshot(self, index: int) -> None:
+        name = f"a snapshot that follows {_name(index)}"
+        with _scenario(f"after taking {name}", "snapshot() must not change the state."), self._new_peer() as peer:
+            peer.apply_until(index)
+            if (state := peer.adapter.snapshot()) is None:
+                return
+            snapshot = _read(index, state)
+            peer.finish()
+        with _scenario(f"after restoring {name}", "snapshot() and restore() must cover all of the state."):
+            self._restore(snapshot, 0)
+        for older in sorted({index // 2, index - 1}):
+            with _scenario(f"after restoring {name} over an older state", "restore() must discard the old state."):
+                self._restore(snapshot, older)
+        with _scenario(f"with {name}, but is read later", "snapshot() must copy the state before its first yield."):
+            with self._new_peer() as peer:
+                peer.apply_until(index)
+                if (state := peer.adapter.snapshot()) is None:
+                    return
+                peer.finish()
+                snapshot = _read(index, state)
+            self._restore(snapshot, 0)
+
+    def _restore(self, snapshot: SnapshotBase, applied_index: int) -> None:
+        with self._new_peer() as peer:
+            peer.apply_until(applied_index)
+            peer.adapter.restore(snapshot)
+            peer.index = snapshot.index
+            peer.finish()
+
+    @contextlib.contextmanager
+    def _new_peer(self, term: int = 2) -> Iterator[_Peer]:
+        with tempfile.TemporaryDirectory() as path, self._open_peer(Path(path), term) as peer:
+            if peer.index != 0:
+                raise AssertionError(
+                    f"a new state machine has last_applied {peer.index}, not 0; give the factory one parameter, and "
+                    "keep all storage in that directory"
+                )
+            yield peer
+
+    @contextlib.contextmanager
+    def _open_peer(self, directory: Path, term: int = 2) -> Iterator[_Peer]:
+        factory: Callable[..., _Machine] = self.factory
+        try:
+            inspect.signature(factory).bind()
+        except TypeError:
+            factory = partial(factory, directory)
+        with contextlib.ExitStack() as stack:
+            yield _Peer(self, factory(), term, stack)
+
+    def compare(self, position: int, what: str, data: bytes, value: object) -> None:
+        """Record a result in the first run, and compare it with that in all others."""
+        if not isinstance(value, bytes | CommandError | None):
+            raise AssertionError(f"{what} ({shown(data)}) returned {shown(value)}; a result must be bytes or None")
+        result = checked(value, what)
+        if position == len(self.expected):
+            self.expected.append(result)
+        elif result != self.expected[position]:
+            found, expected = to_outcomes([result, self.expected[position]], 2)
+            raise AssertionError(f"{what} ({shown(data)}) gave {found!r:.200} instead of {expected!r:.200}")
+
+
+class _Peer:
+    """Drives one state machine in place of a peer, and is its `PeerHandle`. ``stack`` closes it."""
+
+    id = "test"
+    secret = b""
+
+    def __init__(self, check: _Check, machine: _Machine, term: int, stack: contextlib.ExitStack) -> None:
+        self._check = check
+        self._log = EntryBatch.from_frames(1, check.frames)
+        self._term = term
+        self._callbacks: deque[Callable[[], None]] = deque()
+        self._query: Callable[[bytes], object]
+        if isinstance(machine, AsyncStateMachineBase):
+            has = partial(overrides, machine, AsyncStateMachineBase)
+            caller = LoopMachine(machine, stack.enter_context(_event_loop()))
+            self._query = partial(caller.call, machine.query)
+            machine = caller
+        else:
+            has = partial(overrides, machine, StateMachineBase)
+            self._query = machine.query
+        stack.callback(machine.close)
+        self.has_snapshots = has("snapshot") and has("restore")
+        self.adapter = MachineAdapter(machine)
+        #: The last applied index.
+        self.index = machine.last_applied
+        machine.start(self)
+
+    def call_soon(self, callback: Callable[[], None]) -> None:
+        self._callbacks.append(callback)
+
+    def send(self, route: tuple[bytes, bytes], frames: Sequence[bytes]) -> None:
+        """Drop a reply, because there are no clients."""
+
+    def apply_until(self, index: int, batch_size: int = 1) -> None:
+        while self.index < index:
+            for _ in range(len(self._callbacks)):
+                self._callbacks.popleft()()
+            batch = self._log.slice(self.index + 1, min(self.index + batch_size, index))
+            values = self.adapter.apply_entries(batch, self._term) or [None] * len(batch)
+            self.index = batch.last_index
+            for entry, value in zip(batch, values, strict=True):
+                if entry.is_state:
+                    self._check.compare(entry.index - _FIRST_INDEX, _name(entry.index), entry.data, value)
+
+    def finish(self, batch_size: int = 1) -> None:
+        """Apply the remaining updates, and run the queries."""
+        self.apply_until(self._log.last_index, batch_size)
+        update_count = len(self._log) - 1
+        for position, query in enumerate(self._check.queries):
+            try:
+                value = self._query(query)
+            except CommandError as error:
+                value = error
+            self._check.compare(update_count + position, f"queries[{position}]", query, value)
+
+
+def _name(index: int) -> str:
+    return f"updates[{index - _FIRST_INDEX}]"
+
+
+@contextlib.contextmanager
+def _scenario(situation: str, advice: str) -> Iterator[None]:
+    """Explain a failure by the situation in which it occurs."""
+    try:
+        yield
+    except AssertionError as error:
+        raise AssertionError(f"{situation}: {error}. {advice}") from error
+    except Exception as error:
+        raise AssertionError(f"{situation}: the state machine raised {error!r}. {advice}") from error
+
+
+def _read(index: int, state: bytes | Iterable[bytes]) -> SnapshotBase:
+    """Consume a captured state in another thread, as a peer does."""
+    chunks = [state] if isinstance(state, bytes | bytearray | memoryview) else state
+    data = bytearray()
+
+    def consume() -> None:
+        # One by one, because a generator may reuse its buffer.
+        for chunk in chunks:
+            data.extend(chunk)
+
+    with ThreadPoolExecutor(1) as executor:
+        executor.submit(consume).result()
+    return MemorySnapshot(index, 1, bytes(data))
+
+
+@contextlib.contextmanager
+def _event_loop() -> Iterator[asyncio.AbstractEventLoop]:
+    """Run an event loop in another thread, because this one may already have its own."""
+    runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
+    loop = runner.get_loop()
+    stopped = asyncio.Event()
+
+    def run() -> None:
+        with runner:
+            runner.run(stopped.wait())
+
+    thread = threading.Thread(target=run, name="zmqraft check_state_machine", daemon=True)
+    thread.start()
+    try:
+        yield loop
+    finally:
+        loop.call_soon_threadsafe(stopped.set)
+        thread.join()
