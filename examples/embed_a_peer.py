@@ -1,40 +1,33 @@
-"""An embedded peer with a custom state machine, which tracks who is in which room."""
+"""A peer inside an asyncio application, with a state machine that tracks who is in which room."""
 
 import asyncio
-import json
 
-from zmqraft.asyncio import StateMachineBase, build_peer
-from zmqraft.protocol import EntryBatch
-from zmqraft.server import DataSettings, PeerAddress, Settings
+from zmqraft.asyncio import StateMachineBase, ZmqRaft
+from zmqraft.protocol import LogEntry
+
+PEERS = {"a": "127.0.0.1:8047"}
 
 
 class Rooms(StateMachineBase):
     def __init__(self) -> None:
-        self.rooms: dict[str, str] = {}
+        self.rooms: dict[bytes, bytes] = {}
 
-    async def apply_entries(self, entries: EntryBatch, term: int) -> list[str | None]:
-        return [self.enter(*json.loads(entry.data)) if entry.is_state else None for entry in entries]
-
-    def enter(self, person: str, room: str) -> str | None:
+    async def apply(self, entry: LogEntry) -> bytes | None:
         """Move a person to a room, and return the previous room."""
-        left = self.rooms.get(person)
+        person, _, room = entry.data.partition(b":")
+        previous = self.rooms.get(person)
         self.rooms[person] = room
-        return left
+        return previous
+
+    async def query(self, data: bytes) -> bytes | None:
+        return self.rooms.get(data)
 
 
 async def main() -> None:
-    settings = Settings(
-        id="1",
-        secret=b"name of the cluster",
-        peers=(PeerAddress("1", "tcp://127.0.0.1:8047"),),
-        data=DataSettings("/tmp/zmqraft-rooms"),
-    )
-    machine = Rooms()
-    async with build_peer(settings, state_machine=lambda _: machine) as peer:
-        await peer.update(json.dumps(["Ada", "library"]).encode())
-        left = await peer.update(json.dumps(["Ada", "garden"]).encode())  # the result of `enter` on this peer
-        await peer.read_index()  # makes the following read linearizable
-        print(f"Ada left the {left} for the {machine.rooms['Ada']}")
+    async with ZmqRaft("a", PEERS, Rooms(), data_dir="rooms-data", secret="rooms") as peer:
+        await peer.apply(b"Ada:library")
+        print("Ada left", await peer.apply(b"Ada:garden"))
+        print("Ada is in", await peer.query(b"Ada"))
 
 
 asyncio.run(main())

@@ -32,7 +32,7 @@ def cluster(directory: Path, size: int, secret: bytes = b"name of the cluster") 
 
 def run(name: str, ports: list[str], directory: Path, *arguments: str) -> list[str]:
     """Run an example, and return the lines that it prints."""
-    source = (EXAMPLES / name).read_text(encoding="utf-8").replace("/tmp/zmqraft-rooms", str(directory / "rooms"))
+    source = (EXAMPLES / name).read_text(encoding="utf-8")
     known = sorted(set(re.findall(r"\b8[0-9]47\b", source)))
     assert len(known) <= len(ports)
     for port, other in zip(known, ports, strict=False):
@@ -52,7 +52,7 @@ def test_all_examples_are_covered() -> None:
 def test_embedded_peer(tmp_path: Path) -> None:
     ports = [str(port) for port in free_ports(1)]
     for _ in range(2):
-        assert run("embed_a_peer.py", ports, tmp_path) == ["Ada left the library for the garden"]
+        assert run("embed_a_peer.py", ports, tmp_path) == ["Ada left b'library'", "Ada is in b'garden'"]
 
 
 def test_follow_log(tmp_path: Path) -> None:

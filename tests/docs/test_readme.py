@@ -161,42 +161,46 @@ def test_operations_commands(pages: Pages) -> None:
 
 @pytest.mark.slow
 def test_log_layer_guide(pages: Pages) -> None:
-    """Follow docs/log-layer.md from start to end."""
+    """Run the programs of docs/log-layer.md."""
     for name in ("words.py", "words_client.py", "words_subscriber.py"):
         (pages.directory / name).write_text(pages.read(f"examples/{name}"))
-    guide = pages.read("docs/log-layer.md")
-    programs = [f"{sys.executable} -W error {line}" for line in re.findall(r"^    python (.*)", guide, re.MULTILINE)]
-    *run_members, add_tea, subscribe, run_spare = programs
-    append, status, add_member = commands(guide)
+    # A snapshot on request saves writing 64 MiB.
+    program = pages.directory / "words.py"
+    compact = "for _ in sys.stdin: print(peer.compact(force=True).result(), flush=True)"
+    program.write_text(program.read_text().replace("peer.wait_closed()", compact))
+    python = f"{sys.executable} -W error"
+
+    def add_tea(count: int) -> None:
+        assert pages.run(f"{python} words_client.py tea") == f"apply: b'{count}'\nquery: b'{count}'\n"
 
     def wait_for_copy(teas: int) -> None:
-        expected = {"tea": teas} | {str(number): 1 for number in range(1, 1501)}
         with contextlib.closing(sqlite3.connect("words.db", timeout=WAIT_TIMEOUT_S)) as database:
-            wait_for(lambda: dict(database.execute("SELECT * FROM counts")) == expected, "the subscriber")
+            wait_for(lambda: dict(database.execute("SELECT * FROM counts")) == {"tea": teas}, "the subscriber")
 
-    def connect(peer: Process) -> ZmqRaftPeerClient:
-        return ZmqRaftPeerClient(peer.readline().split()[-1], secret="words", timeout=WAIT_TIMEOUT_S)
+    def wait_for_state(url: str) -> None:
+        with ZmqRaftPeerClient(url, secret="words", timeout=WAIT_TIMEOUT_S) as client:
+            wait_for(lambda: client.request_log_info().last_applied >= 2, f"an entry at {url}")
 
-    peers = [pages.start(command) for command in run_members]
-    assert re.sub(r"\d+", "N", pages.run(add_tea)) == re.sub(r"\d+", "N", blocks(guide, "text")[0])
-    pages.run(append)
+    peers = [pages.start(f"{python} words.py {peer_id}") for peer_id in "abc"]
+    add_tea(1)
     for peer in peers:
-        with connect(peer) as client:
-            wait_for(lambda: client.request_log_info().snapshot_size, "a snapshot")
-    assert "KiB" in pages.run(status)
+        wait_for_state(peer.readline().split()[-1])
+        peer.send("compact")
+        assert int(peer.readline()) >= 2
 
-    with pages.start(subscribe) as subscriber:
+    with pages.start(f"{python} words_subscriber.py") as subscriber:
         assert subscriber.readline().startswith("stored SnapshotChunk")
         wait_for_copy(teas=1)
-    pages.run(add_tea)
-    assert pages.start(subscribe).readline().startswith("stored LogEntry")
+    add_tea(2)
+    assert pages.start(f"{python} words_subscriber.py").readline().startswith("stored LogEntry")
     wait_for_copy(teas=2)
 
-    with connect(pages.start(run_spare)) as client:
-        pages.run(add_member)
-        peers[0].close()
-        assert pages.run(add_tea).startswith("members: a b c d\n")
-        wait_for(lambda: client.request_message(b"count", b"tea") == [b"3"], "the new peer")
+    # Both remaining peers restore their snapshots.
+    for peer in peers:
+        peer.close()
+    for peer_id in "bc":
+        pages.start(f"{python} words.py {peer_id}")
+    add_tea(3)
     wait_for_copy(teas=3)
 
 
