@@ -22,7 +22,7 @@ from bench.scenarios.large import large
 from bench.scenarios.log import log
 from bench.scenarios.monitoring import monitoring
 from bench.scenarios.profiling import profile
-from bench.scenarios.resources import idle, memory
+from bench.scenarios.resources import idle, memory, result_memory
 from bench.scenarios.scale import scale
 from bench.scenarios.snapshots import catch_up, snapshot_latency
 from bench.scenarios.soak import soak
@@ -50,6 +50,7 @@ cli = click.Group(
         memory,
         monitoring,
         profile,
+        result_memory,
         scale,
         snapshot_latency,
         soak,

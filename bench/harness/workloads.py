@@ -20,7 +20,7 @@ from typing import NamedTuple, TypeVar
 
 from bench.harness.cluster import KEYS, VALUE, BlockingConnect, Calls, Cluster, Connect
 from bench.harness.latency import after, concurrent_calls, sequential_calls
-from bench.harness.processes import BenchError
+from bench.harness.processes import BenchError, cpu_time
 
 _T = TypeVar("_T")
 
@@ -120,6 +120,30 @@ async def reads_per_s(connect: Connect, seconds: float, concurrency: int = 1000)
     async with _writable(connect) as calls:
         await asyncio.gather(*map(calls.put, KEYS))
         return await _rate([over_keys(calls.get)] * concurrency, seconds)
+
+
+async def make_calls(connect: Connect, operation: str, count: int, in_flight: int = 1000) -> None:
+    """Make ``count`` calls of "put" or "get", rounded down to a multiple of ``in_flight``."""
+    async with connect() as calls:
+        await repeat_concurrently(over_keys(getattr(calls, operation)), count // in_flight, in_flight)
+
+
+async def repeat_concurrently(call: Callable[[], Awaitable[object]], count: int, coroutines: int) -> None:
+    """Repeat a call ``count`` times in each of several coroutines."""
+
+    async def repeat() -> None:
+        for _ in range(count):
+            await call()
+
+    await asyncio.gather(*(repeat() for _ in range(coroutines)))
+
+
+def cpu_time_per_call_s(cluster: Cluster, operation: str, count: int) -> float:
+    """Return the CPU time that the caller and all servers together spend on one call, with 1,000 in flight."""
+    leader = cluster.leader()
+    before = cpu_time(*cluster.servers) + time.process_time()
+    cluster.drive(leader, make_calls, operation, count)
+    return (cpu_time(*cluster.servers) + time.process_time() - before) / count
 
 
 async def write_latency_ms(connect: Connect, seconds: float) -> float:

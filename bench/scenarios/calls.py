@@ -6,14 +6,16 @@ machine than a time does, but slow writes raise it: the applier then wakes for e
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import sys
 import threading
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from itertools import islice
+from itertools import groupby, islice
 from multiprocessing.connection import Connection
 from pathlib import Path
 from types import CodeType, FrameType
@@ -21,13 +23,16 @@ from typing import Final
 
 import click
 
-from bench.harness.cluster import KEYS, VALUE
+from bench.harness.cluster import KEYS, VALUE, Calls
 from bench.harness.loadgen import SECRET
 from bench.harness.options import POSITIVE, scenario
-from bench.harness.processes import BenchError
+from bench.harness.processes import BenchError, Worker
 from bench.harness.report import markdown_table, short_path
+from bench.harness.workloads import make_calls
+from bench.systems.machines import AsyncDictionary, Dictionary, calls_of, machine_peer
 from bench.systems.zmqraft import Embedded, EncryptedZmqRaft, Member
 from zmqraft import Client, JobQueue, KeyValue
+from zmqraft import asyncio as aio
 from zmqraft.replicated import ObjectLimits
 from zmqraft.replicated.hosting import catalog_of
 from zmqraft.replicated.node.inline import InlineLeader
@@ -42,7 +47,25 @@ LIMITS: Final = {
     "get-16k": {"leader": 100},
     "remote-refresh": {"leader": 10},
     "own-refresh": {"leader": 100},
+    "apply": {"leader": 75, "follower": 30, "client": 175},
+    "query": {"leader": 25, "client": 160},
+    "apply-1000": {"leader": 5, "follower": 5, "client": 38},
+    "query-1000": {"leader": 5, "client": 38},
+    "own-apply": {"leader": 340},
+    "own-query": {"leader": 300},
+    "own-apply-1000": {"leader": 46},
 }
+#: For each operation of a state machine, its name in `Calls` and the number in flight.
+_MACHINE_OPERATIONS: Final = {
+    "apply": ("put", 1),
+    "query": ("get", 1),
+    "apply-1000": ("put", 1000),
+    "query-1000": ("get", 1000),
+    "own-apply": ("put", 1),
+    "own-query": ("get", 1),
+    "own-apply-1000": ("put", 1000),
+}
+_CONCURRENT_ROUNDS: Final = 5
 COUNT: Final = 1000
 _ATTEMPTS: Final = 5
 _BATCH_COUNT: Final = 250
@@ -58,14 +81,15 @@ class _Encrypted(EncryptedZmqRaft, Embedded):
 @scenario
 @click.argument("operation", type=click.Choice([*LIMITS]), default="put")
 @click.option("--keys", is_flag=True, help="Encrypt the connections.")
-@click.option("--count", type=POSITIVE, default=COUNT, help="Number of operations.")
+@click.option("--count", type=POSITIVE, default=COUNT, help="Number of sequential operations.")
 @click.option("--lines", type=click.IntRange(0), default=500, help="Number of functions to print for each role.")
 def calls(directory: Path, operation: str, keys: bool, count: int, lines: int) -> None:
     """List the Python calls per operation, by thread and function.
 
     A blocking client makes one KeyValue.put or get at a time, with values of 128 bytes or, for get-16k, 16 KiB. A
-    follower calls refresh() for remote-refresh, and the leader for own-refresh. The calls that the peers make while
-    idle are subtracted.
+    follower calls refresh() for remote-refresh, and the leader for own-refresh. The other operations use a state
+    machine, from an asyncio client or, with own-, in the leader's event loop. With -1000, that many are in flight. The
+    calls that the processes make while idle are subtracted.
     """
     roles = count_calls(directory, [operation], keys=keys, count=count)[operation]
     for role, counts in roles.items():
@@ -87,31 +111,66 @@ def _table(title: str, rows: Iterable[tuple[str, float]]) -> str:
 def count_calls(
     directory: Path, operations: Iterable[str], *, keys: bool, count: int = COUNT
 ) -> dict[str, dict[str, Counts]]:
-    """Return for each operation the calls of the leader, and of the follower that makes more of them.
+    """Return for each operation the calls of the leader, the busier follower and a state machine's client.
 
     A count above its limit is measured again, and the lowest one is returned.
     """
 
-    def measure(operation: str) -> dict[str, Counts]:
-        results = []
-        for _ in range(_ATTEMPTS):
-            leader = cluster.leader()
-            peers = _calls_per_operation(cluster, _prepare(operation, cluster, client, leader), count)
-            if cluster.leader() == leader:
-                roles = {"leader": peers.pop(leader), "follower": max(peers, key=_total)}
-                if all(_total(roles[role]) <= limit for role, limit in LIMITS[operation].items()):
-                    return roles
-                # Other load only adds calls: the applier's batches shrink, and timers fire more often per operation.
-                results.append(roles)
-        if not results:
-            raise BenchError(f"the leader changed in each of {_ATTEMPTS} attempts to count calls: reduce the load")
-        return min(results, key=lambda roles: _total(roles["leader"]))
+    counts = {}
+    for kind, group in groupby(operations, _machine_of):
+        function, *arguments = (_run_counted_machine, kind) if kind else (_run_counted_peer,)
+        with contextlib.ExitStack() as stack:
+            cluster = stack.enter_context((_Encrypted if keys else Embedded)(function, *arguments).running(directory))
+            client: Client | Worker | None = None
+            if kind is None:
+                client = stack.enter_context(_client(cluster))
+            elif kind is Dictionary:
+                client = Worker(directory / "client.out", _run_counted_client, cluster.urls, cluster.key_file("client"))
+                stack.enter_context(client)
+            for operation in group:
+                counts[operation] = _measure(operation, cluster, client, count)
+    return counts
 
-    with (
-        (_Encrypted if keys else Embedded)(_run_counted_peer).running(directory) as cluster,
-        _client(cluster) as client,
-    ):
-        return {operation: measure(operation) for operation in operations}
+
+def _machine_of(operation: str) -> type[Dictionary | AsyncDictionary] | None:
+    """Return the state machine for an operation, or None for the replicated objects."""
+    if operation not in _MACHINE_OPERATIONS:
+        return None
+    return AsyncDictionary if operation.startswith("own-") else Dictionary
+
+
+def _measure(operation: str, cluster: Embedded, client: Client | Worker | None, count: int) -> dict[str, Counts]:
+    results = []
+    for _ in range(_ATTEMPTS):
+        leader = cluster.leader()
+        if isinstance(client, Client):
+            counts = _calls_per_operation(cluster.servers, _prepare(operation, cluster, client, leader), count)
+        else:
+            counts = _calls_per_machine_operation(operation, cluster, client, leader, count)
+        if cluster.leader() == leader:
+            roles = {"client": counts.pop()} if isinstance(client, Worker) else {}
+            roles |= {"leader": counts.pop(leader), "follower": max(counts, key=_total)}
+            if all(_total(roles[role]) <= limit for role, limit in LIMITS[operation].items()):
+                return roles
+            # Other load only adds calls: the applier's batches shrink, and timers fire more often per operation.
+            results.append(roles)
+    if not results:
+        raise BenchError(f"the leader changed in each of {_ATTEMPTS} attempts to count calls: reduce the load")
+    return min(results, key=lambda roles: _total(roles["leader"]))
+
+
+def _calls_per_machine_operation(
+    operation: str, cluster: Embedded, client: Worker | None, leader: int, count: int
+) -> list[Counts]:
+    """Return the calls of each peer, and then those of the client. Without one, the leader is the caller."""
+    method, in_flight = _MACHINE_OPERATIONS[operation]
+    caller = client or cluster.servers[leader]
+    processes = [*cluster.servers, *filter(None, [client])]
+    if method == "get":
+        caller.request(("put", len(KEYS)))
+    if in_flight > 1:
+        count = _CONCURRENT_ROUNDS * in_flight
+    return _calls_per_operation(processes, lambda count: caller.request((method, count, min(in_flight, count))), count)
 
 
 def _total(counts: Counts) -> float:
@@ -134,9 +193,9 @@ def _prepare(operation: str, cluster: Embedded, client: Client, leader: int) -> 
     return lambda count: [client.query(KeyValue.get, "read") for _ in range(count)]
 
 
-def _calls_per_operation(cluster: Embedded, repeat: Callable[[int], object], count: int) -> list[Counts]:
+def _calls_per_operation(processes: Sequence[Worker], repeat: Callable[[int], object], count: int) -> list[Counts]:
     def sample() -> list[Counter[tuple[str, str]]]:
-        return [server.request() for server in cluster.servers]
+        return [process.request() for process in processes]
 
     repeat(1)
     before, started = sample(), time.monotonic()
@@ -183,30 +242,67 @@ def calls_per_ttl_overwrite() -> float:
     return events["call"] / len([decode_result(codec, each) for each in results])
 
 
-def _run_counted_peer(connection: Connection, member: Member) -> None:
-    """Respond to None with the calls that the peer has made, and to a number with that many refreshes."""
+class _CallCounter:
+    """Counts the Python calls of all threads that start after it, and of those that call `watch_thread`."""
 
-    def start_counting(*_: object) -> None:
+    def __init__(self) -> None:
+        self._threads: list[tuple[str, dict[CodeType, int]]] = []
+        # Maintenance runs by the clock, and more often while the log grows. Slower writes would be charged with more.
+        host._BUSY_INTERVAL = host._IDLE_INTERVAL = host._INTERVAL_MAX
+        threading.setprofile(self.watch_thread)
+
+    def watch_thread(self, *_: object) -> None:
         def count(frame: FrameType, event: str, _: object) -> None:
             if event == "call":
                 counts[frame.f_code] += 1
 
         counts: dict[CodeType, int] = defaultdict(int)
-        threads.append((threading.current_thread().name, counts))
+        self._threads.append((threading.current_thread().name, counts))
         sys.setprofile(count)
 
-    # Maintenance runs by the clock, and more often while the log grows. Slower writes would be charged with more of it.
-    host._BUSY_INTERVAL = host._IDLE_INTERVAL = host._INTERVAL_MAX
-    threads: list[tuple[str, dict[CodeType, int]]] = []
-    threading.setprofile(start_counting)
+    def totals(self) -> Counter[tuple[str, str]]:
+        """Return the calls so far. Those of this method do not count."""
+        profile = sys.getprofile()
+        sys.setprofile(None)
+        totals = Counter[tuple[str, str]]()
+        for name, counts in [(name, counts.copy()) for name, counts in self._threads]:
+            for code, count in counts.items():
+                totals[name, f"{short_path(code.co_filename)}:{code.co_firstlineno} {code.co_qualname}"] += count
+        sys.setprofile(profile)
+        return totals
+
+
+def _run_counted_peer(connection: Connection, member: Member) -> None:
+    """Respond to None with the calls that the peer has made, and to a number with that many refreshes."""
+    counter = _CallCounter()
     # The calls of the thread that refreshes count too, and this thread is not profiled.
     with member.peer([KeyValue(), JobQueue()], timeout=60) as peer, ThreadPoolExecutor(1, "caller") as caller:
         while True:
             if refreshes := connection.recv():
                 connection.send(caller.submit(lambda count: [peer.refresh() for _ in range(count)], refreshes).result())
-                continue
-            totals = Counter[tuple[str, str]]()
-            for name, counts in [(name, counts.copy()) for name, counts in threads]:
-                for code, count in counts.items():
-                    totals[name, f"{short_path(code.co_filename)}:{code.co_firstlineno} {code.co_qualname}"] += count
-            connection.send(totals)
+            else:
+                connection.send(counter.totals())
+
+
+async def _run_counted_machine(
+    connection: Connection, member: Member, kind: type[Dictionary | AsyncDictionary]
+) -> None:
+    counter = _CallCounter()
+    async with machine_peer(member, kind()) as peer:
+        await _serve_counted(connection, counter, calls_of(peer))
+
+
+async def _run_counted_client(connection: Connection, urls: list[str], keys: Path | None) -> None:
+    async with aio.ZmqRaftClient(urls, secret=SECRET, keys=keys, timeout=60) as client:
+        await _serve_counted(connection, _CallCounter(), calls_of(client))
+
+
+async def _serve_counted(connection: Connection, counter: _CallCounter, operations: Calls) -> None:
+    """Respond to None with the calls that this process has made. Otherwise, receive the arguments of `make_calls`."""
+    counter.watch_thread()
+    while True:
+        if arguments := await asyncio.to_thread(connection.recv):
+            await make_calls(lambda: contextlib.nullcontext(operations), *arguments)
+            connection.send(None)
+        else:
+            connection.send(counter.totals())

@@ -15,7 +15,7 @@ import json
 import math
 import os
 import time
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -25,12 +25,12 @@ from typing import Any, Final
 import click
 
 from bench import CHECKOUT
-from bench.harness.cluster import Cluster, Connect
+from bench.harness.cluster import Cluster
 from bench.harness.loadgen import Load, ZmqCluster
 from bench.harness.options import scenario
 from bench.harness.processes import BenchError, Worker, cpu_time
 from bench.harness.report import markdown_table, progress
-from bench.harness.workloads import over_keys
+from bench.harness.workloads import cpu_time_per_call_s, repeat_concurrently
 from bench.scenarios.calls import LIMITS, calls_per_ttl_overwrite, commands_per_job, count_calls
 from bench.scenarios.operations import measure_speedups
 from bench.systems.baseline import Baseline
@@ -53,7 +53,7 @@ CALLS: Final = {
     "query through Client": (KeyValueServer, "get"),
 }
 _IN_FLIGHT: Final = 1000
-_CALLS_PER_COROUTINE: Final = 5
+_CALL_COUNT: Final = 5000
 #: A call is compared with this many task switches of asyncio, which scale with the interpreter as the call does.
 _TASK_SWITCHES: Final = 50
 
@@ -149,7 +149,9 @@ def _rounds(clusters: Mapping[type[Cluster], Any], directory: Path) -> Iterator[
             fraction = _cpu_time_of(baseline, in_flight, count) / _cpu_time_of(zmqraft, in_flight, count)
             ratios[f"fraction of baseline, {in_flight} in flight"] = fraction
         for name, (system, operation) in CALLS.items():
-            ratios[name] = asyncio.run(_task_switches_s()) / _call_s(clusters[system], operation)
+            ratios[name] = asyncio.run(_task_switches_s()) / cpu_time_per_call_s(
+                clusters[system], operation, _CALL_COUNT
+            )
         yield ratios
 
 
@@ -160,28 +162,7 @@ def _cpu_time_of(cluster: ZmqCluster, in_flight: int, count: int) -> float:
     return cpu_time(*cluster.servers) - before
 
 
-def _call_s(cluster: Cluster, operation: str) -> float:
-    """Return the CPU time in seconds that the caller and all servers together spend on one call."""
-    leader = cluster.leader()
-    before = cpu_time(*cluster.servers) + time.process_time()
-    cluster.drive(leader, _make_calls, operation)
-    return (cpu_time(*cluster.servers) + time.process_time() - before) / (_IN_FLIGHT * _CALLS_PER_COROUTINE)
-
-
-async def _make_calls(connect: Connect, operation: str) -> None:
-    async with connect() as calls:
-        await _repeat(over_keys(getattr(calls, operation)), _CALLS_PER_COROUTINE)
-
-
 async def _task_switches_s() -> float:
     started = time.thread_time()
-    await _repeat(partial(asyncio.sleep, 0), _TASK_SWITCHES)
+    await repeat_concurrently(partial(asyncio.sleep, 0), _TASK_SWITCHES, _IN_FLIGHT)
     return (time.thread_time() - started) / _IN_FLIGHT
-
-
-async def _repeat(call: Callable[[], Awaitable[object]], count: int) -> None:
-    async def repeat() -> None:
-        for _ in range(count):
-            await call()
-
-    await asyncio.gather(*(repeat() for _ in range(_IN_FLIGHT)))

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 import click
 
 from bench.harness import machine, workloads
-from bench.harness.cluster import Cluster, Workload
+from bench.harness.cluster import KEYS, Cluster, Workload
 from bench.harness.loadgen import Load, measure_for
 from bench.harness.options import docs_option, rounds_option, scenario, seconds_option
 from bench.harness.processes import Worker
@@ -28,6 +28,7 @@ from bench.harness.report import DOCS, markdown_table, progress, replace_table, 
 from bench.harness.toolchain import missing_tools
 from bench.scenarios import transactions
 from bench.systems.baseline import Baseline
+from bench.systems.machines import EmbeddedMachine, MachineServer
 from bench.systems.third_party import BlockingEtcd, Etcd, Nats, Redis, ThirdParty
 from bench.systems.zmqraft import (
     Applications,
@@ -42,6 +43,8 @@ from bench.systems.zmqraft import (
 _FLAP_INTERVAL_S = 0.25
 #: The number of threads, connections or processes that each have one call in flight.
 _CALLERS = 32
+#: The calls per second of `--seconds` whose CPU time is measured.
+_CALLS_PER_S = 30_000
 
 
 class _RawLog(ZmqRaft):
@@ -76,7 +79,7 @@ class Figure(NamedTuple):
 
     system: type[Cluster]
     measure: Callable[[Run, type[Cluster]], float]
-    #: "/s" for a rate, "ms" for a time, or "" for a count, which is summed over the rounds.
+    #: "/s" for a rate, "ms" or "µs" for a time, or "" for a count, which is summed over the rounds.
     unit: str
     #: What it is called as the reference of a goal. The default is the name of the system.
     label: str = ""
@@ -140,6 +143,14 @@ def _raw_updates(in_flight: int, run: Run, system: type[Cluster]) -> float:
     return measure_for(run.cluster(system).measure, Load(in_flight), run.seconds).per_s
 
 
+def _cpu_time_us(operation: str, run: Run, system: type[Cluster]) -> float:
+    cluster = run.cluster(system)
+    # This warms up the processes, and creates the keys for the reads.
+    cluster.drive(cluster.leader(), workloads.make_calls, "put", 2 * len(KEYS))
+    count = int(round(run.seconds * _CALLS_PER_S, -3))
+    return workloads.cpu_time_per_call_s(cluster, operation, count) * 1e6
+
+
 def _failover(run: Run, system: type[Cluster]) -> float:
     with system().running(run.directory) as cluster:
         return workloads.kill_leader(cluster).seconds * 1000
@@ -181,6 +192,12 @@ def _goals() -> list[Goal]:
         figure = partial(Figure, measure=partial(_django_latency, method), unit="ms")
         return Goal("django", f"one `cache.{method}`", figure(DjangoKeyValueServer), figure(Redis))
 
+    def like_objects(row: str, label: str, figure: Callable[..., Figure], objects: type[Cluster]) -> Goal:
+        system = EmbeddedMachine if objects is peer else MachineServer
+        return Goal(row, label, figure(system), figure(objects, label="objects"), 1)
+
+    write_cpu = partial(Figure, measure=partial(_cpu_time_us, "put"), unit="µs")
+    read_cpu = partial(Figure, measure=partial(_cpu_time_us, "get"), unit="µs")
     latency, read_latency = driven(workloads.write_latency_ms, "ms"), driven(workloads.read_latency_ms, "ms")
     idle_client = latency(Applications, label="idle")
     idle_peer = Figure(Applications, _blocking_peer_latency, "ms", "idle")
@@ -213,6 +230,13 @@ def _goals() -> list[Goal]:
         Goal("scan", "a command that reads 100,000 mutable table items", cpu_time(transactions.table_scan_ms)),
         Goal("locks", "handoffs among 8 clients", locks(client), locks(Etcd), 1),
         Goal("watch", "from a write to 100 watchers on one client", watch(client), watch(Etcd), 1),
+        like_objects("cpu", "a state machine's write on the leader", write_cpu, peer),
+        like_objects("cpu", "its write from a client", write_cpu, client),
+        like_objects("cpu", "its read from a client", read_cpu, client),
+        like_objects("sequential", "its write on the leader", latency, peer),
+        like_objects("sequential", "its read on the leader", read_latency, peer),
+        like_objects("sequential", "its write from a client", latency, client),
+        like_objects("sequential", "its read from a client", read_latency, client),
     ]
 
 
@@ -289,4 +313,6 @@ def result(goal: Goal, samples: Mapping[Figure, Sequence[float]]) -> list[str]:
 
 
 def _shown(value: float, figure: Figure) -> str:
-    return f"{value:,.{2 if value < 10 else 1}f} ms" if figure.unit == "ms" else f"{value:,.0f}{figure.unit}"
+    if figure.unit in ("ms", "µs"):
+        return f"{value:,.{2 if value < 10 else 1}f} {figure.unit}"
+    return f"{value:,.0f}{figure.unit}"

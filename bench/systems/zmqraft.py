@@ -228,9 +228,13 @@ class EmbeddedKeyValue(Embedded):
 
 
 async def _run_key_value_peer(connection: Connection, member: Member) -> None:
+    async def get(key: str) -> object:
+        await peer.refresh()
+        return store.get(key)
+
     store = KeyValue()
     async with member.async_peer(store, timeout=60) as peer:
-        await serve_workloads(connection, Calls(lambda key: peer.apply(store.put, key, VALUE)))
+        await serve_workloads(connection, Calls(lambda key: peer.apply(store.put, key, VALUE), get))
 
 
 class EncryptedKeyValueServer(EncryptedZmqRaft, KeyValueServer):

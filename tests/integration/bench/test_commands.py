@@ -90,7 +90,9 @@ def test_default_command_is_compare(bench: Bench, tmp_path: Path, monkeypatch: p
     assert f">{latency}</text>" in chart.read_text()
 
 
-@pytest.mark.parametrize("rows", ["get query threads locks watch flap dict", "django put busy keys callers"])
+@pytest.mark.parametrize(
+    "rows", ["get query threads locks watch flap dict", "django put busy keys callers", "cpu sequential"]
+)
 def test_goals(bench: Bench, monkeypatch: pytest.MonkeyPatch, rows: str) -> None:
     if "django" in rows:
         pytest.importorskip("django")
@@ -106,6 +108,13 @@ def test_calls(bench: Bench) -> None:
     assert status == 0, errors
     assert re.search(r"^\| [^|]* KeyValue\.put +\| +[1-9]\.\d\d \|$", output.partition("follower's")[0], re.M)
     assert re.findall(r"^(\w+): \S+ Python calls per put", output, re.M) == ["leader", "follower"]
+
+
+def test_calls_of_a_state_machine(bench: Bench) -> None:
+    status, output, errors = bench("calls query --count 50")
+    assert status == 0, errors
+    assert re.search(r"^\| [^|]* Dictionary\.query +\| +1\.00 \|$", output, re.M)
+    assert re.findall(r"^(\w+): \S+ Python calls per query", output, re.M) == ["leader", "client"]
 
 
 def test_scale(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
