@@ -185,7 +185,10 @@ class HostedMachine(ABC):
         """Replace the state with a snapshot."""
 
     def run_due(self) -> bool:
-        """Run other work in the thread of `apply_entries`, after each job and wake-up. Return whether more is due."""
+        """Run other work in the thread of `apply_entries`, and return whether more is due.
+
+        Unless `is_exclusive`, this follows each job and wake-up.
+        """
         return False
 
     def fail_running_call(self) -> None:
@@ -674,7 +677,8 @@ class Host:
                 self.apply_queue.finish(self.local_updates.last_applied)
                 if self.machine.ticks_after_apply:
                     self._platform.wake()
-            return self.machine.run_due() or job is not None
+            has_more = not self.machine.is_exclusive and self.machine.run_due()
+            return has_more or job is not None
         except Exception as error:
             self.on_applier_error(error)
             return False
@@ -696,7 +700,10 @@ class Host:
         except Exception as error:
             raise PeerFailedError(_explain_failure(error, batch)) from error
         self._apply_seconds.add(self.now() - started_at)
-        self.local_updates.on_apply(batch, self._results.add(batch.first_index, batch.last_index, results))
+        # Nobody asks for the results of an exclusive state machine, because its peer refuses updates.
+        if not self.machine.is_exclusive:
+            results = self._results.add(batch.first_index, batch.last_index, results)
+        self.local_updates.on_apply(batch, results)
         self._platform.on_applied(batch.last_index, batch)
 
     def _restore(self, snapshot: SnapshotBase) -> None:
