@@ -12,7 +12,7 @@ from bench.harness.options import POSITIVE, scenario, seconds_option
 from bench.harness.processes import BenchError, cpu_usage
 from bench.harness.report import markdown_table
 from bench.harness.workloads import make_calls
-from bench.systems.machines import MachineServer
+from bench.systems.machines import Dictionary, MachineServer, UncompactedDictionary
 from bench.systems.zmqraft import ZmqRaft
 from support.process import resident_kib
 
@@ -32,14 +32,16 @@ def memory(directory: Path, updates: int) -> None:
 
 @scenario
 @click.option("--updates", type=click.IntRange(10_000), default=1_000_000, help="Number of updates.")
-def result_memory(directory: Path, updates: int) -> None:
+@click.option("--compact", is_flag=True, help="Take snapshots, which copy the request ids. The raw peers take none.")
+def result_memory(directory: Path, updates: int, compact: bool) -> None:
     """Compare the leader's memory during updates with results, and during raw updates.
 
     Both remember the request ids. So the difference must stay level, once the cache of results is full.
     """
     step = updates // _SAMPLES // 1000 * 1000
     rows = []
-    with MachineServer().running(directory) as machine, ZmqRaft().running(directory) as raw:
+    kind = Dictionary if compact else UncompactedDictionary
+    with MachineServer(kind).running(directory) as machine, ZmqRaft().running(directory) as raw:
         leader = machine.leader()
         raw_leader = raw.leader()
         for number in range(1, _SAMPLES + 1):

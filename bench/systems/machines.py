@@ -38,6 +38,12 @@ class Dictionary(StateMachineBase):
         self.values = pickle.loads(b"".join(snapshot.chunks()))
 
 
+class UncompactedDictionary(Dictionary):
+    """A `Dictionary` without snapshots."""
+
+    snapshot = StateMachineBase.snapshot
+
+
 class AsyncDictionary(aio.StateMachineBase):
     """`Dictionary` in the event loop."""
 
@@ -72,8 +78,8 @@ class MachineServer(Embedded):
 
     name = "state machine"
 
-    def __init__(self) -> None:
-        super().__init__(_run_peer, Dictionary)
+    def __init__(self, kind: type[Dictionary] = Dictionary) -> None:
+        super().__init__(_run_peer, kind)
 
     @contextlib.asynccontextmanager
     async def client(self, server: int) -> AsyncIterator[Calls]:
