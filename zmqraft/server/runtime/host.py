@@ -185,10 +185,7 @@ class HostedMachine(ABC):
         """Replace the state with a snapshot."""
 
     def run_due(self) -> bool:
-        """Run other work in the thread of `apply_entries`, and return whether more is due.
-
-        Unless `is_exclusive`, this follows each job and wake-up.
-        """
+        """Unless `is_exclusive`, run other work after each job and wake-up of the applier. True if more is due."""
         return False
 
     def fail_running_call(self) -> None:
