@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from contextvars import ContextVar
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
@@ -26,6 +27,11 @@ from zmqraft.server.runtime.parts import make_state_machine, open_log, open_part
 from zmqraft.server.runtime.peer import PeerProperties, begin_close, local_updates_of, peer_from_parts
 from zmqraft.server.runtime.peer import ZmqRaft as ThreadedPeer
 
+#: Seconds for which a task that a method of the state machine has created waits for that method to return.
+_CHILD_WAIT = 3.0
+#: The task of the method in which the current task was created, if any.
+_METHOD: ContextVar[asyncio.Task[Any] | None] = ContextVar("zmqraft method", default=None)
+
 _Result = TypeVar("_Result")
 
 
@@ -33,8 +39,9 @@ class StateMachineBase:
     """Base class for state machines whose methods are coroutines. `zmqraft.api.StateMachineBase` has the contract.
 
     The methods run in the peer's event loop, one at a time: while one awaits, no other begins. So a method must not
-    await its own peer; it can create a task for that. Other coroutines can read the state without locks, but see a
-    partial update if `apply` awaits in the middle of one.
+    await its own peer. It can create a task for that, whose call begins once the method has returned, or raises
+    RuntimeError if that takes 3 seconds. Other coroutines can read the state without locks, but see a partial update
+    if `apply` awaits in the middle of one.
     """
 
     @property
@@ -156,9 +163,13 @@ class LoopMachine(zmqraft.api.StateMachineBase):
 
         async def run() -> Any:
             self.task = asyncio.current_task()
+            _METHOD.set(self.task)
             try:
                 result = method(*arguments)
                 return await result if inspect.isawaitable(result) else result
+            except SystemExit as error:
+                # It would end the event loop.
+                raise RuntimeError(f"the state machine raised {error!r}") from error
             finally:
                 self.task = None
 
@@ -233,7 +244,7 @@ class _LoopAdapter(MachineAdapter):
         for data in batch:
             try:
                 batch.add(await self._query(data))
-            except (Exception, asyncio.CancelledError) as error:
+            except (Exception, SystemExit, asyncio.CancelledError) as error:
                 batch.fail(error)
 
     def call_soon(self, callback: Callable[[], None]) -> None:
@@ -330,19 +341,27 @@ class ZmqRaft(PeerProperties):
         task = None if self._adapter is None else self._adapter.caller.task
         return task is not None and task is asyncio.current_task()
 
-    def _check_can_wait(self) -> None:
-        if self._in_machine():
+    async def _check_can_wait(self) -> None:
+        """Raise RuntimeError if the caller is a method of the state machine, or a task that the method awaits.
+
+        Nothing tells such a task from one that the method leaves behind, other than that the method does not return.
+        """  # noqa: DOC501
+        method = _METHOD.get()
+        if method is None or self._adapter is None or method is not self._adapter.caller.task:
+            return
+        if method is not asyncio.current_task():
+            await asyncio.wait([method], timeout=_CHILD_WAIT)
+        if not method.done():
             raise own_machine_error()
 
     def _open_client(self) -> _InternalClient:
-        self._check_can_wait()
         if self._client is None:
             self._client = local_updates_of(self.peer).client(_InternalClient)
         return self._client
 
     async def wait_closed(self) -> None:
         """Wait until the peer has been closed or has failed."""
-        self._check_can_wait()
+        await self._check_can_wait()
         closed = asyncio.Event()
         notify = self.peer.on("close", partial(asyncio.get_running_loop().call_soon_threadsafe, closed.set))
         try:
@@ -362,6 +381,8 @@ class ZmqRaft(PeerProperties):
         Returns:
             What the state machine has returned.
         """
+        if _METHOD.get() is not None:
+            await self._check_can_wait()
         try:
             return await self._open_client().apply(data, request_id=request_id, timeout=timeout)
         except ClosedError as error:
@@ -375,6 +396,8 @@ class ZmqRaft(PeerProperties):
         Returns:
             What the state machine has returned.
         """
+        if _METHOD.get() is not None:
+            await self._check_can_wait()
         try:
             return await self._open_client().query(data, timeout=timeout)
         except ClosedError as error:
@@ -394,7 +417,7 @@ class ZmqRaft(PeerProperties):
         """
         future = self.peer.wait_applied(index)
         if not future.done():
-            self._check_can_wait()
+            await self._check_can_wait()
         return await asyncio.wrap_future(future)
 
     async def read_index(self, *, timeout: float | None = None) -> int:
@@ -411,7 +434,7 @@ class ZmqRaft(PeerProperties):
             RequestTimeoutError: The timeout expired.
             ClosedError: The peer has stopped.
         """
-        self._check_can_wait()
+        await self._check_can_wait()
         return await asyncio.wrap_future(self.peer.read_index(timeout=timeout))
 
     async def compact(self, *, force: bool = False) -> int:
@@ -425,7 +448,7 @@ class ZmqRaft(PeerProperties):
         Returns:
             The index of the snapshot.
         """
-        self._check_can_wait()
+        await self._check_can_wait()
         return await asyncio.wrap_future(self.peer.compact(force=force))
 
     async def __aenter__(self) -> ZmqRaft:

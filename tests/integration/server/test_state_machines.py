@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import json
 import threading
 from collections import Counter
@@ -50,6 +51,8 @@ class Words(StateMachineBase):
                 raise CommandError("no such word")
             case "broken":
                 raise ConfigurationError("private")
+            case "exit":
+                raise SystemExit(2)
             case "text":
                 return "text"
             case "huge":
@@ -128,6 +131,8 @@ def test_failed_request_does_not_stop_peer(tmp_path: Path, inline: bool) -> None
         for call in (client.query, client.request_message):
             with pytest.raises(RequestError, match="raised ConfigurationError; see that peer's log"):
                 call(b"broken")
+            with pytest.raises(RequestError, match="raised SystemExit"):
+                call(b"exit")
             with pytest.raises(RequestError, match=r"not str|raised TypeError"):
                 call(b"text")
         with pytest.raises(RequestError, match="the limit is"):
@@ -282,6 +287,29 @@ def test_waiting_for_own_peer_raises(tmp_path: Path, inline: bool) -> None:
         assert client.query(b"never") == b"0"
 
 
+@pytest.mark.parametrize("state", [[b"a"], [bytearray(b"a")], bytearray(b"a")], ids=repr)
+def test_snapshot_may_return_its_own_container(state: Any) -> None:
+    chunks: Any = adapter.primed(state)
+    (state[0] if isinstance(state[0], bytearray) else state).clear()
+    assert b"".join([chunks] if isinstance(chunks, bytes) else chunks) == b"a"
+
+
+def test_state_machine_may_submit_beyond_limit(tmp_path: Path) -> None:
+    """It can neither wait for capacity, nor be expected to handle an error."""
+    with running(tmp_path, words := Words()) as ((peer,), client):
+        words.hook = lambda: [peer.submit(b"tea") for _ in range(9000)]
+        client.apply(b"hook")
+        wait_for(lambda: client.query(b"tea") == b"9000", "the submitted updates")
+
+
+def test_batch_of_slow_queries_ends_early() -> None:
+    """Otherwise, it would delay entries for so long that its last query would be taken for a hang."""
+    clock = itertools.count(0, 0.04)
+    assert [*adapter.QueryBatch([b"1", b"2", b"3", b"4", b"5"], repr, lambda: next(clock))] == [b"1", b"2", b"3"]
+    clock = itertools.count(0, 60)
+    assert [*adapter.QueryBatch([b"1", b"2"], repr, lambda: next(clock))] == [b"1"]
+
+
 def test_refuses_state_machine_without_apply(tmp_path: Path) -> None:
     with pytest.raises(ConfigurationError, match="StateMachineBase must implement apply"):
         ZmqRaft("a", addresses(1), StateMachineBase(), data_dir=tmp_path, secret=SECRET).start()
@@ -309,6 +337,13 @@ class Account(zmqraft.asyncio.StateMachineBase):
     async def query(self, data: bytes) -> bytes | None:
         if data == b"wait":
             return await self.peer.apply(b"1")
+        if data == b"gather":
+            await asyncio.gather(self.peer.apply(b"1"))
+        if data == b"detach":
+            self.detached = asyncio.create_task(self.peer.apply(b"0"))
+            await asyncio.sleep(0)
+        if data == b"exit":
+            raise SystemExit(2)
         if data == b"close":
             await self.peer.close()
         return b"%d" % (self.left + self.right)
@@ -327,7 +362,7 @@ class Account(zmqraft.asyncio.StateMachineBase):
         self.left = -self.right
 
 
-def test_asyncio(tmp_path: Path) -> None:
+def test_asyncio(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     urls = addresses(1)
 
     async def scenario() -> None:
@@ -347,6 +382,13 @@ def test_asyncio(tmp_path: Path) -> None:
             for call in (client.query, client.request_message):
                 with pytest.raises(RequestError, match="raised RuntimeError"):
                     await call(b"wait")
+                with pytest.raises(RequestError, match=r"raised (SystemExit|RuntimeError)"):
+                    await call(b"exit")
+            await client.query(b"detach")
+            assert await account.detached == b"50"
+            monkeypatch.setattr(zmqraft.asyncio.peer, "_CHILD_WAIT", 0.05)
+            with pytest.raises(RequestError, match="raised RuntimeError"):
+                await client.request_message(b"gather")
             compaction = asyncio.ensure_future(peer.compact())
             for _ in range(10):
                 await peer.apply(b"1")

@@ -227,9 +227,6 @@ class IoThread(Driver):
     Callers take no lock, because a signal handler can interrupt them anywhere, and then wait for this thread.
     """
 
-    #: Raises in further threads that must not wait for this one.
-    guard: Callable[[], None] | None = None
-
     def __init__(self, session: ClientSession, options: ClientOptions) -> None:
         check_native_threads()
         super().__init__(session, options)
@@ -264,8 +261,6 @@ class IoThread(Driver):
             raise RuntimeError(
                 "a callback must not block in the client's I/O thread; use submit_update or another thread"
             )
-        if self.guard is not None:
-            self.guard()
 
     def new_future(self) -> RequestFuture[Any]:
         return RequestFuture()

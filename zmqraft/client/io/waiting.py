@@ -68,6 +68,8 @@ class InFlightLimit:
         self._count_max = count_max
         self._size_max = size_max
         self._closed = False
+        #: Returns whether the calling thread may exceed the limit, because it would wait for itself.
+        self.is_exempt: Callable[[], bool] = lambda: False
         # Callers append to it, and the driver removes from it.
         self._waiting: deque[_BlockedUpdate] = deque()
         self._callers_lock = threading.RLock()
@@ -91,7 +93,7 @@ class InFlightLimit:
             self._reserve(size)
             return True
         with self._callers_lock:
-            if self._waiting or not self._has_capacity(size):
+            if (self._waiting or not self._has_capacity(size)) and not self.is_exempt():
                 return False
             self._taken_count += 1
             self._taken_size += size

@@ -11,9 +11,9 @@ import json
 import math
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from zmqraft._logging import get_logger
 from zmqraft.api import SnapshotBase, StateMachineBase
@@ -40,8 +40,12 @@ _QUERY_LIMITS: Final = (4096, 32 * 1024 * 1024, 16 * 1024 * 1024)
 _STATUS_INTERVAL: Final = 0.25
 #: Seconds for which queries may run while entries wait.
 _QUERY_SLICE: Final = 0.01
+#: Seconds after which a batch of queries ends early. The client sends the others again, one per message.
+_BATCH_SECONDS: Final = 0.1
 #: Minimum seconds between the tracebacks of failed requests, which any client can provoke.
 _TRACEBACK_INTERVAL: Final = 1.0
+
+_Chunk = TypeVar("_Chunk")
 
 
 def overrides(machine: object, base: type, name: str) -> bool:
@@ -51,10 +55,20 @@ def overrides(machine: object, base: type, name: str) -> bool:
 
 
 def primed(state: bytes | Iterable[bytes] | None) -> bytes | Iterable[bytes] | None:
-    """Run an iterator up to its first chunk, so that a generator copies the state before the next entry changes it."""
-    if not isinstance(state, Iterator):
-        return state
-    return _resume(next(state, b""), state)
+    """Return a snapshot that is detached from the state, before the next entry changes that.
+
+    A container is copied. Anything lazy runs up to its first chunk, so that a generator makes its own copy.
+    """
+    if state is None or isinstance(state, (bytes, bytearray, memoryview)):
+        return _frozen(state)
+    if isinstance(state, Collection):
+        return [_frozen(chunk) for chunk in state]
+    chunks = iter(state)
+    return _resume(_frozen(next(chunks, b"")), chunks)
+
+
+def _frozen(chunk: _Chunk) -> _Chunk | bytes:
+    return bytes(chunk) if isinstance(chunk, (bytearray, memoryview)) else chunk
 
 
 def _resume(first: bytes, rest: Iterator[bytes]) -> Iterator[bytes]:
@@ -63,10 +77,11 @@ def _resume(first: bytes, rest: Iterator[bytes]) -> Iterator[bytes]:
 
 
 class QueryBatch:
-    """The queries of one message, and their results so far. Iteration ends early once the response is full."""
+    """The queries of one message, and their results so far. Iteration ends once the response is full or overdue."""
 
-    def __init__(self, queries: list[bytes], explain: Callable[[BaseException], str]) -> None:
+    def __init__(self, queries: list[bytes], explain: Callable[[BaseException], str], now: Callable[[], float]) -> None:
         self._queries = queries
+        self._now = now
         self._explain = explain
         self._size = 0
         self.results: list[Result] = []
@@ -77,10 +92,11 @@ class QueryBatch:
         return len(self._queries)
 
     def __iter__(self) -> Iterator[bytes]:
+        deadline = self._now() + _BATCH_SECONDS
         for query in self._queries:
-            if self._size >= REPLY_SIZE or self.is_answered:
-                return
             yield query
+            if self._size >= REPLY_SIZE or self.is_answered or self._now() >= deadline:
+                return
 
     def add(self, value: object) -> None:
         """Record what the current query has returned."""
@@ -276,7 +292,7 @@ class MachineAdapter(HostedMachine):
 
     def _answer(self, reads: ReadQueue, serial: int, table: bytes, data: bytes) -> None:
         try:
-            batch = QueryBatch(unpack_queries(table, data), self._explain_query)
+            batch = QueryBatch(unpack_queries(table, data), self._explain_query, self._host.now)
         except RemoteProtocolError:
             reads.answer(serial, None)
             self._in_peer_thread(self._count_malformed)
@@ -291,7 +307,7 @@ class MachineAdapter(HostedMachine):
         for data in batch:
             try:
                 batch.add(query(data))
-            except Exception as error:
+            except BaseException as error:
                 batch.fail(error)
 
     def _explain_query(self, error: BaseException) -> str:
@@ -327,7 +343,7 @@ class MachineAdapter(HostedMachine):
         self._fail_running = partial(self._fail_message, route)
         try:
             self._run(self._machine.on_message, route, message_type, frames)
-        except Exception as error:
+        except BaseException as error:
             self._in_peer_thread(self._count_malformed)
             self._fail_message(route, self._explain(f"a message {message_type[:100]!r}", error))
 

@@ -36,7 +36,7 @@ from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.server.engine.queues import ApplyQueue, Wakeup
 from zmqraft.server.engine.status import SECONDS, Histogram, planned
 from zmqraft.server.runtime.compaction import CapturedState, Compactor
-from zmqraft.server.runtime.local_updates import InternalClientBase, LocalUpdates, own_machine_error
+from zmqraft.server.runtime.local_updates import InternalClientBase, LocalUpdates
 from zmqraft.server.runtime.results import ResultCache, fitting
 from zmqraft.storage import FileLog
 
@@ -279,7 +279,7 @@ class Host:
         self.compactor = Compactor(engine, self, machine, deferred)
         self._results = ResultCache()
         self.local_updates = LocalUpdates(
-            settings, engine.last_applied, self._results, platform.connect, self._check_can_wait
+            settings, engine.last_applied, self._results, platform.connect, self._in_own_thread
         )
         #: The deadline for the next iteration if no message arrives first.
         self.deadline = -math.inf
@@ -312,9 +312,8 @@ class Host:
             self.machine.restore(snapshot)
         return max(self.machine.last_applied, snapshot.index)
 
-    def _check_can_wait(self) -> None:
-        if self.in_peer_thread() or self._platform.in_applier_thread():
-            raise own_machine_error()
+    def _in_own_thread(self) -> bool:
+        return self.in_peer_thread() or self._platform.in_applier_thread()
 
     def _find_deferred(self, log: LogBase) -> SnapshotBase | None:
         """Return the snapshot whose compaction was deferred before the restart, if it is usable.

@@ -177,7 +177,7 @@ class InternalClient(InternalClientBase, ZmqRaftClient):
 
     def attach(self, local: LocalUpdates) -> None:
         super().attach(local)
-        self._driver.guard = local.check_can_wait
+        self._limit.is_exempt = local.in_own_thread
 
     def submit_read_index(self, *, timeout: float | None) -> Future[int]:
         """Return a future of the result of `read_index`."""
@@ -202,7 +202,7 @@ class LocalUpdates:
         last_applied: The last applied index.
         results: The recent results of the state machine.
         connect: `Platform.connect`.
-        check_can_wait: Raises in the threads that must not wait for the state machine.
+        in_own_thread: Returns whether the calling thread is one that the state machine needs in order to advance.
     """
 
     def __init__(
@@ -211,12 +211,12 @@ class LocalUpdates:
         last_applied: int,
         results: ResultCache,
         connect: Callable[[list[tuple[str, str]], type[Any]], Any],
-        check_can_wait: Callable[[], None],
+        in_own_thread: Callable[[], bool],
     ) -> None:
         self._settings = settings
         self._results = results
         self._connect = connect
-        self.check_can_wait = check_can_wait
+        self.in_own_thread = in_own_thread
         #: The last applied index. The engine's copy lags slightly behind.
         self.last_applied = last_applied
         #: The results of the pending updates by request id. The cache could evict them before the caller has run.
@@ -247,6 +247,11 @@ class LocalUpdates:
             return self._open_client().query(data, timeout=timeout)
         except ClosedError as error:
             raise self.explained(error) from None
+
+    def check_can_wait(self) -> None:
+        """Raise RuntimeError in a thread that must not wait for the state machine."""
+        if self.in_own_thread():
+            raise own_machine_error()
 
     def new_future(self) -> Future[Any]:
         """Return a future for which the state machine cannot wait."""

@@ -365,8 +365,8 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
     ) -> Future[bytes | None]:
         """Begin an `apply` without waiting for it. The state machine may call this, but not wait for the future.
 
-        Blocks while 8192 updates are in flight. Cancelling the future does not prevent the update from being committed.
-        Callbacks of the future run in the peer's threads, so they must not block.
+        Blocks while 8192 updates are in flight, except in the state machine and in event callbacks. Cancelling the
+        future does not prevent the update from being committed. Its callbacks must not block.
 
         Args:
             data: The payload of the entry.
