@@ -70,7 +70,7 @@ class Guest:
         """Begin a request, which is a write if the class can write."""
         match self.kind:
             case "ZmqRaft":
-                return self.subject.submit(b"data", timeout=WAIT_TIMEOUT_S)
+                return getattr(self.subject, "submit", self.subject.apply)(b"data", timeout=WAIT_TIMEOUT_S)
             case "Peer" | "Observer":
                 return self.subject.apply(self.store.put, "key", 1)
             case "Client":

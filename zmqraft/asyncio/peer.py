@@ -259,7 +259,7 @@ class _InternalClient(InternalClientBase, ZmqRaftClient):
 
 
 class ZmqRaft(PeerProperties):
-    """A Raft peer with an asyncio interface. Use it with ``async with``, in one event loop.
+    """A Raft peer with an asyncio interface. Use it with ``async with``. Calls are fastest in the loop that started it.
 
     The arguments and errors are those of `zmqraft.server.ZmqRaft`. The state machine may be a `StateMachineBase`, which
     runs in the event loop, or a `zmqraft.api.StateMachineBase`, which runs in a thread. For a configuration file or
@@ -334,8 +334,11 @@ class ZmqRaft(PeerProperties):
         """
         if self._in_machine():
             begin_close(self.peer)
-        else:
-            await uninterrupted(self.peer.close)
+            return
+        await uninterrupted(self.peer.close)
+        if self._client is not None:
+            # The peer has asked the client's event loop to close it, but that loop may have stopped.
+            await self._client.close()
 
     def _in_machine(self) -> bool:
         task = None if self._adapter is None else self._adapter.caller.task
@@ -383,6 +386,9 @@ class ZmqRaft(PeerProperties):
         """
         if _METHOD.get() is not None:
             await self._check_can_wait()
+        if asyncio.get_running_loop() is not self._loop:
+            future = await asyncio.to_thread(self.peer.submit, data, request_id=request_id, timeout=timeout)
+            return await asyncio.wrap_future(future)
         try:
             return await self._open_client().apply(data, request_id=request_id, timeout=timeout)
         except ClosedError as error:
@@ -398,6 +404,8 @@ class ZmqRaft(PeerProperties):
         """
         if _METHOD.get() is not None:
             await self._check_can_wait()
+        if asyncio.get_running_loop() is not self._loop:
+            return await asyncio.to_thread(self.peer.query, data, timeout=timeout)
         try:
             return await self._open_client().query(data, timeout=timeout)
         except ClosedError as error:

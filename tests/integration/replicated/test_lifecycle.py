@@ -103,7 +103,7 @@ class Subject(contextlib.ExitStack):
 
     def write(self, *, hang: bool = False, timeout: float | None = None) -> Any:
         if self.is_raft:
-            return self.peer.submit(b"hang" if hang else b"data", timeout=timeout)
+            return self.peer.apply(b"hang" if hang else b"data", timeout=timeout)
         peer = self.peer.options(timeout=timeout)
         return peer.apply(self.shop.call, "hang") if hang else peer.apply(self.shop.add)
 
@@ -213,9 +213,9 @@ def test_close_while_start_waits_for_quorum(subject: Subject) -> None:
 
 
 @members
-@pytest.mark.parametrize("step", ["__init__", "start"])
+@pytest.mark.parametrize("step", ["_prepare", "start"])
 def test_close_during_start(subject: Subject, monkeypatch: pytest.MonkeyPatch, step: str) -> None:
-    if subject.is_raft and step == "__init__":
+    if subject.is_raft and step == "_prepare":
         step = "_run"  # It is already constructed.
     peer, original, closing = subject.create(), getattr(ZmqRaft, step), []
 

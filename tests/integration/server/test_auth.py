@@ -114,6 +114,7 @@ def test_required_role_per_message_type() -> None:
             b"+",
             b"$",
             b"zmqraft.append",
+            b"zmqraft.behind",
             b"zmqraft.commit",
             b"zmqraft.copy",
             b"zmqraft.copy-snapshot",

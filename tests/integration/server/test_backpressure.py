@@ -49,7 +49,7 @@ def send_requests(raw: RawClient, numbers: range) -> None:
         raw.send(encode_uint(number), b"whatever", SECRET)
 
 
-def test_drops_requests_of_stalled_client(tmp_path: Path) -> None:
+def test_drops_replies_to_stalled_client(tmp_path: Path) -> None:
     machine = Responder()
     with (
         build_peer(cluster_settings(tmp_path, 1)[0], state_machine=lambda _: machine) as peer,
@@ -58,12 +58,14 @@ def test_drops_requests_of_stalled_client(tmp_path: Path) -> None:
     ):
         dropped = peer.engine.dropped
         send_requests(raw, range(100))
-        wait_for(lambda: machine.responses + dropped["too many unread replies"] == 100, "all requests")
-        # The peer sends up to 16 MiB, as much again until libzmq dequeues it, plus what fits in the kernel buffers.
-        assert machine.responses <= 48
-        responses = machine.responses
+        raw.send(b"\xff", b"whatever", b"wrong secret")
+        wait_for(lambda: dropped["wrong secret"], "all requests")
+        # This reply follows all earlier ones through the peer's queues.
         send_requests(reader, range(1))
         assert len(reader.receive()[1]) == RESPONSE_SIZE
+        # The peer sends up to 16 MiB, as much again until libzmq dequeues it, plus what fits in the kernel buffers.
+        responses = 100 - dropped["too many unread replies"]
+        assert responses <= 48
         assert len({raw.receive()[0] for _ in range(responses)}) == responses
         send_requests(raw, range(200, 201))
         assert raw.receive()[0] == encode_uint(200)

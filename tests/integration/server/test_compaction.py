@@ -56,6 +56,7 @@ class Lines(StateMachineBase):
         return self._chunks(list(self.lines))
 
     def _chunks(self, lines: list[bytes]) -> Iterator[bytes]:
+        yield b""
         self.threads.add(threading.current_thread().name)
         yield from (line + b"\n" for line in lines)
 
@@ -271,6 +272,7 @@ def test_serves_clients_during_snapshot(settings: Settings, inline: bool) -> Non
 
     class Slow(Lines):
         def _chunks(self, lines: list[bytes]) -> Iterator[bytes]:
+            yield b""
             began.set()
             for line in lines:
                 may_continue.wait()
@@ -299,6 +301,7 @@ def test_close_fails_pending_compactions(settings: Settings, monkeypatch: pytest
 
     class Slow(Lines):
         def _chunks(self, lines: list[bytes]) -> Iterator[bytes]:
+            yield b""
             began.set()
             may_continue.wait()
             yield b"1"
