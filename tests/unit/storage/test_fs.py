@@ -48,6 +48,8 @@ def test_only_file_system_module_does_io() -> None:
                 continue
             if (path.name, names) == ("_request_index.py", ["time"]):
                 continue  # only the default of its parameter ``clock``
+            if (path.name, names) == ("stored_snapshots.py", ["time"]):
+                continue  # only to let another thread take a lock
             for name in names:
                 inward = name == "zmqraft.core.configuration" or name.split(".")[:2] in (
                     ["zmqraft", part]
