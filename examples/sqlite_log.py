@@ -1,4 +1,4 @@
-"""A peer's log in SQLite: `build_peer(settings, log=open_log)`."""
+"""A peer's log in SQLite: pass `log=open_log` to `ZmqRaft` or `build_peer`."""
 
 import sqlite3
 from collections.abc import Sequence

@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
 import zmqraft.api
+from zmqraft._logging import running_loop
 from zmqraft.api import LogBase, LogStore, PeerHandle, PersistenceBase, SnapshotBase
 from zmqraft.asyncio.clients import ZmqRaftClient
 from zmqraft.client.arguments import Bytes
@@ -27,20 +29,33 @@ from zmqraft.server.runtime.parts import make_state_machine, open_log, open_part
 from zmqraft.server.runtime.peer import PeerProperties, begin_close, local_updates_of, peer_from_parts
 from zmqraft.server.runtime.peer import ZmqRaft as ThreadedPeer
 
-#: Seconds for which a task that a method of the state machine has created waits for that method to return.
+#: Seconds for which one call of the state machine may run while a task that it has created waits for the peer.
 _CHILD_WAIT = 3.0
-#: The task of the method in which the current task was created, if any.
-_METHOD: ContextVar[asyncio.Task[Any] | None] = ContextVar("zmqraft method", default=None)
 
 _Result = TypeVar("_Result")
+
+
+@dataclass(slots=True)
+class _Method:
+    """A method of the state machine that the peer has called."""
+
+    machine: LoopMachine | None = None
+    #: None once it has returned.
+    task: asyncio.Task[Any] | None = None
+    #: Counts the entries or queries of its batch.
+    step: int = 0
+
+
+#: The method that is running in the current task, or in which that was created.
+_METHOD: ContextVar[_Method | None] = ContextVar("zmqraft method", default=None)
 
 
 class StateMachineBase:
     """Base class for state machines whose methods are coroutines. `zmqraft.api.StateMachineBase` has the contract.
 
     The methods run in the peer's event loop, one at a time: while one awaits, no other begins. So a method must not
-    await its own peer. It can create a task for that, whose call begins once the method has returned, or raises
-    RuntimeError if that takes 3 seconds. Other coroutines can read the state without locks, but see a partial update
+    await its own peer. It can create a task for that, and must then return: the task gets RuntimeError if
+    one call of a method takes 3 seconds. Other coroutines can read the state without locks, but see a partial update
     if `apply` awaits in the middle of one.
     """
 
@@ -74,7 +89,9 @@ class StateMachineBase:
             One result or error per entry, or None if all results are None.
         """
         results: list[bytes | CommandError | None] = []
+        method = _METHOD.get() or _Method()
         for entry in entries:
+            method.step += 1
             try:
                 results.append(await self.apply(entry) if entry.is_state else None)
             except CommandError as error:
@@ -155,15 +172,13 @@ class LoopMachine(zmqraft.api.StateMachineBase):
         self._machine = machine
         self._loop = loop
         self._peer: PeerHandle
-        #: The task of the running method.
-        self.task: asyncio.Task[Any] | None = None
 
     def call(self, method: Callable[..., Any], *arguments: object) -> Any:
         """Call a method, which may be a coroutine function, and return its result."""
 
         async def run() -> Any:
-            self.task = asyncio.current_task()
-            _METHOD.set(self.task)
+            running = _Method(self, asyncio.current_task())
+            _METHOD.set(running)
             try:
                 result = method(*arguments)
                 return await result if inspect.isawaitable(result) else result
@@ -171,7 +186,7 @@ class LoopMachine(zmqraft.api.StateMachineBase):
                 # It would end the event loop.
                 raise RuntimeError(f"the state machine raised {error!r}") from error
             finally:
-                self.task = None
+                running.task = None
 
         return self._wait(run())
 
@@ -236,12 +251,18 @@ class _LoopAdapter(MachineAdapter):
         super().__init__(self.caller)
         self.has_snapshots = has("snapshot") and has("restore")
         self._query = machine.query
+        self._loop = loop
+
+    def in_machine_thread(self) -> bool:
+        return running_loop() is self._loop
 
     def run_queries(self, batch: QueryBatch) -> None:
         self.caller.call(self._run_queries, batch)
 
     async def _run_queries(self, batch: QueryBatch) -> None:
+        method = _METHOD.get() or _Method()
         for data in batch:
+            method.step += 1
             try:
                 batch.add(await self._query(data))
             except (Exception, SystemExit, asyncio.CancelledError) as error:
@@ -332,7 +353,7 @@ class ZmqRaft(PeerProperties):
 
         In a method of the state machine, this returns immediately, and the peer stops after that method.
         """
-        if self._in_machine():
+        if (method := self._calling_method()) is not None and method.task is asyncio.current_task():
             begin_close(self.peer)
             return
         await uninterrupted(self.peer.close)
@@ -340,22 +361,47 @@ class ZmqRaft(PeerProperties):
             # The peer has asked the client's event loop to close it, but that loop may have stopped.
             await self._client.close()
 
-    def _in_machine(self) -> bool:
-        task = None if self._adapter is None else self._adapter.caller.task
-        return task is not None and task is asyncio.current_task()
-
-    async def _check_can_wait(self) -> None:
-        """Raise RuntimeError if the caller is a method of the state machine, or a task that the method awaits.
-
-        Nothing tells such a task from one that the method leaves behind, other than that the method does not return.
-        """  # noqa: DOC501
+    def _calling_method(self) -> _Method | None:
+        """Return the method of this peer's state machine that is the caller or has created it, while that runs."""
         method = _METHOD.get()
-        if method is None or self._adapter is None or method is not self._adapter.caller.task:
-            return
-        if method is not asyncio.current_task():
-            await asyncio.wait([method], timeout=_CHILD_WAIT)
-        if not method.done():
+        if method is None or method.task is None or self._adapter is None or method.machine is not self._adapter.caller:
+            return None
+        return method
+
+    async def _guarded(self, call: Callable[[], Awaitable[_Result]]) -> _Result:
+        """Return the result of a call that waits for the state machine, unless the state machine waits for it.
+
+        Only time can tell a task that a method awaits from one that it leaves behind.
+
+        Raises:
+            RuntimeError: The caller is a method of the state machine, or a task whose creator makes no progress.
+        """  # noqa: DOC501
+        if (method := self._calling_method()) is None:
+            return await call()
+        if method.task is asyncio.current_task():
             raise own_machine_error()
+        loop = asyncio.get_running_loop()
+        timeout = asyncio.timeout(None)
+
+        def check(step: int) -> None:
+            nonlocal timer
+            if method.step != step:
+                timer = loop.call_later(_CHILD_WAIT, check, method.step)
+            elif method.task is not None:
+                timeout.reschedule(loop.time())
+
+        timer = loop.call_later(_CHILD_WAIT, check, method.step)
+        try:
+            async with timeout:
+                return await call()
+        except TimeoutError:
+            if not timeout.expired():
+                raise
+            error = own_machine_error()
+            error.add_note("An update may still be committed.")
+            raise error from None
+        finally:
+            timer.cancel()
 
     def _open_client(self) -> _InternalClient:
         if self._client is None:
@@ -364,12 +410,11 @@ class ZmqRaft(PeerProperties):
 
     async def wait_closed(self) -> None:
         """Wait until the peer has been closed or has failed."""
-        await self._check_can_wait()
         closed = asyncio.Event()
         notify = self.peer.on("close", partial(asyncio.get_running_loop().call_soon_threadsafe, closed.set))
         try:
             if not self.peer.wait_closed(0):
-                await closed.wait()
+                await self._guarded(closed.wait)
         finally:
             self.peer.off("close", notify)
 
@@ -384,13 +429,12 @@ class ZmqRaft(PeerProperties):
         Returns:
             What the state machine has returned.
         """
-        if _METHOD.get() is not None:
-            await self._check_can_wait()
         if asyncio.get_running_loop() is not self._loop:
             future = await asyncio.to_thread(self.peer.submit, data, request_id=request_id, timeout=timeout)
             return await asyncio.wrap_future(future)
         try:
-            return await self._open_client().apply(data, request_id=request_id, timeout=timeout)
+            call = partial(self._open_client().apply, data, request_id=request_id, timeout=timeout)
+            return await (call() if _METHOD.get() is None else self._guarded(call))
         except ClosedError as error:
             raise local_updates_of(self.peer).explained(error) from None
 
@@ -402,12 +446,11 @@ class ZmqRaft(PeerProperties):
         Returns:
             What the state machine has returned.
         """
-        if _METHOD.get() is not None:
-            await self._check_can_wait()
         if asyncio.get_running_loop() is not self._loop:
             return await asyncio.to_thread(self.peer.query, data, timeout=timeout)
         try:
-            return await self._open_client().query(data, timeout=timeout)
+            call = partial(self._open_client().query, data, timeout=timeout)
+            return await (call() if _METHOD.get() is None else self._guarded(call))
         except ClosedError as error:
             raise local_updates_of(self.peer).explained(error) from None
 
@@ -424,9 +467,9 @@ class ZmqRaft(PeerProperties):
             ClosedError: The peer has stopped.
         """
         future = self.peer.wait_applied(index)
-        if not future.done():
-            await self._check_can_wait()
-        return await asyncio.wrap_future(future)
+        if future.done():
+            return future.result()
+        return await self._guarded(lambda: asyncio.wrap_future(future))
 
     async def read_index(self, *, timeout: float | None = None) -> int:
         """Wait until this peer's state machine has applied every entry committed before this call.
@@ -442,8 +485,7 @@ class ZmqRaft(PeerProperties):
             RequestTimeoutError: The timeout expired.
             ClosedError: The peer has stopped.
         """
-        await self._check_can_wait()
-        return await asyncio.wrap_future(self.peer.read_index(timeout=timeout))
+        return await self._guarded(lambda: asyncio.wrap_future(self.peer.read_index(timeout=timeout)))
 
     async def compact(self, *, force: bool = False) -> int:
         """Snapshot the state machine and compact the log. Cancellation does not stop the compaction.
@@ -456,8 +498,7 @@ class ZmqRaft(PeerProperties):
         Returns:
             The index of the snapshot.
         """
-        await self._check_can_wait()
-        return await asyncio.wrap_future(self.peer.compact(force=force))
+        return await self._guarded(lambda: asyncio.wrap_future(self.peer.compact(force=force)))
 
     async def __aenter__(self) -> ZmqRaft:
         await self.start()

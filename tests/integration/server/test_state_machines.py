@@ -338,7 +338,7 @@ class Account(zmqraft.asyncio.StateMachineBase):
         if data == b"wait":
             return await self.peer.apply(b"1")
         if data == b"gather":
-            await asyncio.gather(self.peer.apply(b"1"))
+            await asyncio.gather(self.peer.apply(b"0"))
         if data == b"detach":
             self.detached = asyncio.create_task(self.peer.apply(b"0"))
             await asyncio.sleep(0)
@@ -400,5 +400,36 @@ def test_asyncio(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
             await asyncio.gather(peer.query(b"close"), return_exceptions=True)
             await peer.wait_closed()
             assert peer.error is None
+
+    asyncio.run(scenario())
+
+
+def test_asyncio_follow_up_updates(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """They keep their order, and neither a long batch nor the in-flight limit stops them."""
+    monkeypatch.setattr(zmqraft.asyncio.peer, "_CHILD_WAIT", 1e-9)
+
+    class Chain(zmqraft.asyncio.StateMachineBase):
+        def __init__(self) -> None:
+            self.peer: zmqraft.asyncio.ZmqRaft
+            self.tasks: list[asyncio.Task[bytes | None]] = []
+            self.count = 0
+
+        async def apply(self, entry: LogEntry) -> bytes | None:
+            if entry.data == b"first":
+                self.tasks.append(asyncio.create_task(self.peer.apply(b"second")))
+                await asyncio.sleep(0)
+                return None
+            if entry.data == b"flood":
+                for _ in range(9000):
+                    self.peer.peer.submit(b"second")
+            self.count += 1
+            return b"%d" % self.count
+
+    async def scenario() -> None:
+        chain = Chain()
+        async with zmqraft.asyncio.ZmqRaft("a", addresses(1), chain, data_dir=tmp_path, secret=SECRET) as chain.peer:
+            await asyncio.gather(*(chain.peer.apply(b"first") for _ in range(100)))
+            assert await asyncio.gather(*chain.tasks) == [b"%d" % number for number in range(1, 101)]
+            assert await chain.peer.apply(b"flood") == b"101"
 
     asyncio.run(scenario())

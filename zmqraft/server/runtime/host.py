@@ -188,6 +188,10 @@ class HostedMachine(ABC):
         """Unless `is_exclusive`, run other work after each job and wake-up of the applier. True if more is due."""
         return False
 
+    def in_machine_thread(self) -> bool:
+        """Return whether the caller runs in a thread of the application that the state machine needs."""
+        return False
+
     def fail_running_call(self) -> None:
         """Fail the running query or message for good, so that a retry cannot hang the next leader."""
 
@@ -313,7 +317,7 @@ class Host:
         return max(self.machine.last_applied, snapshot.index)
 
     def _in_own_thread(self) -> bool:
-        return self.in_peer_thread() or self._platform.in_applier_thread()
+        return self.in_peer_thread() or self._platform.in_applier_thread() or self.machine.in_machine_thread()
 
     def _find_deferred(self, log: LogBase) -> SnapshotBase | None:
         """Return the snapshot whose compaction was deferred before the restart, if it is usable.
