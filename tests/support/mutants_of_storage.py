@@ -77,7 +77,8 @@ STORAGE = (
         _truncation_is_not_synced,
         f"{_SCENARIOS}::test_truncation_survives_power_cut",
     ),
-    Mutant(
+    # Needs a power cut within the creation of a file, which few seeds have.
+    RareMutant(
         "an incomplete last file prevents startup",
         "W17",
         changed(log_opening, "_open_files", "if position != len(files) - 1 or", "if True or"),
