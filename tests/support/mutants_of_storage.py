@@ -95,7 +95,8 @@ STORAGE = (
         ),
         (f"{_OPENING}::test_completes_interrupted_snapshot_install", {"index": 20, "term": 2}),
     ),
-    Mutant(
+    # Only entries of zmq-raft lack the checksums that detect this otherwise.
+    UnsimulatedMutant(
         "zeros at the end of the log are read as entries",
         "49",
         changed(torn_tail, "_count_written", "while kept and not any(file.entry_bytes(kept - 1)):", "while False:"),
