@@ -17,7 +17,7 @@ class SqliteSnapshots(SnapshotStore):
         return [key for (key,) in self.db.execute("SELECT key FROM snapshots")]
 
     def get(self, key: str) -> bytes:
-        return self.db.execute("SELECT value FROM snapshots WHERE key = ?", (key,)).fetchone()[0]
+        return bytes(self.db.execute("SELECT value FROM snapshots WHERE key = ?", (key,)).fetchone()[0])
 
     def put(self, key: str, value: bytes) -> None:
         with self.db:

@@ -106,8 +106,8 @@ def encode(configuration: ClusterConfiguration) -> list[bytes]:
 
 
 class AsyncMachine(zmqraft.asyncio.StateMachineBase):
-    async def apply_entries(self, entries: EntryBatch, term: int) -> Sequence[int]:
-        return [entry.index for entry in entries]
+    async def apply_entries(self, entries: EntryBatch, term: int) -> Sequence[bytes]:
+        return [entry.data for entry in entries]
 
 
 def results(peer: ZmqRaft) -> int:

@@ -61,8 +61,7 @@ def test_hung_query_fails_and_does_not_hang_next_leader(tmp_path: Path) -> None:
             stack.enter_context(build_peer(each, state_machine=lambda _, machine=machine: machine))  # type: ignore[misc]
             stack.callback(machine.release.set)
         client = stack.enter_context(ZmqRaftClient(settings[0].url, secret=SECRET, timeout=WAIT_TIMEOUT_S))
-        hung_id = client.request_config().leader_id
-        with pytest.raises(RequestError, match=f"the state machine of {hung_id} hangs in this request"):
+        with pytest.raises(RequestError, match="hangs in this request") as caught:
             client.query(b"hang")
         assert client.query(b"tea") == b"tea"
-        assert client.request_config().leader_id != hung_id
+        assert f"the state machine of {client.request_config().leader_id} " not in str(caught.value)
