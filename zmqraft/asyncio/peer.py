@@ -397,9 +397,10 @@ class ZmqRaft(PeerProperties):
         except TimeoutError:
             if not timeout.expired():
                 raise
-            error = own_machine_error()
-            error.add_note("An update may still be committed.")
-            raise error from None
+            raise RuntimeError(
+                f"the method of the state machine that created this task has made no progress for {_CHILD_WAIT:g} s; "
+                "it must not await the task. An update may still be committed"
+            ) from None
         finally:
             timer.cancel()
 
