@@ -382,6 +382,7 @@ class ZmqRaft(PeerProperties):
             raise own_machine_error()
         loop = asyncio.get_running_loop()
         timeout = asyncio.timeout(None)
+        timer: asyncio.TimerHandle
 
         def check(step: int) -> None:
             nonlocal timer

@@ -13,7 +13,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from zmqraft._logging import get_logger
 from zmqraft.api import SnapshotBase, StateMachineBase
@@ -45,8 +45,6 @@ _BATCH_SECONDS: Final = 0.1
 #: Minimum seconds between the tracebacks of failed requests, which any client can provoke.
 _TRACEBACK_INTERVAL: Final = 1.0
 
-_Chunk = TypeVar("_Chunk")
-
 
 def overrides(machine: object, base: type, name: str) -> bool:
     """Return whether a state machine has its own version of a method."""
@@ -60,14 +58,14 @@ def primed(state: bytes | Iterable[bytes] | None) -> bytes | Iterable[bytes] | N
     A container is copied. Anything lazy runs up to its first chunk, so that a generator makes its own copy.
     """
     if state is None or isinstance(state, (bytes, bytearray, memoryview)):
-        return _frozen(state)
+        return None if state is None else bytes(state)
     if isinstance(state, Collection):
         return [_frozen(chunk) for chunk in state]
     chunks = iter(state)
     return _resume(_frozen(next(chunks, b"")), chunks)
 
 
-def _frozen(chunk: _Chunk) -> _Chunk | bytes:
+def _frozen(chunk: Any) -> Any:
     return bytes(chunk) if isinstance(chunk, (bytearray, memoryview)) else chunk
 
 
