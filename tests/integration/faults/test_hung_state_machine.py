@@ -16,6 +16,9 @@ from zmqraft.errors import RequestError
 from zmqraft.protocol import EntryBatch
 from zmqraft.server.builder import build_peer
 
+#: Timeouts in seconds that rule out other leader changes, after which a retry would hang the next leader.
+STABLE_LEADER = {"election_timeout_min": 5.0, "election_timeout_max": 8.0}
+
 
 class Gated(StateMachineBase):
     """Its entries hang while a test holds ``gate``, and the query "hang" until ``release`` is set."""
@@ -36,7 +39,7 @@ class Gated(StateMachineBase):
 
 @pytest.mark.slow
 def test_hung_leader_hands_over_and_is_reported(tmp_path: Path) -> None:
-    settings = cluster_settings(tmp_path, 3)
+    settings = cluster_settings(tmp_path, 3, **STABLE_LEADER)
     machines = {each.id: Gated() for each in settings}
     with contextlib.ExitStack() as stack:
         for each in settings:
@@ -54,7 +57,7 @@ def test_hung_leader_hands_over_and_is_reported(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_hung_query_fails_and_does_not_hang_next_leader(tmp_path: Path) -> None:
-    settings = cluster_settings(tmp_path, 3)
+    settings = cluster_settings(tmp_path, 3, **STABLE_LEADER)
     with contextlib.ExitStack() as stack:
         for each in settings:
             machine = Gated()
