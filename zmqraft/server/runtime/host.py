@@ -39,6 +39,7 @@ from zmqraft.server.runtime.compaction import CapturedState, Compactor
 from zmqraft.server.runtime.local_updates import InternalClientBase, LocalUpdates
 from zmqraft.server.runtime.results import ResultCache, fitting
 from zmqraft.storage import FileLog
+from zmqraft.storage.state.raft_persistence import lost_term_error
 
 logger = get_logger(__name__)
 
@@ -751,9 +752,12 @@ def check_data(settings: Settings, log: LogBase, persistence: PersistenceBase, *
 
     Raises:
         ConfigurationError: The log was written with the other kind of state machine.
-    """
+        CorruptionError: The state file, which records the kind, has lost its end.
+    """  # noqa: DOC501
     if log.last_index == 0 or AdmissionRecord.decode(persistence.admission).is_exclusive == is_exclusive:
         return
+    if persistence.current_term < log.last_term and not persistence.is_from_zmq_raft:
+        raise lost_term_error(str(settings.data.raft_path), persistence.current_term, log.last_term)
     directory = settings.data.directory
     if is_exclusive:
         raise ConfigurationError(
