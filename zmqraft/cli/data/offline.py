@@ -108,7 +108,8 @@ def recover(settings: Settings, yes: bool, as_json: bool) -> None:
 
     Also repairs a snapshot that rejects all request IDs because it was taken while the clocks were ahead.
 
-    Every file is backed up before it is changed, and the paths of the backups are printed.
+    Every file is backed up before it is changed, and the paths of the backups are printed. Copy a snapshot's backup
+    elsewhere to keep it: by default, the next start deletes old snapshots.
     """
     from zmqraft.server.runtime.offline import recover_offline
 
