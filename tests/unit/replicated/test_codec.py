@@ -860,6 +860,15 @@ def test_validation_error_is_bounded(codec: Codec) -> None:
     assert back.__notes__ == ["744 more validation errors were left out"]
 
 
+def test_validation_error_with_malformed_title_is_value_error(codec: Codec) -> None:
+    # pydantic accepts such a title, and panics when it is shown.
+    error, _ = validation_errors(codec, lambda: Order(counts=[-1]))
+    parts, defaults = codec.decode(codec.encode_error(error))
+    parts[-1][0] = 1
+    back = codec.decode_error(codec.encode((parts, defaults)))
+    assert (type(back), str(back)) == (ValueError, str(error))
+
+
 def test_validation_error_without_pydantic_is_value_error(codec: Codec, monkeypatch: pytest.MonkeyPatch) -> None:
     error, _ = validation_errors(codec, lambda: Order(counts=[-1]))
     data = codec.encode_error(error)

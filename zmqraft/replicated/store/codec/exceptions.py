@@ -169,6 +169,10 @@ def _join_validation_error(
                 return join_error(decode(data), classes, decode) if is_error else decode(data)
         return text
 
+    title = details[0]
+    if type(title) is not str:
+        # pydantic checks this only when the error is shown, and then panics.
+        raise ValueError("malformed title")
     create = pydantic_core.ValidationError.from_exception_data
     lines: list[Any] = []
     for kind, is_builtin, location, text, given, context in details[1 : _LINES_MAX + 1]:
@@ -181,7 +185,7 @@ def _join_validation_error(
         lines.append(
             line if is_same else line | {"type": pydantic_core.PydanticCustomError(kind, text, values or None)}
         )
-    return create(details[0], lines, hide_input="input_value=" not in message)
+    return create(title, lines, hide_input="input_value=" not in message)
 
 
 def _is_misleading(cls: type) -> bool:
