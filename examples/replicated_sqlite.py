@@ -29,8 +29,9 @@ PEERS = {"a": "127.0.0.1:8047", "b": "127.0.0.1:8147", "c": "127.0.0.1:8247"}
 
 # Other statements, such as COMMIT, ATTACH and PRAGMA, would escape from the transaction.
 ALLOWED = re.compile(r"\s*(SELECT|INSERT|REPLACE|UPDATE|DELETE|WITH|CREATE|ALTER|DROP)\b", re.IGNORECASE)
-# ON CONFLICT ROLLBACK would undo the whole batch. The others are tables that differ between peers.
-RESERVED = re.compile(r"\b(ROLLBACK|raft_progress|pragma_\w+|dbstat|sqlite_stmt|sqlite_dbpage)\b", re.IGNORECASE)
+# ON CONFLICT ROLLBACK would undo the whole batch. A virtual table can report a client's mistake as corruption, which
+# stops the peer. The others are tables that differ between peers.
+RESERVED = re.compile(r"\b(ROLLBACK|VIRTUAL|raft_progress|pragma_\w+|dbstat|sqlite_(stmt|dbpage))\b", re.IGNORECASE)
 NONDETERMINISTIC = (
     *("random", "randomblob", "changes", "total_changes", "last_insert_rowid", "sqlite_version", "sqlite_source_id"),
     *("current_date", "current_time", "current_timestamp"),

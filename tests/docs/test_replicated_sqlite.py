@@ -55,6 +55,7 @@ REFUSED = {
     statement("PRAGMA foreign_keys = ON"): "begin with",
     statement("VACUUM"): "begin with",
     statement("SELECT * FROM pragma_database_list"): "pragma_database_list is not allowed",
+    statement("CREATE VIRTUAL TABLE f USING fts5(name, content=users)"): "VIRTUAL is not allowed",
     statement('DROP TABLE "RAFT_progress"'): "RAFT_progress is not allowed",
     statement("INSERT OR ROLLBACK INTO users (name) VALUES ('Ada')"): "ROLLBACK is not allowed",
     statement("CREATE TABLE t (x UNIQUE ON CONFLICT ROLLBACK)"): "ROLLBACK is not allowed",
