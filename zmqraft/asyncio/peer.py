@@ -449,7 +449,8 @@ class ZmqRaft(PeerProperties):
             What the state machine has returned.
         """
         if asyncio.get_running_loop() is not self._loop:
-            return await asyncio.to_thread(self.peer.query, data, timeout=timeout)
+            future = await asyncio.to_thread(local_updates_of(self.peer).submit_query, data, timeout)
+            return await asyncio.wrap_future(future)
         try:
             call = partial(self._open_client().query, data, timeout=timeout)
             return await (call() if _METHOD.get() is None else self._guarded(call))

@@ -310,6 +310,46 @@ def test_batch_of_slow_queries_ends_early() -> None:
     assert [*adapter.QueryBatch([b"1", b"2"], repr, lambda: next(clock))] == [b"1"]
 
 
+def test_rest_of_slow_batch_stays_one_batch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With a message for each remaining query, a few batches would overflow the leader's queue."""
+    monkeypatch.setattr(adapter, "_BATCH_SECONDS", 0)
+    sizes = set()
+    run_queries = adapter.MachineAdapter.run_queries
+
+    def record_size(self: adapter.MachineAdapter, batch: adapter.QueryBatch) -> None:
+        sizes.add(len(batch))
+        run_queries(self, batch)
+
+    monkeypatch.setattr(adapter.MachineAdapter, "run_queries", record_size)
+
+    async def query_all(url: str) -> list[bytes | None]:
+        async with zmqraft.asyncio.ZmqRaftClient(url, secret=SECRET) as client:
+            return await asyncio.gather(*(client.query(word) for word in (b"tea", b"milk", b"tea", b"rum")))
+
+    with running(tmp_path, Words()) as ((peer,), client):
+        for word in (b"tea", b"rum", b"rum"):
+            client.apply(word)
+        assert asyncio.run(query_all(peer.url)) == [b"1", b"0", b"1", b"2"]
+    assert sizes == {4, 3, 2, 1}
+
+
+def test_cancelled_query_of_second_event_loop_keeps_no_thread(tmp_path: Path) -> None:
+    async def cancel_query(peer: zmqraft.asyncio.ZmqRaft) -> None:
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(peer.query(b"tea"), 0.1)
+        await asyncio.wait_for(asyncio.to_thread(int), WAIT_TIMEOUT_S)
+
+    # One peer of three has no leader.
+    peer = zmqraft.asyncio.ZmqRaft("a", addresses(3), Words(), data_dir=tmp_path, secret=SECRET)
+    with asyncio.Runner() as second, asyncio.Runner() as first:
+        first.run(peer.start())
+        try:
+            second.run(cancel_query(peer))
+        finally:
+            first.run(peer.close())
+
+
 def test_refuses_state_machine_without_apply(tmp_path: Path) -> None:
     with pytest.raises(ConfigurationError, match="StateMachineBase must implement apply"):
         ZmqRaft("a", addresses(1), StateMachineBase(), data_dir=tmp_path, secret=SECRET).start()

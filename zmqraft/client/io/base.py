@@ -166,6 +166,9 @@ class _Outcomes(Futures):
 
     set_result = Futures.deliver
 
+    def skip(self, count: int, /) -> _Outcomes:
+        return _Outcomes(self._futures[count:])
+
 
 class FutureQueue(UpdateQueue):
     """Batches the updates that have futures."""

@@ -27,6 +27,9 @@ class OutcomesSink(BatchSink, Protocol):
     def deliver(self, outcomes: Sequence[Outcome], /) -> None:
         """Pass the first outcomes to their callers. `split` omits those from then on."""
 
+    def skip(self, count: int, /) -> OutcomesSink:
+        """Return a sink for the outcomes after the first ``count``."""
+
 
 def _unsupported(method: str) -> NotSupportedError:
     return NotSupportedError(f"{method}() needs a zmqraft leader, but the leader runs zmq-raft; nothing was sent")
@@ -37,16 +40,6 @@ def _finish_one(request: Request, outcome: Outcome, session: RequestContext) -> 
         session.fail(request, outcome)
     else:
         session.finish(request, outcome)
-
-
-def _finish_many(
-    request: BatchApplyRequest | BatchQueryRequest, outcomes: Sequence[Outcome], session: RequestContext, now: float
-) -> None:
-    if len(outcomes) == request.count:
-        session.finish(request, outcomes)
-    else:
-        request.sink.deliver(outcomes)
-        session.replace(request, request.unbatch(), now)
 
 
 class ApplyRequest(UpdateRequest):
@@ -87,7 +80,11 @@ class BatchApplyRequest(BatchUpdateRequest):
     def on_commit(self, index: int, rest: Sequence[bytes], session: RequestContext, now: float) -> None:
         outcomes = results.to_outcomes(results.decode(b"".join(rest)), self.count, index - self.count + 1)
         session.record_commit(self, index, now)
-        _finish_many(self, outcomes, session, now)
+        if len(outcomes) == self.count:
+            session.finish(self, outcomes)
+        else:
+            self.sink.deliver(outcomes)
+            session.replace(self, self.unbatch(), now)
 
 
 class QueryRequest(Request):
@@ -130,7 +127,16 @@ class BatchQueryRequest(QueryRequest):
         self._abandoned_count = 0
 
     def _finish(self, outcomes: Sequence[Outcome], session: RequestContext, now: float) -> None:
-        _finish_many(self, outcomes, session, now)
+        if len(outcomes) == self.count:
+            session.finish(self, outcomes)
+            return
+        self.sink.deliver(outcomes)
+        # The rest stays one batch. A message for each query could overflow the leader's queue.
+        _, _, secret, table, data = self.frames
+        queries = results.unpack_queries(table, data)[len(outcomes) :]
+        rest = BatchQueryRequest(secret, queries, self.sink.skip(len(outcomes)), self.deadline)
+        rest.sink.begin(rest)
+        session.replace(self, [rest], now)
 
     def unbatch(self) -> Sequence[Request]:
         _, _, secret, table, data = self.frames

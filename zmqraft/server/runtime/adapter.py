@@ -40,7 +40,7 @@ _QUERY_LIMITS: Final = (4096, 32 * 1024 * 1024, 16 * 1024 * 1024)
 _STATUS_INTERVAL: Final = 0.25
 #: Seconds for which queries may run while entries wait.
 _QUERY_SLICE: Final = 0.01
-#: Seconds after which a batch of queries ends early. The client sends the others again, one per message.
+#: Seconds after which a batch of queries ends early. The client sends the others again.
 _BATCH_SECONDS: Final = 0.1
 #: Minimum seconds between the tracebacks of failed requests, which any client can provoke.
 _TRACEBACK_INTERVAL: Final = 1.0

@@ -26,6 +26,7 @@ from zmqraft.client.io.base import ClusterClientBase, FutureQueue, Futures
 from zmqraft.client.io.driver import Driver
 from zmqraft.client.io.io_thread import RequestFuture, check_process, complete
 from zmqraft.client.io.updates import Update
+from zmqraft.client.io.waiting import run
 from zmqraft.client.session.entries_request import ReadIndexRequest
 from zmqraft.client.session.requests import Request, RequestContext, ResultSink
 from zmqraft.client.session.session import ClientSession
@@ -179,6 +180,10 @@ class InternalClient(InternalClientBase, ZmqRaftClient):
         super().attach(local)
         self._limit.is_exempt = local.in_own_thread
 
+    def submit_query(self, data: Bytes, timeout: float | None) -> Future[bytes | None]:
+        """Return a future of the result of `query`."""
+        return cast("Future[bytes | None]", run(self._submit(self._queries, None, data, timeout)))
+
     def submit_read_index(self, *, timeout: float | None) -> Future[int]:
         """Return a future of the result of `read_index`."""
         return cast("Future[int]", self._send(ReadIndexRequest(), timeout))
@@ -240,6 +245,13 @@ class LocalUpdates:
             raise self.explained(error) from None
         cast("RequestFuture[Any]", future).guard = self.check_can_wait
         return future
+
+    def submit_query(self, data: Bytes, timeout: float | None) -> Future[bytes | None]:
+        """Return a future of the result of `query`."""
+        try:
+            return self._open_client().submit_query(data, timeout)
+        except ClosedError as error:
+            raise self.explained(error) from None
 
     def query(self, data: Bytes, timeout: float | None) -> bytes | None:
         """See `ZmqRaft.query`."""
