@@ -14,7 +14,7 @@ from zmqraft.cli.options import ClusterAddress, OrderedGroup, cluster_options, j
 from zmqraft.cli.output import Output, to_json
 from zmqraft.cli.state import render_time, render_value
 from zmqraft.replicated import Client, JobQueue
-from zmqraft.replicated.store.jobs import STATES, list_jobs, queue_paths
+from zmqraft.replicated.node.jobs import STATES, list_jobs, queue_paths
 from zmqraft.replicated.store.timers import set_back_us
 
 #: The number of concurrent calls, which share their entries in the log.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -15,6 +16,8 @@ from zmqraft import DiskFullError, JobQueue, KeyValue, ObjectLimits, QuotaExceed
 from zmqraft.connection import Connection
 from zmqraft.django import RaftCache, SessionStore
 from zmqraft.limits import RaftStorage
+from zmqraft.replicated.hosting import catalog_of
+from zmqraft.replicated.store.records import Store
 from zmqraft.testing import MemoryPeer
 
 QUOTA = 100_000
@@ -193,13 +196,187 @@ def test_timers_that_wait_for_space_keep_their_order_but_stop_no_recipe(shop: Sh
     assert [*shop.blobs] == ["by a timer"]
 
 
-def test_deploys_and_upgrades_ignore_the_quota(peer: MemoryPeer, shop: Shop) -> None:
-    class Upgraded(Shop):
+class Audited(JobQueue[str]):
+    """Its overrides make the state grow."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.audit: list[str] = []
+
+    @command
+    def take(self, lease: int, *, label: str = "", skip_undecodable: bool = False) -> Any:
+        self.audit.append("taken")
+        return super().take(lease, label=label, skip_undecodable=skip_undecodable)
+
+    @command
+    def done(self, lease: int, job_id: int, error: str | None = None, traceback: str | None = None) -> bool:
+        self.audit.append("done" * 100)
+        return super().done(lease, job_id, error, traceback)
+
+    @command
+    def put_twice(self, payload: str) -> None:
+        self.put(payload)
+        self.put(payload)
+
+
+def test_overrides_drain_the_queue(peer: MemoryPeer, shop: Shop, fill: Callable[[], object]) -> None:
+    fill()
+    peer.deploy({"Shop": Shop(), "KeyValue": KeyValue(), "Audited": (jobs := _with_job(Audited()))})
+    with peer.lease(ttl=600) as lease:
+        assert peer.apply(jobs.done, lease.id, peer.apply(jobs.take, lease.id).id)
+    assert len(jobs.audit) == 2
+
+
+def _with_job(jobs: Audited) -> Audited:
+    # A plain object cannot set a timer, but a job that is ready needs none.
+    jobs.put("mail")
+    return jobs
+
+
+def test_command_that_calls_put_leaves_room_too(shop: Shop) -> None:
+    leader = Leader([shop, jobs := Audited()], state_size=QUOTA)
+    leader.apply(shop.store, "filler", int(0.91 * QUOTA))
+    with pytest.raises(QuotaExceededError, match="below 90%"):
+        leader.apply(jobs.put_twice, "mail")
+    leader.apply(shop.store, "result", 1)
+
+
+def test_override_is_ungated_unless_it_adds_a_parameter() -> None:
+    class Reporting(Audited):
+        @command
+        def done(
+            self, lease: int, job_id: int, error: str | None = None, traceback: str | None = None, report: Any = None
+        ) -> bool:
+            return super().done(lease, job_id, error, traceback)
+
+    commands = catalog_of([Audited(), Reporting()], ()).commands
+    assert not commands["Audited.done"].is_gated
+    assert commands["Audited.take"].is_gated
+    assert commands["Reporting.done"].is_gated
+    assert commands["Reporting.done"].ignores_shortage
+
+
+class Extended(Shop):
+    def __init__(self) -> None:
+        super().__init__()
+        self.notes: Table[str, str] = Table({"new": "attribute"})
+
+
+class Upgraded(Shop):
+    version = 2
+
+    def upgrade(self, old_version: int) -> None:
+        self.store("upgrade", 1000)
+
+
+class Broken(Shop):
+    version = 2
+
+    def upgrade(self, old_version: int) -> None:
+        raise ValueError("a bug")
+
+
+@pytest.mark.parametrize("release", [Extended, Upgraded])
+def test_deletes_and_workers_continue_after_a_deploy(
+    peer: MemoryPeer, shop: Shop, fill: Callable[[], object], release: type[Shop]
+) -> None:
+    peer.apply(shop.store, "old", 1)
+    peer.apply(shop.jobs.put, "mail")
+    fill()
+    peer.deploy({"Shop": (shop := release()), "KeyValue": KeyValue(), "New": JobQueue()})
+    assert ("upgrade" in shop.blobs) == (release is Upgraded)
+    peer.apply(shop.remove, "old")
+    for job in shop.jobs.consume(peer, wait=0, ttl=600):
+        with job:
+            pass
+    assert "old" not in shop.blobs
+    assert not any(shop.jobs.counts().values())
+
+
+class FullLeader(Leader):
+    """Starts on a disk that is nearly full."""
+
+    disk_shortage: str | None = "1 KiB is free"
+    spare_size = 1e6
+
+    def run(self) -> None:
+        self.executor.shortage = lambda: self.disk_shortage
+        self.executor.spare_size = lambda: self.spare_size
+        super().run()
+
+
+def stocked() -> Store:
+    leader = Leader(shop := Shop())
+    leader.apply(shop.store, "old", 1000)
+    return leader.store
+
+
+def check_deletes(store: Store, shop: Shop, **options: Any) -> None:
+    FullLeader({"Shop": shop}, store, **options).apply(shop.remove, "old")
+    assert "old" not in shop.blobs
+
+
+@pytest.mark.parametrize("following", [Shop, Upgraded])
+def test_failed_upgrade_can_be_rolled_back_or_fixed_on_a_full_disk(following: type[Shop]) -> None:
+    leader = FullLeader({"Shop": Broken()}, stocked())
+    assert "a bug" in leader.executor.failures["Shop"]
+    check_deletes(leader.store, following())
+
+
+def test_deletes_continue_while_an_upgrade_is_pending() -> None:
+    leader = FullLeader(shop := Shop(), stocked(), members="abc")
+    leader.announce("b", {"Shop": Upgraded()})
+    leader.apply(shop.remove, "old")
+    assert not shop.blobs
+
+
+def test_upgrade_deletes_the_data_that_a_rollback_has_orphaned() -> None:
+    class Cleaned(Shop):
         version = 2
 
         def upgrade(self, old_version: int) -> None:
-            self.store("upgrade", 1000)
+            del self.notes  # type: ignore[attr-defined]
 
-    peer.apply(shop.store, "filler", 2 * QUOTA)
-    peer.deploy({"Shop": (shop := Upgraded()), "KeyValue": KeyValue(), "New": JobQueue()})
-    assert "upgrade" in shop.blobs
+    extended = FullLeader({"Shop": Extended()}, stocked()).store
+    rolled_back = FullLeader(Shop(), extended).store
+    assert "Shop.notes" in rolled_back.spaces
+    check_deletes(rolled_back, Shop())
+    assert "Shop.notes" not in FullLeader({"Shop": Cleaned()}, rolled_back).store.spaces
+
+
+@pytest.mark.parametrize(
+    ("shortage", "spare", "sizes"),
+    [
+        pytest.param("1 KiB is free", 1e6, [600_000], id="leader"),
+        pytest.param(None, 1e6, [600_000], id="new leader"),
+        pytest.param("the disk is nearly full on b, c", math.inf, [5 << 20] * 2, id="followers"),
+    ],
+)
+def test_large_upgrade_waits_for_disk_space(shortage: str | None, spare: float, sizes: list[int]) -> None:
+    runs = []
+
+    class Large(Shop):
+        version = 2
+
+        def upgrade(self, old_version: int) -> None:
+            runs.append(old_version)
+            for number, size in enumerate(sizes):
+                self.store(str(number), size)
+
+    class Short(FullLeader):
+        disk_shortage = shortage
+        spare_size = spare
+
+    leader = Short({"Shop": (shop := Large())}, stocked())
+    leader.pass_time(1)
+    with pytest.raises(DiskFullError, match=r"upgrade of Shop would write [\d,]+ bytes.* roll back, delete data"):
+        leader.apply(shop.remove, "old")
+    assert runs == [1]
+    check_deletes(leader.store, Shop())
+
+    leader.disk_shortage = None
+    leader.spare_size = math.inf
+    leader.pass_time(1)
+    leader.apply(shop.remove, "old")
+    assert len(shop.blobs) == len(sizes)
+    assert not leader.executor.failures

@@ -478,6 +478,7 @@ class Leader:
         executor = Executor(self._services, self.term, store, self._clock, partial(self._propose, generation))
         executor.members, executor.refill = self._members, partial(self._refill, generation, executor.inbox)
         executor.shortage = partial(getattr, self._engine.clients, "rejection_reason")
+        executor.spare_size = partial(getattr, self._engine, "spare_size")
         worker = self._command_worker = self._start_worker("commands", executor.steps())
         self.executor, self._commands.executor, self._restart_at = executor, worker.wakeup, math.inf
         worker.wake()

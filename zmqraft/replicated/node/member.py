@@ -25,7 +25,7 @@ from zmqraft.api import LogBase, SnapshotBase
 from zmqraft.errors import ConfigurationError, CorruptionError, ReplicaFailedError
 from zmqraft.protocol import EntryBatch, EntryType
 from zmqraft.protocol.keys import Caller, KeyRole
-from zmqraft.replicated.node import compatibility, manifests, migration, sessions
+from zmqraft.replicated.node import compatibility, jobs, manifests, migration, sessions
 from zmqraft.replicated.node.executor import Executor, PendingRequest, Services, describe_largest, state_size
 from zmqraft.replicated.node.history import History
 from zmqraft.replicated.node.invoker import Invoker
@@ -43,7 +43,7 @@ from zmqraft.replicated.node.messages import (
 from zmqraft.replicated.node.replica import Replica, State
 from zmqraft.replicated.node.restore import RESTORED, explain_split, explain_wait
 from zmqraft.replicated.node.worker import Steps, Worker
-from zmqraft.replicated.store import entries, jobs, timers
+from zmqraft.replicated.store import entries, timers
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import QUEUE, SNAPSHOT_MAGIC, TABLE, SnapshotLoader, Store
 from zmqraft.replicated.store.schema import read_schema

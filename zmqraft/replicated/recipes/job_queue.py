@@ -31,11 +31,20 @@ from zmqraft.replicated.client import ClientBase
 from zmqraft.replicated.keeper import LeaseKeeper, Terms, acquire
 from zmqraft.replicated.locks import TTL, process_label
 from zmqraft.replicated.node.call_queue import REPLICA_LAG
+from zmqraft.replicated.node.jobs import JobRecord
 from zmqraft.replicated.peer import PeerBase
 from zmqraft.replicated.store.collections import Table, awaited_queues, empty_error
-from zmqraft.replicated.store.jobs import JobRecord
 from zmqraft.replicated.store.locks import check_ttl
-from zmqraft.replicated.store.objects import Replicated, Timer, command, query, source_of, steady_time_us
+from zmqraft.replicated.store.objects import (
+    Replicated,
+    Timer,
+    Trait,
+    command,
+    query,
+    source_of,
+    steady_time_us,
+    with_traits,
+)
 from zmqraft.replicated.store.timers import microseconds
 from zmqraft.replicated.store.transaction import Transaction
 
@@ -109,7 +118,7 @@ class JobQueue(Replicated, Generic[_T]):
     """
 
     def __init__(self) -> None:
-        # `zmqraft.replicated.store.jobs` reads these tables by name.
+        # `zmqraft.replicated.node.jobs` reads these tables by name.
         #: By job id. They are separate, so that a job can fail even if its payload cannot be decoded.
         self._payloads: Table[int, _T] = Table()
         #: All jobs but the dead letters.
@@ -135,6 +144,7 @@ class JobQueue(Replicated, Generic[_T]):
             # A real subclass, because the codec finds value classes in annotations.
             return type(cls.__name__, (cls,), {"__module__": cls.__module__, "__annotations__": {"_payload": payload}})
 
+    @with_traits(Trait.ADDS_WORK)
     @command
     def put(
         self, payload: _T, *, delay: float = 0, attempts: int = 5, backoff: float = 1, timeout: float | None = None
@@ -160,8 +170,6 @@ class JobQueue(Replicated, Generic[_T]):
             raise ValueError(f"backoff must be a number of seconds from 0 to {_BACKOFF_MAX}, not {backoff!r}")
         if timeout is not None and not microseconds("timeout", timeout):
             raise ValueError(f"timeout must be None or a positive number of seconds, not {timeout!r}")
-        if isinstance(transaction := source_of(self), Transaction):
-            transaction.adds_job = True
         # Revisions do not repeat after a restore, but one transaction can add several jobs.
         self._last_id = job_id = max(self._last_id + 1, self.revision)
         self._payloads[job_id], self._jobs[job_id] = payload, JobRecord(attempts, backoff, timeout)
@@ -205,6 +213,7 @@ class JobQueue(Replicated, Generic[_T]):
             )
         return Consumer(self, caller, math.inf if wait is None else check_wait(wait), stop, ttl, label)
 
+    @with_traits(Trait.IGNORES_SHORTAGE)
     @command
     def take(self, lease: int, *, label: str = "", skip_undecodable: bool = False) -> Job[_T]:
         """Start an attempt at the next job. Workers usually call this through `consume`.
@@ -226,6 +235,7 @@ class JobQueue(Replicated, Generic[_T]):
         job_id = self._claim(lease, label, skip_undecodable)
         return self._describe(job_id, self._jobs[job_id])
 
+    @with_traits(Trait.UNGATED | Trait.IGNORES_SHORTAGE)
     @command
     def done(self, lease: int, job_id: int, error: str | None = None, traceback: str | None = None) -> bool:
         """End an attempt. Workers usually call this through `consume`.
@@ -278,6 +288,7 @@ class JobQueue(Replicated, Generic[_T]):
         """
         return [self._describe(*item) for item in islice(self._dead.range(after + 1), limit)]
 
+    @with_traits(Trait.IGNORES_SHORTAGE)
     @command
     def retry(self, job_id: int) -> bool:
         """Make a job ready now, with all of its attempts. It may be a dead letter, or be waiting for its next attempt.
@@ -347,6 +358,7 @@ class JobQueue(Replicated, Generic[_T]):
             del (self._ready if job.state == "ready" else self._undecodable)[job.ready_us, job_id]
         return job
 
+    @with_traits(Trait.IGNORES_SHORTAGE)
     @command
     def _claim(self, lease: int, label: str, skip_undecodable: bool) -> int:
         """Like `take`, but return only the id."""
@@ -365,6 +377,7 @@ class JobQueue(Replicated, Generic[_T]):
             job.timer = self.call_later(job.timeout, self.done, lease, job_id, error)
         return job_id
 
+    @with_traits(Trait.IGNORES_SHORTAGE)
     @command
     def _advance(
         self, lease: int, job_id: int, error: str | None, traceback: str | None, label: str
@@ -379,6 +392,7 @@ class JobQueue(Replicated, Generic[_T]):
                 return True, self.take(lease, label=label)
         return was_held, None
 
+    @with_traits(Trait.UNGATED | Trait.IGNORES_SHORTAGE)
     @command
     def _give_back(self, lease: int, is_undecodable: bool) -> None:
         """Undo the attempt of a lease, if it has one, because its worker cannot start the job."""
@@ -410,6 +424,7 @@ class JobQueue(Replicated, Generic[_T]):
         for (ready_us, _), _ in islice(self._delayed.range(), 1):
             self._timer = self.call_later((ready_us - steady_time_us(self)) / 1e6, self._zmqraft_sweep)
 
+    @with_traits(Trait.IGNORES_SHORTAGE)
     @command
     def _zmqraft_sweep(self) -> None:
         """Move the jobs that are due from `_delayed` to `_ready`."""

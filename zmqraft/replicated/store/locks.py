@@ -14,7 +14,7 @@ from typing import Final, cast
 from zmqraft.errors import AccessDeniedError, CommandError, LeaseLostError, shown
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.collections import Table
-from zmqraft.replicated.store.objects import Replicated, command, query, source_of
+from zmqraft.replicated.store.objects import Replicated, Trait, command, query, source_of, with_traits
 from zmqraft.replicated.store.records import within
 from zmqraft.replicated.store.transaction import Transaction
 
@@ -91,6 +91,7 @@ class Locks(Replicated):
         #: Lease ids by lock name and token. The first one of each name is the holder.
         self.queues: Table[tuple[str, int], int] = Table()
 
+    @with_traits(Trait.IGNORES_SHORTAGE)
     @command
     def grant(self, lease: int, ttl: float) -> None:
         """Grant a lease to the caller. Repeating this renews it."""
@@ -105,6 +106,7 @@ class Locks(Replicated):
         else:
             self._extend(lease, timers.microseconds("ttl", ttl))
 
+    @with_traits(Trait.IGNORES_SHORTAGE)
     @command
     def acquire(self, lease: int, ttl: float, name: str, label: str, wait: bool) -> tuple[int, LockRequest]:
         """Grant a lease, and add it to the queue of a lock. Repeating this renews it.
@@ -129,6 +131,7 @@ class Locks(Replicated):
             self.call_on_lease_end(lease, self.dequeue, lease)
         return self.revision, self.requests[lease]
 
+    @with_traits(Trait.IGNORES_SHORTAGE)
     @command
     def renew(self, lease: int) -> tuple[int, LockRequest | None]:
         """Restart a lease of the caller, and return the revision and its request. Raises LeaseLostError."""
@@ -140,12 +143,14 @@ class Locks(Replicated):
         self._extend(lease, record.ttl_us)
         return self.revision, request
 
+    @with_traits(Trait.IGNORES_SHORTAGE)
     @command
     def release(self, lease: int) -> None:
         """End a lease of the caller, unless it has already ended."""
         if self._own_lease(lease) is not None:
             self._end(lease)
 
+    @with_traits(Trait.IGNORES_SHORTAGE)
     @command
     def dequeue(self, lease: int) -> None:
         """Remove the request of a lease that has ended, and hand the lock to the next waiter."""
@@ -157,6 +162,7 @@ class Locks(Replicated):
             if request.is_held and (successor := self._holder(request.name)) is not None:
                 self.requests[successor] = replace(self.requests[successor], is_held=True, since=self.now)
 
+    @with_traits(Trait.IGNORES_SHORTAGE)
     @command
     def break_lock(self, name: str, force: bool = False) -> LockRequest | None:
         """Refuse further renewals by the holder of a lock, and return that holder. Requires the admin role."""
@@ -173,6 +179,7 @@ class Locks(Replicated):
             self._end(holder)
         return request
 
+    @with_traits(Trait.IGNORES_SHORTAGE)
     @command
     def retry_timer(self, timer_id: int) -> bool:
         """Run a retrying, waiting or failed timer again, and return whether there is one. Requires the admin role."""
@@ -180,6 +187,7 @@ class Locks(Replicated):
         transaction = self._transaction()
         return timers.retry_now(transaction, timer_id, transaction.time_us)
 
+    @with_traits(Trait.IGNORES_SHORTAGE)
     @command
     def cancel_timer(self, timer_id: int) -> bool:
         """Remove a pending or failed timer, and return whether it existed. Requires the admin role."""

@@ -49,7 +49,8 @@ BINDINGS: Final = "#leases.timers"
 
 #: The spaces of the timers that did not run when they were due, by the state that operators see.
 PROBLEMS: Final = {"retrying": RETRYING, "waiting": WAITING, "failed": FAILED}
-#: Ends the name of a *sweep*: the command with which a recipe handles all of its due keys or jobs, under one timer.
+#: Ends the name of a *sweep*: the command with which an object handles all of its due items, under one timer. This is a
+#: reserved name and no `Trait`, because the timer must be recognized even while no member has the object's code.
 SWEEP_SUFFIX: Final = "._zmqraft_sweep"
 #: With the backoff, this many attempts take about three minutes.
 ATTEMPTS_MAX: Final = 11
