@@ -11,7 +11,7 @@ from cpython.object cimport PyObject_GenericSetAttr
 from cpython.pythread cimport PyThread_get_thread_ident
 from cpython.unicode cimport PyUnicode_AsUTF8AndSize
 from libc.stdint cimport int64_t, uint32_t, uint64_t
-from libc.string cimport memchr, memcpy
+from libc.string cimport memcpy
 
 import zlib
 
@@ -21,9 +21,8 @@ from zmqraft.errors import DecodeError
 cdef extern from "Python.h":
     dict PyObject_GenericGetDict(object instance, void *context)
 
-# Keep in sync with _kernel.py, keys.py, records.py and codec/layout.py.
+# Keep in sync with _kernel.py, keys.py and records.py.
 cdef enum:
-    OBJECT = 0xAC
     STR_KEY = 3
     INT_KEY = 5
     SIMPLE_LENGTH_MAX = 1024
@@ -263,10 +262,7 @@ cdef class Items:
             owner.writable(self.path, "")
         if key in self.touched:
             return self.touched_record(key)
-        cdef bytes data = read(self.stored, key)
-        if data and isinstance(owner, TransactionBase) and memchr(<char *> data, OBJECT, len(data)):
-            (<TransactionBase> owner).scope.unread.append(data)
-        return data
+        return read(self.stored, key)
 
 
 cdef class TransactionBase:
@@ -303,7 +299,6 @@ cdef class TransactionBase:
                 for name, value in PyObject_GenericGetDict(draft, NULL).items():
                     if self.is_upgrade or not self.write_loaded(path, name, value, placed):
                         self._write_attribute(path, name, value, placed)
-            self.scope.finish(result, self)
             return result
         finally:
             running.source, self.is_open = None, False
@@ -317,7 +312,7 @@ cdef class TransactionBase:
             # Of the spaces of attributes, only those of tables keep the insertion order.
             if space is not None and fields_of(space)[1] is not None:
                 self.keep(draft, path, name, full_path, TABLE, self.table(full_path, space))
-        result = target.function(draft, **self.scope.decode_arguments(arguments))
+        result = target.function(draft, **self.scope.decode(arguments))
         return result if result is None or type(result) is int else self._as_result(result)
 
     def successor(self):

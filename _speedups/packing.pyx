@@ -68,21 +68,20 @@ def pack(value, registry, seen, unknown):
     return write_value(value, plans_of(registry), registry, seen, unknown)
 
 
-def unpack(data, registry, adapt, is_frozen, instances):
-    """Decode a value, and add at least its instances with fields to ``instances``.
+def unpack(data, registry, adapt, is_frozen):
+    """Decode a value.
 
     ``adapt`` builds those that were stored with other fields than their class has.
     """
-    return read_value(as_bytes(data), plans_of(registry), registry, adapt, None, is_frozen, instances)
+    return read_value(as_bytes(data), plans_of(registry), registry, adapt, None, is_frozen)
 
 
 cdef class ScopeBase:
     """The part of `Scope` that runs for every record. The subclass handles errors and other versions of classes."""
 
     cdef readonly object _codec, _registry, _versioning
-    cdef readonly dict _seen, _uncarried, _filled
-    cdef readonly list unread, _stored_instances, _changed, _carriers
-    cdef readonly bint _is_argument
+    cdef readonly dict _seen, _uncarried
+    cdef readonly list _carriers
     cdef public bint _has_adapted
     cdef _Plans plans
 
@@ -91,25 +90,16 @@ cdef class ScopeBase:
         self._registry = codec.registry
         self.plans = plans_of(self._registry)
         self._versioning = versioning
-        self._seen, self._uncarried, self._filled = {}, {}, {}
-        self.unread, self._stored_instances, self._changed, self._carriers = [], [], [], []
+        self._seen = {}
+        self._uncarried = {}
+        self._carriers = []
 
     def decode(self, data):
-        """Decode a record. Raises `DecodeError`."""
+        """Decode a record, or the arguments of a call. Raises `DecodeError`."""
         try:
-            return read_value(as_bytes(data), self.plans, self._registry, None, self, False, self._stored_instances)
+            return read_value(as_bytes(data), self.plans, self._registry, None, self, False)
         except Exception as error:
             self._raise_decode_error(error)
-
-    def decode_arguments(self, data):
-        """Decode the arguments of a call. Raises `DecodeError`."""
-        self._is_argument = True
-        try:
-            return read_value(as_bytes(data), self.plans, self._registry, None, self, False, None)
-        except Exception as error:
-            self._raise_decode_error(error)
-        finally:
-            self._is_argument = False
 
     def encode(self, value, old=None):
         """Return the record for a value, which is ``old`` itself if the value is unchanged.
@@ -126,7 +116,6 @@ cdef class ScopeBase:
             self._raise_encode_error(error, value)
         if old is not None and (new == old or (self._has_adapted and self._is_equivalent(old, new))):
             return old
-        self._changed.append(value)
         return new
 
     def encode_result(self, result):
@@ -135,13 +124,8 @@ cdef class ScopeBase:
             data = write_value(result, self.plans, self._registry, None, self._uncarried)
         except Exception as error:
             self._raise_encode_error(error, result)
-        is_mixed = self._has_adapted or self._versioning.is_mixed
-        return data, self._defaults_of(result, data) if is_mixed else None
-
-    def finish(self, result=None, transaction=None):
-        """Check that a transaction has lost no field that this code or the caller lacks. Raises `SchemaError`."""
-        if self._has_adapted or self._versioning.is_mixed or (self.unread and self._changed):
-            self._check_fields(result, transaction)
+        is_mixed = self._carriers or self._versioning.is_mixed
+        return data, self._defaults_of(data) if is_mixed else None
 
     def claim(self, container):
         """Count a container as encoded, because its items are stored separately. Return False if it already was."""
@@ -220,7 +204,7 @@ cdef bytes write_value(value, _Plans plans, registry, dict seen, dict unknown):
     return encoder.since(0)
 
 
-cdef read_value(bytes data, _Plans plans, registry, adapt, scope, bint is_frozen, list instances):
+cdef read_value(bytes data, _Plans plans, registry, adapt, scope, bint is_frozen):
     """Without ``adapt``, use the method of ``scope``, which is then only looked up if it is needed."""
     cdef _Decoder decoder = _Decoder.__new__(_Decoder)
     decoder.data = <const unsigned char *> PyBytes_AsString(data)
@@ -232,7 +216,6 @@ cdef read_value(bytes data, _Plans plans, registry, adapt, scope, bint is_frozen
     decoder.adapt = adapt
     decoder.scope = scope
     decoder.is_frozen = is_frozen
-    decoder.instances = instances
     value = decoder.read(DEPTH_MAX)
     if decoder.position != decoder.size:
         raise ValueError("the value is followed by other data")
@@ -497,8 +480,14 @@ cdef class _Encoder:
             return self.sorted_items(FROZENSET, value, depth - 1)
         plan = self.plans.by_class.get(type(value))
         if plan is None:
-            return self.write(self.registry.thaw(value), depth)
-        return self.instance(<_Plan> plan, value, depth - 1)
+            return self.read_only(value, depth)
+        return self.instance(<_Plan> plan, value, value, depth - 1)
+
+    cdef int read_only(self, value, int depth) except -1:
+        thawed = self.registry.thaw(value)
+        if self.unknown and PyLong_FromVoidPtr(<void *> value) in self.unknown:
+            return self.instance(self.plans.by_class[type(thawed)], thawed, value, depth - 1)
+        return self.write(thawed, depth)
 
     cdef int claim(self, value) except -1:
         if self.seen is not None and not add_new(self.seen, value):
@@ -544,7 +533,8 @@ cdef class _Encoder:
             self.append(encoded, len(encoded))
         return check_keys(self.registry, items, value, True)
 
-    cdef int instance(self, _Plan plan, value, int depth) except -1:
+    cdef int instance(self, _Plan plan, value, original, int depth) except -1:
+        """Write an instance, which is ``original`` or a mutable copy of it."""
         cdef bytes data
         if plan.is_mutable:
             self.claim(value)
@@ -552,7 +542,7 @@ cdef class _Encoder:
         if plan.can_carry:
             unknown = value.__dict__.get(UNKNOWN) if parts is None else None
         else:
-            unknown = self.unknown.get(PyLong_FromVoidPtr(<void *> value)) if self.unknown else None
+            unknown = self.unknown.get(PyLong_FromVoidPtr(<void *> original)) if self.unknown else None
         if unknown is not None:
             header, parts, encoded = unknown.split(plan.kind, value)
             self.head(OBJECT, 1 + len(parts) + len(encoded))
@@ -623,7 +613,6 @@ cdef class _Decoder:
     cdef ItemCounter counter
     cdef object registry, adapt, scope
     cdef _Plans plans
-    cdef list instances
     cdef bint is_frozen
 
     cdef inline const unsigned char *take(self, Py_ssize_t size) except NULL:
@@ -755,7 +744,7 @@ cdef class _Decoder:
             header = PyUnicode_DecodeUTF8(<char *> text, size, SURROGATES)
             plan = self.plans.by_header.get(header)
             if plan is None:
-                return self.keep(self.adapted(header, count, depth))
+                return self.adapted(header, count, depth)
             self.plans.recent[slot] = plan
         if plan.is_datetime and count == 4 and (value := self.plain_datetime()) is not None:
             return value
@@ -768,15 +757,10 @@ cdef class _Decoder:
             value = new_object(plan.kind.frozen_class if self.is_frozen else plan.cls)
             for name in plan.names:
                 PyObject_GenericSetAttr(value, name, self.read(depth))
-            return self.keep(value)
+            return value
         else:
             parts = self.items(count, depth)
-        return self.keep(plan.kind.join_frozen(parts) if self.is_frozen else plan.kind.join(parts))
-
-    cdef inline keep(self, value):
-        if self.instances is not None:
-            self.instances.append(value)
-        return value
+        return plan.kind.join_frozen(parts) if self.is_frozen else plan.kind.join(parts)
 
     cdef adapted(self, header, Py_ssize_t count, int depth):
         cdef list parts = []

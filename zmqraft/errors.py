@@ -239,8 +239,8 @@ class SchemaError(CommandError):
 
     A peer raises this at startup if its code is incompatible with the deployed code, and has the same ``version``. A
     call or watch raises it if its code is older than the data or incompatible, if the upgrade to its version has
-    failed, if it would drop a field that it does not know, or if the code of the leader lacks the method. A local read
-    also raises it while the upgrade to its version is pending.
+    failed, or if the code of the leader lacks the method. A local read also raises it while the upgrade to its version
+    is pending.
     """
 
 

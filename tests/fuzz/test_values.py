@@ -85,7 +85,7 @@ def repeated(random: Random) -> bytes:
 def check_decoding_cost(codec: Codec, data: bytes) -> None:
     def decode() -> None:
         with suppress(DecodeError):
-            codec.scope().decode_arguments(data)
+            codec.scope().decode(data)
 
     check_cost(decode, len(data), overhead=500)
 
@@ -100,7 +100,6 @@ def outcome(codec: Codec, data: bytes) -> object:
         return str(error)
     json.dumps(inspect(data), allow_nan=False)
     again = scope.encode(value)
-    scope.finish()
     assert codec.encode(codec.decode(again)) == codec.encode(codec.decode(data, is_frozen=True))
     return again
 

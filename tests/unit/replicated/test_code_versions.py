@@ -1,4 +1,4 @@
-"""Under any mix of code versions, a value is read as it was written, or an error names the cause.
+"""Under any mix of code versions, a value is read as docs/deploys.md promises, or an error names the cause.
 
 A case edits an application at random, and runs its versions as leader, caller and reader. A model of plain data
 predicts each value, and the causes for which an operation may fail. Without such a cause, it must succeed.
@@ -438,23 +438,16 @@ class Case:
         is_gap = self.leader.spec.container == "Queue" and 0 < index < len(self.items) - 1
         return self.items[:index] + self.items[index + 1 :] if is_gap else []
 
-    def at_risk(self, code: Code, item: dict[str, Any], classes: set[str]) -> set[str]:
-        """Return the fields that would be lost if some code rebuilt the instances of some classes."""
-        unknown = {
-            key: each
-            for key, each in fields_of(item).items()
-            if key[0] in classes and not code.has(*key) and key not in self.stale
-        }
-        return {key[1] for key, each in unknown.items() if each != self.recorded.get(key, FAILED)}
-
-    def rebuilt(self, code: Code, how: str, target: str = "") -> set[str]:
-        """Return the classes whose unknown fields may not survive `modify`."""
-        return {
-            cls
-            for cls, kind in code.spec.kinds.items()
-            if (kind in WITHOUT_DICT and how != "in place")
-            or (target in (cls, "Part") and kind not in MODELS and (how == "replace" or kind in IMMUTABLE))
-        }
+    def rebuilt(self, code: Code, item: dict[str, Any], *, is_copied: bool, how: str = "", target: str = "") -> Any:
+        """Return an item without the unknown fields of the instances that some code constructs anew in `modify`."""
+        cls = item["class"]
+        kind = code.spec.kinds[cls]
+        is_replaced = target in (cls, "Part") and kind not in MODELS and (how == "replace" or kind in IMMUTABLE)
+        is_new = is_replaced or (is_copied and kind in WITHOUT_DICT)
+        result = {name: each for name, each in item.items() if not is_new or code.has(cls, name)}
+        if cls == "Item":
+            result["part"] = self.rebuilt(code, item["part"], is_copied=is_copied, how=how, target=target)
+        return result
 
     def stored(self, item: dict[str, Any], *, may_generate: bool = False) -> dict[str, Any]:
         """Return an item as the leader stores it."""
@@ -487,10 +480,6 @@ class Case:
         if result is not FAILED and result is not UNREADABLE:
             expected, actual = self.seen(code, item, causes := set[str]()), code.plain(result)
             assert not causes, f"{code} has read {actual}, but cannot know {causes} of {item}"
-            # Code may drop a field that a deploy has removed. Then it reads as its default.
-            for cls, name in self.stale & fields_of(actual).keys() & self.recorded.keys():
-                if fields_of(actual)[cls, name] == self.recorded[cls, name]:
-                    (expected if cls == "Item" else expected["part"])[name] = self.recorded[cls, name]
             assert expected == actual, f"{code} has read {actual} instead of {expected}"
 
     def call_for(self, item: dict[str, Any], caller: Code, method: str, causes: set[str], /, **arguments: Any) -> Any:
@@ -581,41 +570,42 @@ class Case:
             retry = functools.partial(self.cluster.call, caller, method, key, args)
             assert self.attempt(retry, {"the caller has version"}) is UNREADABLE
             return
-        # The defaults of its version may be gone, and its code may be incompatible with the caller's.
-        if caller.spec.version < self.version:
-            causes |= {name for _, name in caller.fields - fields_of(first).keys()}
-        causes |= {"looks like a rename", "no constant default"} if caller.fields - self.first_fields[key] else set()
+        # The result may predate a field that the caller requires, or whose first default an upgrade has forgotten.
+        is_upgraded = caller.spec.version < self.version
+        if is_upgraded and caller.fields - (self.first_fields[key] & fields_of(first).keys()):
+            return
         self.call_for(first, caller, method, causes, key=key, **args)
 
     def edit(self, caller: Code, index: int) -> None:
         how, target = self.random.choice(["in place", "deepcopy", "replace"]), self.random.choice(["Item", "Part"])
         item, n = self.items[index], self.random.randrange(100)
-        causes = self.rejections(caller, item) | self.at_risk(self.leader, item, self.rebuilt(self.leader, how, target))
-        if self.call(caller, "edit", causes, index=index, how=how, target=target, n=n) is not FAILED:
-            self.items[index] = merged(item, {"n": n, "part": {}} if target == "Item" else {"part": {"n": n}})
+        if self.call(caller, "edit", self.rejections(caller, item), index=index, how=how, target=target, n=n) is FAILED:
+            return
+        item = self.rebuilt(self.leader, self.stored(item), is_copied=how == "deepcopy", how=how, target=target)
+        self.items[index] = merged(item, {"n": n, "part": {}} if target == "Item" else {"part": {"n": n}})
 
     def read_modify_write(self, caller: Code, index: int) -> None:
         if (value := self.read(caller, index, is_remote=self.random.random() < 0.5)) in (FAILED, UNREADABLE):
             return
         how, target = self.random.choice(["deepcopy", "replace"]), self.random.choice(["Item", "Part"])
         value, old = modify(value, how, target, self.random.randrange(100)), self.items[index]
-        item = merged(old, caller.plain(value))
+        item = merged(self.rebuilt(caller, old, is_copied=True, how=how, target=target), caller.plain(value))
         self.maybe_deploy(0.3)
-        causes = self.rejections(caller, item) | self.at_risk(caller, old, self.rebuilt(caller, how, target))
+        causes = self.rejections(caller, item)
         if self.call(caller, "put", causes, index=index, item=value) is not FAILED:
-            self.items[index] = self.stored(merged(self.items[index], item))
+            self.items[index] = self.stored(item)
 
     def take(self, caller: Code, index: int) -> None:
         """Take an item, and put it back."""
         old, key = self.items[index], f"key {len(self.log)}"
         causes = self.rejections(caller, old, *self.moved(index))
-        causes |= self.at_risk(caller, old, self.rebuilt(caller, "deepcopy"))
         if (value := self.call_for(old, caller, "take", causes, key=key, index=index)) is FAILED:
             return
         del self.items[index]
         if value is not UNREADABLE:
             self.maybe_deploy(0.2)
-            causes = self.rejections(caller, item := merged(old, caller.plain(value)))
+            item = merged(self.rebuilt(caller, old, is_copied=True), caller.plain(value))
+            causes = self.rejections(caller, item)
             if self.call(caller, "put_back", causes, item=copy.deepcopy(value)) is not FAILED:
                 self.items.append(self.stored(item))
         if self.random.random() < 0.3:
@@ -628,13 +618,7 @@ class Case:
                 del self.items[index]
             return
         item = caller.plain(value := eval(caller.arguments(self.random), caller.names))
-        lost = self.at_risk(caller, old := self.items[index], {"Item", "Part"})
-        causes = self.rejections(caller, item) | lost
-        causes |= self.at_risk(self.leader, old, {"Item", "Part"}) & {"extra"}
-        if self.call(caller, "put", causes, index=index, item=value) is not FAILED:
-            if self.rejections(caller, old):  # The leader's own code must be able to repair it.
-                lost &= {name for _, name in self.leader.fields}
-            assert not lost, f"{caller} has overwritten {lost}, which it does not have"
+        if self.call(caller, "put", self.rejections(caller, item), index=index, item=value) is not FAILED:
             self.items[index] = self.stored(item)
 
     def postpone(self, caller: Code, index: int) -> None:

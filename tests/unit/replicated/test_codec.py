@@ -37,7 +37,7 @@ from support import values
 from support.builds import BUILDS
 from support.values import Box, Color, Crate, Model, OpenModel, Pair, Point, Slotted, codec_module, describe, examples
 from zmqraft import errors
-from zmqraft.errors import CommandError, DecodeError, SchemaError
+from zmqraft.errors import CommandError, DecodeError
 from zmqraft.replicated.store.codec import Codec, Versioning, inspect
 from zmqraft.replicated.store.codec.layout import DEPTH_MAX, ITEMS_MAX, SIZE_MAX
 
@@ -440,7 +440,6 @@ def test_reading_another_version_writes_nothing(module: Any, kind: str) -> None:
     for codec, record in ((versions.old, versions.record), (versions.new, older)):
         scope = codec.scope()
         assert scope.encode(scope.decode(record), record) is record
-        scope.finish()
     assert versions.old.decode(versions.record) == [versions.Old(user="ada")]
     with pytest.raises(TypeError, match=READ_ONLY):
         versions.new.decode(older, is_frozen=True)[0].color.append(1)
@@ -458,8 +457,15 @@ def test_old_code_keeps_unknown_fields(module: Any, kind: str) -> None:
     holds[0].user = "bob"
     scope.encode([versions.Old(user="eve")], versions.record)
     moved = scope.encode({"moved": holds[0]})
-    scope.finish()
     assert describe(versions.new.decode(moved)) == describe({"moved": versions.New(user="bob", color=Color.RED)})
+
+
+@pytest.mark.parametrize("kind", [*MUTABLE_KINDS, "tuple"])
+def test_read_only_value_keeps_unknown_fields(module: Any, kind: str) -> None:
+    versions = Versions(module, kind)
+    scope = versions.old.scope()
+    record = scope.encode(scope.decode_frozen(versions.record))
+    assert versions.new.decode(record) == versions.new.decode(versions.record)
 
 
 def test_unknown_field_of_a_model_stays_unset(module: Any) -> None:
@@ -475,29 +481,6 @@ def test_unknown_fields_count_toward_the_depth_limit(module: Any) -> None:
     hold = scope.decode(versions.new.encode(versions.New("ada", nested(lambda each: [each], DEPTH_MAX - 1))))
     with pytest.raises(ValueError, match="levels"):
         scope.encode([hold])
-
-
-@pytest.mark.parametrize("kind", [*MUTABLE_KINDS, "tuple"])
-@pytest.mark.parametrize("is_argument", [False, True])
-def test_refuses_to_replace_instance_with_unknown_fields(module: Any, kind: str, is_argument: bool) -> None:
-    versions = Versions(module, kind)
-    scope, replacement = versions.old.scope(), versions.Old(user="bob")
-    scope.decode(versions.record)
-    scope.encode(
-        [scope.decode_arguments(versions.old.encode(replacement)) if is_argument else replacement], versions.record
-    )
-    with pytest.raises(SchemaError, match="would drop the stored field 'color' of a Hold"):
-        scope.finish()
-
-
-def test_may_delete_instance_with_unknown_fields(module: Any) -> None:
-    versions = Versions(module, "dataclass")
-    record = b"\xa7\x02" + versions.record + versions.old.encode(versions.Old("bob"))
-    scope = versions.old.scope()
-    _, other = scope.decode(record)
-    other.user = "eve"
-    scope.encode([other], record)
-    scope.finish()
 
 
 @pytest.mark.parametrize("kind", MUTABLE_KINDS)
@@ -551,7 +534,6 @@ def test_upgrade_renames_a_field(module: Any, kind: str) -> None:
     assert module.unknown_fields(hold) == {"user": "ada", "color": Color.RED}
     hold.owner = module.unknown_fields(hold)["user"]
     assert scope.encode([hold], versions.record) == codec.encode([renamed(owner="ada")])
-    scope.finish()
     assert module.unknown_fields(renamed(owner="ada")) == {}
 
 
@@ -563,20 +545,7 @@ def test_only_unknown_fields_in_an_upgrade_drops_them(module: Any, kind: str, is
     (read,), (passed,) = scope.decode(versions.record), scope.decode(versions.record)
     module.unknown_fields(passed)
     record = scope.encode([read, passed], versions.record)
-    scope.finish()
     assert [hold.color for hold in versions.new.decode(record)] == [Color.RED, [] if is_upgrade else Color.RED]
-
-
-@pytest.mark.parametrize("kind", [*MUTABLE_KINDS, "tuple"])
-def test_upgrade_replaces_instance_only_after_unknown_fields(module: Any, kind: str) -> None:
-    versions = Versions(module, kind, Color)
-    scope = versions.old.scope(Versioning(is_upgrade=True))
-    (hold,) = scope.decode(versions.record)
-    scope.encode([versions.Old(user="bob")], versions.record)
-    with pytest.raises(SchemaError, match=r"would drop the stored field 'color' of a Hold.*unknown_fields\(\)"):
-        scope.finish()
-    module.unknown_fields(hold)
-    scope.finish()
 
 
 def test_upgrade_writes_defaults(module: Any) -> None:

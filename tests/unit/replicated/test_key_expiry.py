@@ -213,8 +213,7 @@ class Shop(Replicated):
 
     @command
     def add(self, user: str, item: str) -> int:
-        self.carts.put(user, [], ttl=1, revision=0)
-        self.carts[user].append(item)
+        self.carts.put(user, [*self.carts.get(user, []), item], ttl=1)
         self.carts.touch(user, 10)
         return len(self.carts)
 

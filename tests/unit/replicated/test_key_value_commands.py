@@ -179,24 +179,31 @@ class Carts(Replicated):
 
 
 @pytest.mark.parametrize(
-    "value", ["carts['ada']", "carts.get('ada')", "carts.items()['ada']", "carts.scan().items[0].value"]
+    "value",
+    [
+        "carts['ada']",
+        "carts.get('ada')",
+        "carts.get_many(['ada'])['ada']",
+        "carts.get_with_revision('ada')[0]",
+        "carts.items()['ada']",
+        "carts.scan().items[0].value",
+    ],
 )
 @pytest.mark.parametrize("ttl", [None, 60])
-def test_edit_in_place_changes_the_revision(value: str, ttl: float | None) -> None:
+def test_command_cannot_edit_value_in_place(value: str, ttl: float | None) -> None:
     leader = Leader(shop := Carts())
     revision = leader.apply(shop.carts.put, "ada", ["tea"], ttl=ttl)
-    leader.apply(shop.run, value)
+    for before in ("None", "carts.put('ada', ['egg'])", "carts.touch('ada', 5)"):
+        with pytest.raises(TypeError, match=r"edit a copy\.deepcopy\(\) of it, and put\(\) that"):
+            leader.apply(shop.run, f"{before}, {value}.append('jam')")
     assert shop.carts.get_with_revision("ada") == (["tea"], revision)
-    leader.apply(shop.run, f"{value}.append('jam')")
-    assert not leader.apply(shop.carts.put, "ada", ["tea", "egg"], revision=revision)
-    assert (shop.carts.get_with_revision("ada"), shop.carts.ttl("ada")) == ((["tea", "jam"], shop.revision - 1), ttl)
+    leader.apply(shop.run, f"carts.put('ada', [*{value}, 'jam']), carts.put('bob', {value})")
+    assert shop.carts.items() == {"ada": ["tea", "jam"], "bob": ["tea", "jam"]}
 
 
-def test_edit_in_upgrade_changes_the_revision() -> None:
-    leader = Leader(shop := Carts())
-    revision = leader.apply(shop.carts.put, "ada", ["tea"])
+def test_upgrade_cannot_edit_value_in_place() -> None:
     new = type("Carts", (Carts,), {"version": 2, "upgrade": lambda self, _: self.carts["ada"].clear()})()
-    assert not Leader(new, leader.store).apply(new.carts.put, "ada", ["tea", "egg"], revision=revision)
+    assert "this list is read-only" in Leader(new, Leader(Carts()).store).executor.failures["Carts"]
 
 
 def test_initial_value_has_a_revision() -> None:

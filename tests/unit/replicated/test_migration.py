@@ -7,14 +7,14 @@ import functools
 import gc
 from collections import Counter, deque
 from collections.abc import Callable
-from dataclasses import field, make_dataclass, replace
+from dataclasses import field, make_dataclass
 from typing import Any, NamedTuple
 from uuid import uuid4
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from pydantic import BaseModel, create_model
+from pydantic import BaseModel
 
 from support.executors import NO_DATA, WRITER, Leader, view_of
 from zmqraft import Replicated, command
@@ -176,21 +176,6 @@ def test_volatile_attribute_is_unreadable_until_it_is_stored() -> None:
     assert late.secret == first.secret
 
 
-def test_old_code_never_drops_new_field() -> None:
-    old, new = hold("user"), hold("user", ("paid", bool, False))
-
-    def run(self: Any, in_place: bool) -> None:
-        self.seats[1].user = "bob"
-        self.seats[2] = self.seats.pop(1) if in_place else replace(self.seats.pop(1))
-
-    leader = Leader(code := app(run=run, seats=Table()), stored(new, seats=Table({1: new("ada", True)})), types=[old])
-    with pytest.raises(SchemaError, match="would drop the stored field 'paid'"):
-        leader.apply(code.run, False)
-    leader.apply(code.run, True)
-    view_of(code := app(seats=Table()), leader.store, [new])
-    assert code.seats == {2: new("bob", True)}
-
-
 def test_editing_a_default_changes_no_stored_value() -> None:
     store = stored(first := hold("user"), seats=Table({1: first("ada")}))
     store = Leader(app(seats=Table()), store, types=[hold("user", ("paid", bool, False))]).store
@@ -227,26 +212,6 @@ OLD_HOLDS = [hold("user"), NamedTuple("Hold", [("user", str)])]
 
 
 @pytest.mark.parametrize("old", OLD_HOLDS, ids=["dataclass", "tuple"])
-@pytest.mark.parametrize("is_leader_old", [False, True])
-@pytest.mark.parametrize("plain", [False, True])
-def test_old_caller_inserts_but_never_resets_new_field(old: type, is_leader_old: bool, plain: bool) -> None:
-    def run(self: Any, key: int, value: Any) -> None:
-        if plain:
-            setattr(self, f"seat{key}", value)
-        else:
-            self.seats[key] = value
-
-    new = hold("user", ("paid", bool, False))
-    store = stored(new, seats=Table({1: new("ada", True), 2: new("bob")}), seat1=new("ada", True), seat2=new("bob"))
-    leader = Leader(app(run=run), store, types=[old if is_leader_old else new])
-    with pytest.raises(SchemaError, match="would drop the stored field 'paid' of a Hold"):
-        call(leader, app(run=run), old, 1, old("eve"))
-    for key in (2, 3):
-        call(leader, app(run=run), old, key, old("eve"))
-    call(leader, app(run=run), new, 1, new("eve", False))
-
-
-@pytest.mark.parametrize("old", OLD_HOLDS, ids=["dataclass", "tuple"])
 def test_old_leader_passes_on_new_field(old: type) -> None:
     def run(self: Any, job: Any = None, delay: Any = None) -> Any:
         if delay is not None:
@@ -257,39 +222,7 @@ def test_old_leader_passes_on_new_field(old: type) -> None:
     leader = Leader(app(run=run, jobs=Queue()), types=[old])
     call(leader, app(run=run), new, new("ada", True), 1)
     leader.pass_time(1)
-    if issubclass(old, tuple):
-        with pytest.raises(SchemaError, match="'paid' of a Hold, which the caller does not have"):
-            call(leader, app(run=run), old)
     assert call(leader, app(run=run), new) == new("ada", True)
-
-
-@pytest.mark.parametrize("is_leader_old", [False, True])
-@pytest.mark.parametrize("plain", [False, True])
-def test_keeping_the_old_instance_elsewhere_does_not_permit_its_replacement(is_leader_old: bool, plain: bool) -> None:
-    def run(self: Any, value: Any, key: str) -> None:
-        self.seats["previous"] = self.seats.pop("A1")
-        self.seats[key] = value
-
-    old, new = hold("user"), hold("user", ("paid", bool, False))
-    store = stored(new, seats=(dict if plain else Table)({"A1": new("ada", True)}))
-    leader = Leader(app(run=run), store, types=[old if is_leader_old else new])
-    with pytest.raises(SchemaError, match="would drop the stored field 'paid'"):
-        call(leader, app(run=run), old, old("bob"), "A1")
-    call(leader, app(run=run), old, None, "A1")
-
-
-def test_timer_remembers_that_its_caller_lacked_a_field() -> None:
-    def run(self: Any, value: Any, delay: Any = None) -> None:
-        if delay is None:
-            self.seats[1] = value
-        else:
-            self.call_later(delay, self.run, value)
-
-    old, new = hold("user"), hold("user", ("paid", bool, False))
-    leader = Leader(code := app(run=run, seats=Table({1: new("ada", True)})), types=[new])
-    call(leader, app(run=run), old, old("bob"), 1)
-    leader.pass_time(2)
-    assert (code.seats[1], leader.store.space(timers.WAITING).length) == (new("ada", True), 1)
 
 
 @pytest.mark.parametrize("old", OLD_HOLDS, ids=["dataclass", "tuple"])
@@ -319,17 +252,6 @@ def test_recorded_default_is_checked_and_migrated_like_a_stored_value() -> None:
     Leader(code := app(2, upgrade, seats=Table()), store, types=types("zone"))
     assert code.seats[1].prefs.zone == "UTC"
     assert "no field zone" in Leader(app(2, seats=Table()), store, types=types("zone")).executor.failures["App"]
-
-
-def test_new_caller_gets_no_default_for_field_that_old_leader_has_left_out() -> None:
-    def run(self: Any) -> Any:
-        return replace(self.seats[1], user="***")
-
-    old, new = hold("user"), hold("user", ("paid", bool, False))
-    leader = Leader(app(run=run), stored(new, seats=Table({1: new("ada", True)})), types=[old])
-    assert call(leader, app(run=run), old) == old("***")
-    with pytest.raises(DecodeError, match=r"has succeeded.*older code, which has left out the field paid"):
-        call(leader, app(run=run), new)
 
 
 def test_retry_matches_after_deploy() -> None:
@@ -432,31 +354,6 @@ def test_code_must_fit_what_every_member_last_ran() -> None:
     assert starts(new=0)
     leader.announce("c", app(new=0))
     assert not starts(old=0)
-
-
-@pytest.mark.parametrize("is_taken", [False, True])
-def test_caller_without_pydantic_never_drops_extras(is_taken: bool) -> None:
-    def run(self: Any, new: Any) -> Any:
-        old, self.seat = self.seat, new
-        return old if new is None else None
-
-    model, slotted = create_model("Hold", __config__={"extra": "allow"}), make_dataclass("Hold", [], slots=True)
-    new = None if is_taken else slotted()
-    call(Leader(app(run=run, seat=model()), types=[model]), app(run=run), slotted, new)
-    with pytest.raises(SchemaError, match="would drop the stored extra or private attributes of a Hold"):
-        call(Leader(app(run=run, seat=model(paid=True)), types=[model]), app(run=run), slotted, new)
-
-
-def test_old_caller_never_resets_field_that_leader_cannot_decode() -> None:
-    def run(self: Any, new: Any) -> None:
-        self.seats[1] = new
-
-    old, new, size = hold("user"), hold("user", ("size", Any, None)), make_dataclass("Size", [])
-    store = stored(new, size, seats=Table({1: new("ada", size())}))
-    leader = Leader(app(run=run, seats=Table()), store, types=[new])
-    with pytest.raises(SchemaError, match="'size' of a Hold, which the caller does not have"):
-        call(leader, app(run=run), old, old("bob"))
-    call(leader, app(run=run), new, new("bob"))
 
 
 def test_retry_of_outdated_caller_gets_no_default_for_renamed_field() -> None:
@@ -605,14 +502,6 @@ def test_result_of_an_idempotency_key_keeps_its_version() -> None:
     for version, key in ((2, "old"), (1, "new")):
         with pytest.raises(DecodeError, match=f"has succeeded.*the caller has version {version}"):
             call(leader, app(version), cls, key=key)
-
-
-def test_result_of_an_idempotency_key_is_not_read_with_a_replaced_field() -> None:
-    old, both, new = (hold(*[(name, int, 0) for name in names]) for names in ("a", "ab", "b"))
-    (leader := Leader(code := app(run=lambda self: old(12)), types=[old])).apply(code.run, key="k")
-    leader = Leader(app(), Leader(app(), leader.store, types=[both]).store, types=[new])
-    with pytest.raises(DecodeError, match=r"has succeeded.*looks like a rename"):
-        call(leader, app(), new, key="k")
 
 
 def test_upgrade_sees_recorded_default_of_removed_field() -> None:

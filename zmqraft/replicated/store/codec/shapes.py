@@ -108,8 +108,8 @@ class Shape(Kind):
             if name not in self.defaults and hasattr(value, name) and not self._is_cache(name):
                 reason = f"{self.name}.{name} is not a field, so it would be lost; declare it as a field"
                 raise RefusedError(TypeError, value, reason)
-        parts = [self._get(value, name) for name in self.names]
-        for name, part in zip(self.names, parts, strict=True):
+        parts = self._parts(value)
+        for name, part in zip(self.names, parts, strict=False):
             if part is UNSET:
                 raise RefusedError(ValueError, value, f"{self.name}.{name} is not set; assign it, or give it a default")
         return parts
@@ -119,6 +119,10 @@ class Shape(Kind):
 
     def join_frozen(self, parts: list[Any]) -> Any:
         return self._build(self.frozen_class, parts)
+
+    def _parts(self, value: Any) -> list[Any]:
+        """Like `split`, but without its checks, since an upgrade may copy an instance before it sets all fields."""
+        return [self._get(value, name) for name in self.names]
 
     def _get(self, value: Any, name: str) -> Any:
         return getattr(value, name, UNSET)
@@ -141,7 +145,7 @@ class Shape(Kind):
         return value
 
     def _thaw(self, value: Any) -> Any:
-        thawed = self.join(list(self.split(value)))
+        thawed = self.join(self._parts(value))
         if self.can_carry and UNKNOWN in vars(value):
             vars(thawed)[UNKNOWN] = vars(value)[UNKNOWN]
         return thawed
@@ -179,13 +183,13 @@ class ModelShape(Shape):
         """Return the names of the fields that were set explicitly, the extras, and the private attributes."""
         return tuple(sorted(value.__pydantic_fields_set__)), value.__pydantic_extra__, value.__pydantic_private__
 
-    def split(self, value: Any) -> Sequence[Any]:
+    def _parts(self, value: Any) -> list[Any]:
         is_trivial = (
             value.__pydantic_extra__ is None
             and value.__pydantic_private__ is None
             and value.__pydantic_fields_set__ == self.defaults.keys()
         )
-        return [*super().split(value), None if is_trivial else self.state(value)]
+        return [*super()._parts(value), None if is_trivial else self.state(value)]
 
     def join_frozen(self, parts: list[Any]) -> Any:
         value = super().join_frozen(parts)

@@ -1,0 +1,324 @@
+"""What docs/deploys.md promises about values, and the price that it states, for each kind of class."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+from collections import deque, namedtuple
+from collections.abc import Callable
+from typing import Any
+
+import attrs
+import pydantic
+import pytest
+
+from support.executors import Leader, view_of
+from zmqraft import JobQueue, KeyValue, Queue, Replicated, Table, command, timer_arguments, unknown_fields
+from zmqraft.replicated.calls import Callee
+from zmqraft.replicated.hosting import catalog_of
+from zmqraft.replicated.node.messages import decode_result
+from zmqraft.replicated.store.records import Store
+
+WITH_DICT = ["dataclass", "attrs", "model"]
+WITHOUT_DICT = ["slots", "attrs slots", "tuple"]
+KINDS = WITH_DICT + WITHOUT_DICT
+REQUIRED: Any = ...
+
+
+def make_class(kind: str, name: str, /, **defaults: Any) -> Any:
+    """Return a class with some fields. Those that are `REQUIRED` must come first."""
+    optional = {key: each for key, each in defaults.items() if each is not REQUIRED}
+    if kind == "tuple":
+        return namedtuple(name, defaults, defaults=optional.values())
+    if kind == "model":
+        fields: dict[str, Any] = {key: (Any, each) for key, each in defaults.items()}
+        return pydantic.create_model(name, **fields)
+    if kind.startswith("attrs"):
+        fields = {key: attrs.field(default=optional.get(key, attrs.NOTHING)) for key in defaults}
+        return attrs.make_class(name, fields, slots="slots" in kind)
+    specs: list[Any] = [(key, Any, optional[key]) if key in optional else key for key in defaults]
+    return dataclasses.make_dataclass(name, specs, slots=kind == "slots")
+
+
+def replaced(value: Any, **changes: Any) -> Any:
+    """Return a changed copy, in the way that is usual for the kind of class."""
+    if isinstance(value, tuple):
+        return value._replace(**changes)  # type: ignore[attr-defined]
+    if isinstance(value, pydantic.BaseModel):
+        return value.model_copy(update=changes)
+    if attrs.has(type(value)):
+        return attrs.evolve(value, **changes)
+    return dataclasses.replace(value, **changes)
+
+
+def app(body: Callable[[Any, Any], Any] = lambda *_: None, upgrade: Callable[[Any], Any] | None = None) -> Any:
+    """Return an object whose command ``run`` calls ``body``. With an ``upgrade``, it has version 2."""
+    number = 1 if upgrade is None else 2
+
+    class App(Replicated):
+        version = number
+
+        def __init__(self) -> None:
+            self.plain: Any = None
+            self.table: Table[int, Any] = Table()
+            self.queue: Queue[Any] = Queue()
+            self.jobs: JobQueue[Any] = JobQueue()
+            self.keys = KeyValue()
+
+        def upgrade(self, old_version: int) -> None:
+            assert upgrade is not None
+            upgrade(self)
+
+        @command
+        def run(self, value: Any = None) -> Any:
+            return body(self, value)
+
+        @command
+        def store(self, value: Any) -> None:
+            self.plain = value
+
+    return App()
+
+
+def run(body: Callable[[Any, Any], Any], store: Store, *types: type) -> Store:
+    """Deploy some classes, and run a command."""
+    leader = Leader(code := app(body), store, types=types)
+    leader.apply(code.run)
+    return leader.store
+
+
+def call(leader: Leader, cls: type, method: str, *args: Any) -> Any:
+    """Call a command from a process that has another version of a class."""
+    code = app()
+    definition = catalog_of(code, [cls]).definitions["App"]
+    callee = Callee(f"App.{method}", getattr(code, method).method, definition.codec, definition.code)
+    return decode_result(definition.codec, leader.call(callee.invocation(args, {}, None, 2**20)))
+
+
+def read(store: Store, *types: type) -> Any:
+    view_of(code := app(), store, types)
+    return code
+
+
+def stored(value: Any, *types: type) -> Store:
+    """Return data with a value in an attribute, a table, a queue, a job and a key."""
+
+    def fill(self: Any, _: Any) -> None:
+        self.plain = copy.deepcopy(value)
+        self.table[1] = copy.deepcopy(value)
+        self.queue.append(copy.deepcopy(value))
+        self.jobs.put(copy.deepcopy(value))
+        self.keys.put("key", copy.deepcopy(value))
+
+    return run(fill, Store({}), type(value), *types)
+
+
+def payload(self: Any) -> Any:
+    (value,) = self.jobs._payloads.values()
+    return value
+
+
+# --- compatible deploys -----------------------------------------------------------------------------------------------
+
+
+class Rollback:
+    """Data in which new code has set a field that the old code lacks."""
+
+    def __init__(self, kind: str) -> None:
+        self.Old = make_class(kind, "Hold", user=REQUIRED)
+        self.New = make_class(kind, "Hold", user=REQUIRED, paid=False)
+        self.store = stored(self.New(user="ada", paid=True))
+
+    def after(self, body: Callable[[Any, Any], Any]) -> Any:
+        """Run a command of the old code, and return the object as the new code reads it."""
+        return read(run(body, self.store, self.Old), self.New)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_fields_are_matched_by_name_and_missing_one_has_first_default(kind: str) -> None:
+    first = make_class("dataclass", "Hold", user=REQUIRED, seat=REQUIRED)
+    second = make_class(kind, "Hold", seat=REQUIRED, user=REQUIRED, price=10)
+    third = make_class(kind, "Hold", seat=REQUIRED, user=REQUIRED, price=20)
+    store = Leader(app(), stored(first("ada", 1)), types=[second]).store
+    leader = Leader(code := app(lambda self, _: self.table[1]), store, types=[third])
+    assert code.table[1] == leader.apply(code.run) == third(seat=1, user="ada", price=10)
+
+
+@pytest.mark.parametrize("kind", [kind for kind in KINDS if kind != "tuple"])
+def test_unknown_field_survives_edit_in_place(kind: str) -> None:
+    def edit(self: Any, _: Any) -> None:
+        for hold in (self.plain, self.table[1], self.queue[0]):
+            hold.user = "bob"
+
+    code = (rollback := Rollback(kind)).after(edit)
+    assert code.plain == code.table[1] == code.queue[0] == rollback.New(user="bob", paid=True)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_unknown_field_survives_move(kind: str) -> None:
+    def move(self: Any, _: Any) -> None:
+        self.table[2] = self.queue.popleft()
+        self.table[3] = self.keys["key"]
+        self.keys.put("other", self.table.pop(1))
+        self.keys.put("third", self.keys["other"])
+
+    code = (rollback := Rollback(kind)).after(move)
+    assert code.table[2] == code.table[3] == code.keys["third"] == rollback.New(user="ada", paid=True)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy])
+def test_unknown_field_survives_copy_only_with_a_dict(kind: str, duplicate: Callable[[Any], Any]) -> None:
+    def edit(self: Any, _: Any) -> None:
+        self.table[1] = duplicate(self.table[1])
+        self.keys.put("key", duplicate(self.keys["key"]))
+
+    code = (rollback := Rollback(kind)).after(edit)
+    assert code.table[1] == code.keys["key"] == rollback.New(user="ada", paid=kind in WITH_DICT)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_replace_resets_unknown_field_unless_it_is_model_copy(kind: str) -> None:
+    rollback = Rollback(kind)
+    code = rollback.after(lambda self, _: self.table.update({1: replaced(self.table[1], user="bob")}))
+    assert code.table[1] == rollback.New(user="bob", paid=kind == "model")
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_new_instance_resets_unknown_field(kind: str) -> None:
+    def overwrite(self: Any, _: Any) -> None:
+        self.plain = rollback.Old(user="bob")
+        self.table[1] = rollback.Old(user="bob")
+        self.queue.append(rollback.Old(user="bob"))
+        self.queue.popleft()
+        self.keys.put("key", rollback.Old(user="bob"))
+
+    rollback = Rollback(kind)
+    code = rollback.after(overwrite)
+    assert code.plain == code.table[1] == code.queue[0] == code.keys["key"] == rollback.New(user="bob", paid=False)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("is_leader_old", [False, True])
+def test_unknown_field_passes_through_old_caller_only_with_a_dict(kind: str, is_leader_old: bool) -> None:
+    rollback = Rollback(kind)
+    cls = rollback.Old if is_leader_old else rollback.New
+    leader = Leader(app(lambda self, _: self.table.pop(1)), rollback.store, types=[cls])
+    call(leader, rollback.Old, "store", call(leader, rollback.Old, "run"))
+    assert read(leader.store, rollback.New).plain == rollback.New(user="ada", paid=kind in WITH_DICT)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_new_caller_gets_first_default_for_instance_that_old_leader_has_built(kind: str) -> None:
+    rollback = Rollback(kind)
+    leader = Leader(app(lambda self, _: rollback.Old(user=self.plain.user)), rollback.store, types=[rollback.Old])
+    edited = make_class(kind, "Hold", user=REQUIRED, paid=None)
+    assert call(leader, edited, "run") == edited(user="ada", paid=False)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_rename_across_two_deploys_is_not_noticed_and_reused_name_gets_old_values(kind: str) -> None:
+    store = stored(make_class(kind, "Price", item=REQUIRED, dollars=0)(item="tea", dollars=12))
+    store = Leader(app(), store, types=[make_class(kind, "Price", item=REQUIRED)]).store
+    store = Leader(code := app(), store, types=[make_class(kind, "Price", item=REQUIRED, cents=0)]).store
+    assert code.plain.cents == 0
+    Leader(code := app(), store, types=[make_class(kind, "Price", item=REQUIRED, cents=0, dollars=0)])
+    assert code.plain.dollars == 12
+
+
+# --- upgrades ---------------------------------------------------------------------------------------------------------
+
+#: By name: how to put a value into a container, and how to get it out.
+CONTAINERS: dict[str, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
+    "none": (lambda value: value, lambda value: value),
+    "list": (lambda value: [value], lambda items: items[0]),
+    "nested": (lambda value: {"a": (deque([value]),)}, lambda items: items["a"][0][0]),
+}
+
+
+@pytest.mark.parametrize("outer", KINDS)
+@pytest.mark.parametrize("inner", KINDS)
+@pytest.mark.parametrize("default", [0, REQUIRED], ids=["optional", "required"])
+def test_upgrade_converts_nested_values(outer: str, inner: str, default: Any) -> None:
+    """Each class has a renamed field. A line is in a field that stays, and in containers in one that is renamed."""
+    old_line = make_class(inner, "Line", dollars=default)
+    new_line = make_class(inner, "Line", cents=default)
+    old_order = make_class(outer, "Order", first=REQUIRED, items=default)
+    new_order = make_class(outer, "Order", first=REQUIRED, lines=default)
+
+    def convert_line(line: Any) -> Any:
+        return new_line(cents=100 * unknown_fields(line)["dollars"])
+
+    def convert(order: Any) -> Any:
+        items = unknown_fields(order)["items"]
+        lines = [convert_line(unwrap(items[name])) for name, (_, unwrap) in CONTAINERS.items()]
+        return new_order(first=convert_line(order.first), lines=lines)
+
+    def upgrade(self: Any) -> None:
+        self.plain = convert(self.plain)
+        self.table[1] = convert(self.table[1])
+        self.queue[0] = convert(self.queue[0])
+        self.jobs.migrate(convert)
+        self.keys.put("copy", convert(self.keys.items()["key"]))
+        self.keys.migrate(lambda key, value: convert(value) if key == "key" else value)
+        for arguments in timer_arguments(self.store):
+            arguments["value"] = convert(arguments["value"])
+
+    items = {name: wrap(old_line(dollars=34)) for name, (wrap, _) in CONTAINERS.items()}
+    order = old_order(first=old_line(dollars=12), items=items)
+    store = run(lambda self, _: self.call_later(5, self.store, order), stored(order, old_line), old_order, old_line)
+    leader = Leader(code := app(upgrade=upgrade), store, types=[new_order, new_line])
+    assert not leader.executor.failures
+    expected = new_order(first=new_line(cents=1200), lines=[new_line(cents=3400)] * len(CONTAINERS))
+    assert [code.plain, code.table[1], code.queue[0], payload(code), *code.keys.items().values()] == [expected] * 6
+    leader.apply(code.store, None)
+    leader.pass_time(6)
+    assert code.plain == expected
+
+
+def upgraded(store: Store, cls: type, convert: Callable[[Any], Any]) -> tuple[Any, str]:
+    """Convert all values of `stored`. Return the object, and why its upgrade has failed, if it has."""
+
+    def upgrade(self: Any) -> None:
+        self.plain = convert(self.plain)
+        self.table[1] = convert(self.table[1])
+        self.queue[0] = convert(self.queue[0])
+        self.jobs.migrate(convert)
+        self.keys.put("key", convert(self.keys["key"]))
+
+    leader = Leader(code := app(upgrade=upgrade), store, types=[cls])
+    return code, leader.executor.failures.get("App", "")
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("default", [0, REQUIRED], ids=["optional", "required"])
+def test_upgrade_never_gets_default_for_field_that_a_copy_has_lost(kind: str, default: Any) -> None:
+    new = make_class(kind, "Price", cents=default)
+    store = stored(make_class(kind, "Price", dollars=0)(dollars=12))
+    code, failure = upgraded(store, new, lambda old: new(cents=100 * unknown_fields(copy.deepcopy(old))["dollars"]))
+    if kind in WITH_DICT:
+        assert code.plain == code.keys["key"] == new(cents=1200)
+    else:
+        assert "KeyError" in failure or "AttributeError" in failure
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_upgrade_gets_default_of_removed_field_for_instance_that_predates_it(kind: str) -> None:
+    def note(price: Any) -> Any:
+        seen.append(unknown_fields(price))
+        return price
+
+    seen: list[Any] = []
+    cls = make_class(kind, "Price", item=REQUIRED)
+    store = Leader(app(), stored(cls(item="tea")), types=[make_class(kind, "Price", item=REQUIRED, dollars=12)]).store
+    for convert in (note, lambda price: price):
+        code, _ = upgraded(store, cls, convert)
+        assert code.plain == code.keys["key"] == cls(item="tea")
+    assert seen == [{"dollars": 12}] * 5
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_field_that_upgrade_does_not_carry_over_is_not_noticed(kind: str) -> None:
+    new = make_class(kind, "Price", cents=0)
+    code, _ = upgraded(stored(make_class(kind, "Price", dollars=0)(dollars=12)), new, lambda _: new())
+    assert code.plain == new(cents=0)
