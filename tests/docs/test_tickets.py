@@ -34,7 +34,7 @@ NEW_FIELDS: Edit = [
 ]
 TYPO: Edit = [("self.revenue += ticket.price", "self.revenu += ticket.price")]
 MIGRATION: Edit = [
-    ("import Replicated, Table, command", "import Replicated, Table, command, timer_arguments, unknown_fields"),
+    ("import Replicated, Table, command", "import Replicated, Table, command, unknown_fields"),
     ("    price: Decimal\n", "    cents: int = 0\n"),
     ("price=PRICE", "cents=int(PRICE * 100)"),
     ("self.revenue = Decimal(0)", "self.revenue_cents = 0"),
@@ -50,7 +50,6 @@ MIGRATION: Edit = [
         del self.revenue
         for ticket in self.seats.values():
             ticket.cents = int(unknown_fields(ticket)["price"] * 100)
-        timer_arguments(self.expire)
 
 """,
     ),

@@ -9,7 +9,6 @@ from simulator import app_v1
 from simulator.app_v1 import ACCOUNTS, OPENING_BALANCE, Audit, Event
 from zmqraft.replicated.store.collections import Table
 from zmqraft.replicated.store.objects import command
-from zmqraft.replicated.store.transaction import timer_arguments
 
 #: What the upgrade adds to each account.
 BONUS: Final = 5
@@ -55,6 +54,5 @@ class UpgradedBank(Bank):
 
     def upgrade(self, old_version: int) -> None:
         self._record("upgrade", 0)
-        timer_arguments(self.ring)
         for account in self.accounts.values():
             account.balance += BONUS

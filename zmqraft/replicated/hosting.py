@@ -181,7 +181,8 @@ def member_node(settings: Settings, catalog: Catalog, limits: ObjectLimits | Non
     # A spare is not in that list, but its standby workers can always find the cluster through it.
     urls.setdefault(settings.id, settings.url)
     limits = limits or settings.object_limits
-    config = NodeConfig(settings.id, urls, settings.secret, open_peer, settings.local_urls, limits)
+    development_dir = str(settings.data.directory) if settings.local else None
+    config = NodeConfig(settings.id, urls, settings.secret, open_peer, settings.local_urls, limits, development_dir)
     options = ClientOptions(secret=settings.secret, keys=settings.keys)
     node = Node(config, catalog, RealNodePlatform(options))
     source = NodeHealth(node)

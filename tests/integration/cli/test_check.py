@@ -7,17 +7,18 @@ from pathlib import Path
 
 import pytest
 
-from support.command import free_ports, run_command, write_config
-from support.local_cluster import wait_for
+from support.command import WAIT_TIMEOUT_S, free_ports, run_command, write_config
 from support.process import ZMQRAFT, Process
+from zmqraft import Client, Replicated, command
 
 APP = """
 from dataclasses import dataclass
-from zmqraft import Replicated, Table, command, unknown_fields
+from zmqraft import Replicated, Table, command, timer_arguments, unknown_fields
 
 @dataclass
 class Hold:
     user: str
+    note: str = ""
 
 @dataclass(frozen=True)
 class Ban:
@@ -27,6 +28,10 @@ class Office(Replicated):
     def __init__(self):
         self.seats = Table({"A1": Hold("ada")})
         self.banned = {Ban()}
+
+    @command
+    def remind(self, seat: str):
+        self.call_later(86400, self.remind, seat)
 """
 REQUIRED = APP.replace("user: str", "user: str\n    email: str").replace('"ada"', '"ada", ""')
 UPGRADE = """
@@ -36,6 +41,13 @@ UPGRADE = """
 """
 
 
+class Office(Replicated):
+    """What a client needs of `APP`."""
+
+    @command
+    def remind(self, seat: str) -> None: ...
+
+
 @pytest.fixture(scope="module")
 def config(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     url, directory = f"tcp://127.0.0.1:{free_ports(1)[0]}", tmp_path_factory.mktemp("office")
@@ -43,8 +55,9 @@ def config(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     (directory / "office.py").write_text(APP)
     with Process(*ZMQRAFT, "run", "--object", f"{directory}/office.py:Office", "-c", path, "1") as process:
         assert process.readline() == url
-        # There is nothing to back up until the leader has stored the initial values.
-        wait_for(lambda: run_command("backup", "-c", path, directory / "backup").returncode == 0, "the backup")
+        with Client.from_config(path, timeout=WAIT_TIMEOUT_S) as client:
+            client.apply(Office.remind, "A1")
+        assert run_command("backup", "-c", path, directory / "backup").returncode == 0
         yield path
 
 
@@ -78,6 +91,27 @@ def test_check(config: Path, tmp_path: Path, source: str, options: list[str], st
     result = run_command("check", f"Office={tmp_path.name}:Office", "--app-dir", tmp_path, *data, *options)
     assert (result.returncode, result.stderr) == (status, b"")
     assert result.stdout.decode().startswith(text)
+
+
+@pytest.mark.parametrize(
+    ("source", "hint"),
+    [
+        (APP, None),
+        (
+            APP.replace('note: str = ""', ""),
+            "hint: the code lacks the stored field Hold.note in Office. Edits in place",
+        ),
+        (APP + "    version = 2", "hint: upgrade() has not looked at the arguments of 1 timer(s) for Office.remind."),
+        (APP + "    version = 2\n    def upgrade(self, _): timer_arguments(self.remind)", None),
+    ],
+    ids=["same", "lacking field", "unconverted timer", "converted timer"],
+)
+def test_hints_stop_nothing(config: Path, tmp_path: Path, source: str, hint: str | None) -> None:
+    (tmp_path / f"{tmp_path.name}.py").write_text(source)
+    result = run_command("check", f"{tmp_path.name}:Office", "--app-dir", tmp_path, "-c", config, "--strict")
+    verdict, *hints = result.stdout.decode().splitlines()
+    assert (result.returncode, verdict[:3]) == (0, "ok:")
+    assert [line[: len(hint or "")] for line in hints] == ([hint] if hint else [])
 
 
 def test_refuses_backup_in_unknown_format(config: Path, tmp_path: Path) -> None:

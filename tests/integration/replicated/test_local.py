@@ -15,8 +15,8 @@ import pytest
 import zmqraft.asyncio
 from support.command import WAIT_TIMEOUT_S, free_url
 from support.process import run_process
-from zmqraft import Client, KeyValue, Observer, Peer
-from zmqraft.errors import ConfigurationError
+from zmqraft import Client, KeyValue, Observer, Peer, Replicated
+from zmqraft.errors import ConfigurationError, SchemaError
 from zmqraft.protocol.url import host_and_port
 from zmqraft.replicated.hosting import RealNodePlatform
 from zmqraft.server.config.loading import load_settings
@@ -40,6 +40,22 @@ def test_workers_and_scripts_share_the_state(tmp_path: Path, caplog: pytest.LogC
     assert sum("not replicated" in message for message in caplog.messages) == 1
     assert "new, empty cluster" not in caplog.text
     assert (tmp_path / "zmqraft.json").stat().st_mode & 0o777 == 0o600
+
+
+def test_refused_rename_shows_how_to_convert_and_how_to_start_over(tmp_path: Path) -> None:
+    def local_peer(**attributes: int) -> Peer:
+        vars(shop := type("Shop", (Replicated,), {})()).update(attributes)
+        return Peer.local(shop, tmp_path)
+
+    with local_peer(dollars=12) as peer:
+        peer.refresh()
+    with pytest.raises(SchemaError, match=r"`self\.cents = self\.dollars`.*To start over") as raised:
+        local_peer(cents=0).start()
+    directory = Path(str(raised.value).rpartition("delete ")[2])
+    assert directory.is_relative_to(tmp_path.resolve())
+    shutil.rmtree(directory)
+    with local_peer(cents=0) as peer:
+        assert peer.ready
 
 
 def test_concurrent_first_starts_agree(tmp_path: Path) -> None:

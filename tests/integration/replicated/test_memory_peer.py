@@ -12,7 +12,7 @@ import pytest
 
 from support.command import WAIT_TIMEOUT_S
 from support.local_cluster import wait_for
-from zmqraft import Queue, Replicated, SchemaError, command, query, timer_arguments
+from zmqraft import Queue, Replicated, SchemaError, command, query
 from zmqraft.errors import CommandError
 from zmqraft.replicated import KeyValue, Table
 from zmqraft.testing import AsyncMemoryPeer, MemoryPeer
@@ -54,7 +54,6 @@ class NewOffice(Office):
 
     def upgrade(self, old_version: int) -> None:
         self.revenue = 100 // self.revenue
-        timer_arguments(self.release)
 
 
 office = Office()

@@ -289,11 +289,16 @@ VOLATILE = ("code", Any, field(default_factory=uuid4))
         (hold("user"), hold("user", "email"), "Hold.email has no constant default"),
         (hold("user"), hold("user", VOLATILE), "Hold.code has no constant default"),
         (hold("user", "email"), hold("user"), "Hold.email can only be removed after"),
-        (hold(("dollars", int, 0)), hold(("cents", int, 0)), "Hold gains cents and loses dollars"),
+        (
+            hold(("dollars", int, 0)),
+            hold(("cents", int, 0)),
+            r"Hold gains cents and loses dollars.*`version = 2`.*value.cents = .*unknown_fields\(value\)\['dollars'\]`",
+        ),
         (private("_dollars"), private("_cents"), "Hold gains _cents and loses _dollars"),
-        (enum.Enum("Size", "S L"), enum.Enum("Size", "S XL"), "Size gains XL and loses L"),
+        (enum.Enum("Size", "S L"), enum.Enum("Size", "S XL"), "Size gains XL and loses L.*Size.L with Size.XL"),
+        (hold(("paid", str)), hold(("paid", bool)), "Hold.paid changes its type from str to int"),
     ],
-    ids=["required", "volatile", "removed", "field", "private attribute", "member"],
+    ids=["required", "volatile", "removed", "field", "private attribute", "member", "type"],
 )
 def test_incompatible_class_is_refused_at_startup_and_in_each_access(old: type, new: type, cause: str) -> None:
     """No value is stored, because the old code could store one during the deploy."""
@@ -312,9 +317,8 @@ def test_incompatible_class_is_refused_at_startup_and_in_each_access(old: type, 
 @pytest.mark.parametrize(
     ("code", "cause"),
     [
-        (lambda: app(cents=0, inner=app(size=1)), "App gains cents and loses dollars"),
-        (lambda: app(dollars=0, inner=app(length=1)), "App.inner gains length and loses size"),
-        (lambda: app(inner=app(size=1, dollars=0)), "dollars moves from App to App.inner"),
+        (lambda: app(cents=0, inner=app(size=1)), "App gains cents and loses dollars.*`self.cents = self.dollars`"),
+        (lambda: app(dollars=0, inner=app(length=1)), "App.inner gains length and loses size.*`del self.inner.size`"),
         (lambda: {"Shop": app(dollars=0, inner=app(size=1))}, "adds the object Shop and lacks App"),
     ],
 )
@@ -468,7 +472,7 @@ def test_upgrade_runs_without_garbage_collector_and_in_parts(fails: bool) -> Non
 
 
 @pytest.mark.parametrize("has_failed", [False, True])
-def test_upgrade_must_carry_over_the_arguments_of_timers(has_failed: bool) -> None:
+def test_upgrade_converts_the_arguments_of_timers(has_failed: bool) -> None:
     def run(self: Any, amount: Any = None) -> None:
         if amount is None:
             self.call_later(1, self.run, 12)
@@ -485,13 +489,35 @@ def test_upgrade_must_carry_over_the_arguments_of_timers(has_failed: bool) -> No
 
     (old := Leader(code := app(run=run, orders=[]))).apply(code.run)
     old.pass_time(1000 * has_failed)
-    for wrong, message in ((None, "call timer_arguments(self.run) in upgrade()"), (misspelled, "do not fit App.run")):
-        assert message in Leader(app(2, wrong, run, orders=[]), old.store).executor.failures["App"]
+    assert "do not fit App.run" in Leader(app(2, misspelled, run, orders=[]), old.store).executor.failures["App"]
     leader = Leader(code := app(2, upgrade, run, orders=[]), old.store)
     ((_, timer),) = timers.timers_of(leader.store.spaces, "App")
     assert leader.services.catalog.definitions["App"].codec.decode(timer.arguments) == {"amount": 1200}
     leader.pass_time(2)
     assert code.orders == ([] if has_failed else [1200])
+
+
+def test_upgrade_needs_no_acknowledgment_of_timers() -> None:
+    def run(self: Any, amount: Any = None) -> None:
+        if amount is None:
+            self.call_later(1, self.run, 12)
+        else:
+            self.orders.append(amount)
+
+    (old := Leader(code := app(run=run, orders=[]))).apply(code.run)
+    leader = Leader(code := app(2, None, run, orders=[]), old.store)
+    leader.pass_time(2)
+    assert (data_version(leader), code.orders) == (2, [12])
+
+
+def test_timer_of_a_removed_command_does_not_stop_an_upgrade() -> None:
+    def run(self: Any, value: Any = None) -> None:
+        self.call_later(1, self.run, old(12))
+
+    old = hold("dollars")
+    (leader := Leader(code := app(run=run), types=[old])).apply(code.run)
+    del type(code := app(2)).run
+    assert data_version(Leader(code, leader.store, types=[hold("cents")])) == 2
 
 
 def test_result_of_an_idempotency_key_keeps_its_version() -> None:
@@ -570,7 +596,7 @@ def test_reports_stored_classes_and_members_that_code_lacks() -> None:
     old: Any = enum.Enum("Color", "RED DARK_RED")  # type: ignore[misc]
     new: Any = enum.Enum("Color", "BLUE")  # type: ignore[misc]
     store = stored(gone, unused, old, data=[gone(), old.DARK_RED])
-    assert sorted(orphans(app(data=[]), store, new)) == ["class Gone in App", "field Color.DARK_RED in App"]
+    assert sorted(orphans(app(data=[]), store, new)) == ["class Gone in App", "enum member Color.DARK_RED in App"]
 
 
 @pytest.mark.parametrize("orphan", ["attribute", "nested object", "field"])

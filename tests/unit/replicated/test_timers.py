@@ -9,7 +9,7 @@ import pytest
 
 from support.executors import WRITER, Leader, reloaded
 from zmqraft import AccessDeniedError, CommandError, KeyValue, LeaseLostError, Replicated, SchemaError, command
-from zmqraft.replicated import Queue, Table, Timer, timer_arguments
+from zmqraft.replicated import Queue, Table, Timer
 from zmqraft.replicated.node.executor import Proposal
 from zmqraft.replicated.node.messages import DROP, RESET_TIME, RETURNED, Commands, OpenSession, decode_result
 from zmqraft.replicated.node.worker import Aborted, TimedCall
@@ -63,9 +63,6 @@ class App(Base):
 
 class Upgraded(App):
     version = 2
-
-    def upgrade(self, old_version: int) -> None:
-        timer_arguments(self.record)
 
 
 class RenamedParameter(Base):

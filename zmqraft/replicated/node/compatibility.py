@@ -1,7 +1,8 @@
 """Compares code with the stored records: at startup, at the end of an upgrade, and for ``zmqraft check``.
 
-The gate only compares names. The checks here also need the data. The schema says which classes may be affected, and a
-search finds a record for each way in which they are stored. So code that equals the schema reads no record.
+The gate only compares code with code. The checks here also need the data. The schema says which classes may be
+affected, and a search finds a record for each way in which they are stored. So code that equals the schema reads no
+record.
 """
 
 from __future__ import annotations
@@ -110,7 +111,8 @@ def leftovers(definition: Definition, schema: Schema, spaces: Mapping[str, Space
             if census.found.get(cls, set()) - {frozenset(codec.fields[cls])}:
                 yield (
                     f"it would leave a {cls} in {label} with the field {min(lacking[cls])}, which this code lacks; "
-                    "pass each instance to unknown_fields(), and use migrate() for those in a JobQueue or KeyValue"
+                    "pass each instance to unknown_fields(), with migrate() for those in a JobQueue or KeyValue, "
+                    "and timer_arguments() for those in a timer"
                 )
 
 
@@ -119,7 +121,10 @@ def _samples(definition: Definition, spaces: Mapping[str, Space], census: Census
     for name, key, data in scan_layouts(spaces, definition.name, census):
         yield label_of(*_place(definition, name, key)), data
     for _, timer in timers.timers_of(spaces, definition.name):
-        if census.pattern.search(timer.arguments) and census.add(timer.arguments):
+        path, _, command = timer.name.rpartition(".")
+        # No upgrade can reach the timers of a command that the code lacks. They wait, and nothing reads them.
+        has_command = hasattr(definition.classes.get(path), command)
+        if has_command and census.pattern.search(timer.arguments) and census.add(timer.arguments):
             yield f"a timer for {timer.name}", timer.arguments
 
 
@@ -206,5 +211,6 @@ def _orphans(definition: Definition, schema: Schema, spaces: Mapping[str, Space]
         if name not in definition.codec.fields:
             yield f"class {label} in {definition.name}"
         else:
+            kind = "enum member" if name.startswith(ENUM_PREFIX) else "field"
             for field in sorted(lacking[name].intersection(frozenset[str]().union(*layouts[name]))):
-                yield f"field {label}.{field} in {definition.name}"
+                yield f"{kind} {label}.{field} in {definition.name}"

@@ -134,6 +134,8 @@ class NodeConfig:
     #: URLs by id that override those that the cluster advertises.
     local_urls: Mapping[str, str] = field(default_factory=dict)
     limits: ObjectLimits = field(default_factory=ObjectLimits)
+    #: The directory of `Peer.local`, whose data is only for development.
+    development_dir: str | None = None
 
 
 class Node:
@@ -219,6 +221,8 @@ class Node:
         if self.phase is Phase.RUNNING:
             return None
         if isinstance(self._error, SchemaError):
+            if (directory := self.config.development_dir) is not None:
+                return SchemaError(f"{self._error}. To start over without the data instead, delete {directory}")
             return SchemaError(str(self._error))
         if self._error is not None:
             error = PeerFailedError(f"the peer has failed: {self._error}")
