@@ -518,11 +518,13 @@ class Applications:
 
         apps = [app for app in self._alive if not is_removed(app)]
 
+        def has_latest() -> bool:
+            return self.history.version > 1 or any(self._members[peer.id].code == LATEST for peer in voters)
+
         async def retry(app: Application) -> None:
             self._restart_unfit_members(voters)
             # Other processes get the version that the members have settled on.
-            has_latest = self.history.version > 1 or any(self._members[peer.id].code == LATEST for peer in voters)
-            if app.process.incarnation is None and (app.code == LATEST) != has_latest:
+            if app.process.incarnation is None and (app.code == LATEST) != has_latest():
                 app.process.has_exited = True
             await app.process.sleep(0.1)
 
@@ -534,6 +536,9 @@ class Applications:
                 await retry(app)
             while not await self._read(app):
                 await retry(app)
+            # `refresh` succeeds at any version, but a watch would wait for an upgrade that no member has.
+            if app.process.incarnation is None and app.code == LATEST and not has_latest():
+                app.process.has_exited = True
 
         for app in apps:
             app.spawn(probe)
