@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from simulator.applications import Applications, _Call
-from simulator.callers import Application
+from simulator.callers import LATEST, Application
 from simulator.cluster import SimulatedCluster
 from simulator.workers import Workers, queue_of
 from zmqraft.errors import RequestTimeoutError
@@ -30,6 +30,7 @@ from zmqraft.replicated.node.messages import (
     decode_response,
     encode_request,
 )
+from zmqraft.replicated.store.schema import VersionMismatchError
 
 
 class Scenario:
@@ -247,6 +248,74 @@ def test_worker_keeps_its_job_if_the_replica_stalls_after_delivery() -> None:
         lag.seconds = 100.0
         cluster.run(6.0)
         assert not any(scenario.history.view.instance("JobQueue").counts().values())
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+def test_outage_does_not_count_toward_timeout_of_job(hangs: bool) -> None:
+    scenario = Scenario("client")
+    cluster = scenario.cluster
+    caller, queue = queue_of(scenario.app)
+    counts = scenario.history.view.instance("JobQueue").counts
+    with contextlib.closing(scenario.applications):
+        attempts = start_worker(scenario.app, job_seconds=100.0 if hangs else 7.5)
+        scenario.run(lambda: caller._apply(queue.put, (1,), {"attempts": 1, "timeout": 5}))
+        cluster.run_until(lambda: attempts)
+        for peer_id in cluster.ids:
+            cluster.kill(peer_id)
+        cluster.run(6.0)
+        for peer_id in cluster.ids:
+            cluster.start(peer_id)
+        cluster.run(4.5)
+        assert (counts()["running"], counts()["dead"]) == (hangs, 0)
+        cluster.run(2.0)
+        assert (counts()["running"], counts()["dead"]) == (0, hangs)
+
+
+@pytest.mark.parametrize(("wait", "pauses"), [(None, [1, 2, 4, 4]), (5, [1, 2])])
+def test_worker_pauses_while_its_job_meets_a_version_mismatch(
+    wait: float | None, pauses: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("zmqraft.replicated.recipes.job_queue._PAUSE_MAX", 4.0)
+    scenario = Scenario("client")
+    cluster = scenario.cluster
+    caller, queue = queue_of(scenario.app)
+    times = []
+
+    async def work() -> None:
+        with contextlib.suppress(VersionMismatchError):
+            async with contextlib.aclosing(aiter(queue.consume(caller, wait=wait, label="w"))) as jobs:
+                async for job in jobs:
+                    async with job:
+                        times.append(cluster.now)
+                        if len(times) < 5:
+                            raise VersionMismatchError("the data was upgraded")
+
+    with contextlib.closing(scenario.applications):
+        scenario.run(lambda: caller._apply(queue.put, (1,), {"attempts": 1}))
+        scenario.app.process.spawn(work())
+        cluster.run(12.0)
+        assert [round(later - earlier) for earlier, later in itertools.pairwise(times)] == pauses
+        counts = scenario.history.view.instance("JobQueue").counts()
+        assert (counts["ready"], counts["dead"]) == (wait is not None, 0)
+
+
+def test_liveness_check_excuses_watch_that_awaits_an_upgrade() -> None:
+    """Seed 66130119: an observer had a version that no member had, so its watch was right to wait."""
+    cluster = SimulatedCluster(3)
+    applications = Applications(cluster, [])
+    with contextlib.closing(applications):
+        for peer_id in cluster.ids:
+            applications.set_code(peer_id, 1)
+        cluster.start()
+        cluster.run(1.0)
+        applications.set_code("1", LATEST)
+        # The check also ends a process whose write fails, but it lets only some of them write.
+        observers = [applications.start_remote("observer", cluster.peers["1"]) for _ in range(2)]
+        for observer in observers:
+            applications._coordination.start_watch(observer)
+        applications.finish()
+        assert applications.history.version == 1
+        assert not any(observer.process.is_alive for observer in observers)
 
 
 def test_holder_keeps_its_lock_if_the_replica_stalls_after_the_handoff() -> None:

@@ -5,6 +5,7 @@ Each version multiplies all amounts by 100, so an access that slips through the 
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import logging
 import threading
@@ -29,7 +30,7 @@ from zmqraft import (
     timer_arguments,
 )
 from zmqraft.replicated import owner
-from zmqraft.testing import MemoryPeer
+from zmqraft.testing import AsyncMemoryPeer, MemoryPeer
 
 
 class Amounts(Replicated):
@@ -234,6 +235,72 @@ def test_workers_during_a_rollout(caplog: pytest.LogCaptureFixture) -> None:
             wait_for(lambda: not any(late.inner.counts().values()), "all jobs")
             wait_for(lambda: "a worker is paused: the data of App was upgraded" in caplog.text, "the pause")
     assert charged == [(12, 1), (3400, 1), (5600, 1)]
+
+
+@pytest.mark.parametrize("is_local", [False, True], ids=["call", "local read"])
+@pytest.mark.parametrize("version", [1, 3], ids=["older", "newer"])
+def test_version_mismatch_in_a_job_uses_no_attempt(version: int, is_local: bool) -> None:
+    """The queue is another top-level object, so the worker can take its jobs at any version."""
+    current, other = top_level(Amounts, 2, False), top_level(Amounts, version, False)
+    with (
+        MemoryPeer([current(), jobs := JobQueue()]) as peer,
+        peer.observer([app := other(), own_jobs := JobQueue()]) as host,
+        peer.client() as client,
+    ):
+
+        def work() -> None:
+            for job in own_jobs.consume(host, wait=0) if is_local else JobQueue.consume(client, wait=0):
+                with job:
+                    if is_local:
+                        app.get("tea")
+                    # The timeout must not end the call before the leader has postponed it.
+                    while True:
+                        try:
+                            client.options(timeout=0.1).apply(other.put, "tea", 12)
+                        except RequestTimeoutError as error:
+                            if "upgrade" in (error.problem or ""):
+                                raise
+
+        for payload in "ab":
+            peer.apply(jobs.put, payload, attempts=1)
+        with pytest.raises((SchemaError, RequestTimeoutError), match=f"has version {version}"):
+            work()
+        peer.refresh()
+        assert [(job.state, job.attempts) for job in jobs._jobs.values()] == [("ready", 0)] * 2
+
+
+def test_version_mismatch_is_found_in_a_task_group_and_as_a_cause() -> None:
+    async def put(client: Any) -> None:
+        try:
+            await client.apply(top_level(Amounts, 1, False).put, "tea", 12)
+        except SchemaError as error:
+            raise RuntimeError("cannot charge") from error
+
+    async def work(client: Any) -> None:
+        async for job in JobQueue.consume(client, wait=0):
+            async with job, asyncio.TaskGroup() as group:
+                group.create_task(put(client))
+
+    async def main() -> None:
+        app = top_level(Amounts, 2, False)()
+        async with AsyncMemoryPeer([app, jobs := JobQueue()]) as peer, peer.client() as client:
+            await peer.apply(jobs.put, "x", attempts=1)
+            with pytest.raises(SchemaError, match="was upgraded"):
+                await work(client)
+            await peer.refresh()
+            assert [(job.state, job.attempts) for job in jobs._jobs.values()] == [("ready", 0)]
+
+    asyncio.run(main())
+
+
+def test_call_of_a_missing_object_fails_its_job() -> None:
+    """That is a SchemaError, too, but no deploy may ever end it."""
+    with MemoryPeer(jobs := JobQueue()) as peer, peer.client() as client:
+        peer.apply(jobs.put, "x", attempts=1)
+        for job in jobs.consume(peer, wait=0):
+            with job:
+                client.apply(Amounts.put, "tea", 12)
+        assert "SchemaError" in jobs.dead_letters()[0].error
 
 
 def test_incompatible_worker_leaves_the_jobs_alone(caplog: pytest.LogCaptureFixture) -> None:

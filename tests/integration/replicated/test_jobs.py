@@ -223,6 +223,28 @@ def test_undecodable_job_is_set_aside_without_an_attempt(single: Cluster, outdat
     assert drain(jobs, peer) == [(Report(1), 1)]
 
 
+def test_undecodable_jobs_hold_up_no_others() -> None:
+    """Neither one that another worker has set aside behind them, nor one that is ready."""
+    with MemoryPeer(jobs := JobQueue[Email | Report]()) as peer, peer.client() as client, peer.lease(ttl=600) as lease:
+        for payload in (*map(Report, range(5)), Email("set aside")):
+            peer.apply(jobs.put, payload)
+            peer.apply(jobs.take, lease.id, skip_undecodable=True)
+            peer.apply(jobs._give_back, lease.id, is_undecodable=True)
+        peer.apply(jobs.put, Email("ready"))
+        assert drain(JobQueue[Email], client) == [(Email("ready"), 1), (Email("set aside"), 1)]
+        assert sorted((report.day, attempts) for report, attempts in drain(jobs, peer)) == [(n, 1) for n in range(5)]
+
+
+@pytest.mark.parametrize(("seconds_per_job", "pause"), [(0.01, 5), (0.5, 20), (100, 60)])
+def test_worker_skips_undecodable_jobs_after_trying_all(seconds_per_job: float, pause: float) -> None:
+    set_aside = job_queue._SetAsidePass()
+    for now in (1000, 2000):
+        for job_id in (1, 2, 3, 1):
+            assert set_aside.skips_until < now
+            set_aside.record_failure(job_id, now - seconds_per_job, now)
+        assert set_aside.skips_until == now + pause
+
+
 def test_payload_can_exceed_half_of_a_transaction() -> None:
     with MemoryPeer(jobs := JobQueue()) as peer:
         peer.apply(jobs.put, bytes(5 << 20))

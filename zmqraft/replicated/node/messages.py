@@ -19,7 +19,7 @@ from zmqraft.constants import OBJECT_ANNOUNCE, OBJECT_CALL, OBJECT_QUERY
 from zmqraft.errors import RemoteProtocolError
 from zmqraft.replicated.node import manifests
 from zmqraft.replicated.store.codec import DIGEST_SIZE, Codec, Defaults
-from zmqraft.replicated.store.schema import decode_code
+from zmqraft.replicated.store.schema import VersionMismatchError, decode_code
 
 #: The maximum number of calls in a batch.
 CALLS_MAX: Final = 256
@@ -351,6 +351,7 @@ _REFUSALS: Final = (
     errors.QuotaExceededError,
     errors.ReplicaFailedError,
     errors.SchemaError,
+    VersionMismatchError,
 )
 
 

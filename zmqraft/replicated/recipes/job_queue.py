@@ -45,8 +45,9 @@ from zmqraft.replicated.store.objects import (
     steady_time_us,
     with_traits,
 )
+from zmqraft.replicated.store.schema import is_version_mismatch
 from zmqraft.replicated.store.timers import microseconds
-from zmqraft.replicated.store.transaction import Transaction
+from zmqraft.replicated.store.transaction import Context, Transaction
 
 if TYPE_CHECKING:
     from builtins import classmethod as instance_or_class_method
@@ -77,8 +78,17 @@ _TAKE_INTERVAL: Final = 60.0
 #: The errors after which a worker retries a call, and the seconds before it does.
 _OUTAGES: Final = (RequestTimeoutError, DiskFullError)
 _RETRY_DELAY: Final = 1.0
-#: Seconds for which a worker that could not decode a job leaves all such jobs to other workers.
-_SET_ASIDE_SECONDS: Final = 5.0
+#: The longest pause after a version mismatch inside a job's block, in seconds.
+_PAUSE_MAX: Final = 30.0
+#: The shortest delay, in seconds, before a job's timeout is checked again. The uptime may be standing still.
+_TIMEOUT_RECHECK_MIN: Final = 0.05
+#: After a pass over the jobs that are set aside, a worker skips them for this multiple of the time that it has wasted.
+_SET_ASIDE_FACTOR: Final = 10
+#: The limits of that time, in seconds.
+_SET_ASIDE_SECONDS_MIN: Final = 5.0
+_SET_ASIDE_SECONDS_MAX: Final = 60.0
+#: The number of undecodable jobs after which a pass ends early. The next one continues from there.
+_PASS_LENGTH_MAX: Final = 10_000
 #: A loop that has asked for a job within this many seconds of finishing one takes the next one early.
 _BUSY_SECONDS: Final = 0.1
 
@@ -157,6 +167,7 @@ class JobQueue(Replicated, Generic[_T]):
             attempts: The number of failed attempts after which the job becomes a dead letter.
             backoff: Seconds before the first retry. The delay doubles with each further one, up to an hour.
             timeout: Seconds after which an attempt has failed, or None for no limit. Its worker is not interrupted.
+                Time without a leader does not count.
 
         Returns:
             The id of the job.
@@ -189,8 +200,8 @@ class JobQueue(Replicated, Generic[_T]):
         """Iterate over jobs as a worker: ``jobs.consume(peer)``, or ``JobQueue.consume(client)``.
 
         Run each job in a ``with job:`` block, which reports its outcome; see `Delivery`. The worker waits for jobs
-        without polling, and continues after an outage. It pauses while its code has another version than the data. A
-        job that it cannot decode is set aside for other workers, without using up an attempt.
+        without polling, and continues after an outage. It pauses while its code has another version than the data,
+        and sets a job that it cannot decode aside for other workers. Neither uses up an attempt.
 
         Args:
             caller: The `Peer` or `Observer` of this queue, or a `Client`. It may be blocking or for asyncio.
@@ -373,9 +384,28 @@ class JobQueue(Replicated, Generic[_T]):
         error = "worker lost: it has died, lost its lease, or left its loop during the job"
         self._running[lease] = (job_id, self.call_on_lease_end(lease, self.done, lease, job_id, error))
         if job.timeout is not None:
-            error = f"timed out: the worker {job.worker} has exceeded {job.timeout:g} s, and may still be running it"
-            job.timer = self.call_later(job.timeout, self.done, lease, job_id, error)
+            deadline_us = self._context().uptime_us + microseconds("timeout", job.timeout)
+            job.timer = self.call_later(job.timeout, self._time_out, lease, job_id, deadline_us)
         return job_id
+
+    @with_traits(Trait.UNGATED | Trait.IGNORES_SHORTAGE)
+    @command
+    def _time_out(self, lease: int, job_id: int, deadline_us: int) -> None:
+        """Fail an attempt once the uptime has reached a deadline, since no worker can report during an outage."""
+        if lease not in self._running or self._running[lease][0] != job_id:
+            return
+        job = self._jobs[job_id]
+        context = self._context()
+        if context.uptime_us < deadline_us and not context.is_time_frozen:
+            delay = max((deadline_us - context.uptime_us) / 1e6, _TIMEOUT_RECHECK_MIN)
+            job.timer = self.call_later(delay, self._time_out, lease, job_id, deadline_us)
+            return
+        error = f"timed out: the worker {job.worker} has exceeded {job.timeout:g} s, and may still be running it"
+        self.done(lease, job_id, error)
+
+    def _context(self) -> Context:
+        source = source_of(self)
+        return source.context if isinstance(source, Transaction) else Context()
 
     @with_traits(Trait.IGNORES_SHORTAGE)
     @command
@@ -395,7 +425,7 @@ class JobQueue(Replicated, Generic[_T]):
     @with_traits(Trait.UNGATED | Trait.IGNORES_SHORTAGE)
     @command
     def _give_back(self, lease: int, is_undecodable: bool) -> None:
-        """Undo the attempt of a lease, if it has one, because its worker cannot start the job."""
+        """Undo the attempt of a lease, if it has one, because its worker cannot run the job."""
         if lease in self._running:
             job_id, _ = self._running[lease]
             job = self._withdraw(job_id)
@@ -442,7 +472,9 @@ class Delivery(Generic[_T]):
     """One attempt at a job, as yielded by `JobQueue.consume`. Run it in a ``with`` or ``async with`` block.
 
     When the block ends, the job is done. If the block raises an `Exception`, that is logged and suppressed, and the
-    attempt has failed. The loop raises RuntimeError if it continues before the block has ended.
+    attempt has failed. But if the cause is that this code has another version than the data, the job is given back
+    without using up an attempt, and the worker pauses. The loop raises RuntimeError if it continues before the block
+    has ended.
 
     Attributes:
         id: The id of the job, which is the same in every attempt.
@@ -476,6 +508,47 @@ class Delivery(Generic[_T]):
         return self
 
 
+def _find_mismatch(error: BaseException | None) -> Exception | None:
+    """Return the version mismatch that has caused an exception, or all exceptions of a group, if any."""
+    seen = set()
+    while isinstance(error, Exception) and id(error) not in seen:
+        seen.add(id(error))
+        if is_version_mismatch(error):
+            return error
+        if isinstance(error, ExceptionGroup):
+            mismatches = [_find_mismatch(each) for each in error.exceptions]
+            return None if None in mismatches else mismatches[0]
+        error = error.__cause__
+    return None
+
+
+class _SetAsidePass:
+    """When one worker tries the jobs that are set aside.
+
+    A job that it cannot decode goes last. Once it meets one again, it has tried all, and skips them for a while.
+    """
+
+    def __init__(self) -> None:
+        #: The ids of the jobs that it could not decode in this pass.
+        self.job_ids: set[int] = set()
+        #: When the next pass begins.
+        self.skips_until = -math.inf
+        #: Whether a ready job goes first. The two kinds take turns, so that a long pass delays neither.
+        self.prefers_ready = False
+        self._wasted_seconds = 0.0
+
+    def record_failure(self, job_id: int, started_at: float, now: float) -> None:
+        """Note that the worker has taken a job that it cannot decode."""
+        self._wasted_seconds += now - started_at
+        if job_id not in self.job_ids and len(self.job_ids) < _PASS_LENGTH_MAX:
+            self.job_ids.add(job_id)
+            return
+        seconds = max(self._wasted_seconds * _SET_ASIDE_FACTOR, _SET_ASIDE_SECONDS_MIN)
+        self.skips_until = now + min(seconds, _SET_ASIDE_SECONDS_MAX)
+        self.job_ids.clear()
+        self._wasted_seconds = 0.0
+
+
 class Consumer(Generic[_T]):
     """The result of `JobQueue.consume`. Each loop over it is one worker, which runs on a copy of this object.
 
@@ -504,8 +577,14 @@ class Consumer(Generic[_T]):
         # Whether to prefetch when the current job ends, and the job that this has returned.
         self._prefetches = False
         self._prefetched: Job[_T] | None = None
-        # Until when to skip the jobs that were set aside, and the last problem with the code that was logged.
-        self._skips_until, self._logged = -math.inf, ""
+        # When `wait` ends the loop.
+        self._deadline = math.inf
+        # Why the last job was given back, if it was, and the seconds of the pause that follows.
+        self._mismatch: Exception | None = None
+        self._pause_seconds = _RETRY_DELAY
+        self._set_aside = _SetAsidePass()
+        # The last problem with the code that was logged.
+        self._logged = ""
 
     def __iter__(self) -> Iterator[Delivery[_T]]:
         deliveries = copy.copy(self)._deliveries(is_blocking=True)
@@ -520,6 +599,7 @@ class Consumer(Generic[_T]):
     async def _deliveries(self, *, is_blocking: bool) -> AsyncGenerator[Delivery[_T]]:
         self._channel.check()
         self._channel.check_statement("for", is_blocking=is_blocking)
+        self._set_aside = _SetAsidePass()  # The copies of a consumer must not share one.
         try:
             while (job := await self._next_job()) is not None:
                 self._current_job = job
@@ -543,7 +623,12 @@ class Consumer(Generic[_T]):
 
     async def _next_job(self) -> Job[_T] | None:
         """Wait for a job, through outages and lost leases. Return None to end the loop."""
-        deadline = self._now() + self._wait
+        if self._mismatch is None:
+            self._deadline = self._now() + self._wait
+            self._pause_seconds = _RETRY_DELAY
+        else:
+            await self._pause(self._mismatch)
+        deadline = self._deadline
         while not self._is_stopped():
             is_busy = self._now() - self._ended_at < _BUSY_SECONDS
             try:
@@ -573,15 +658,36 @@ class Consumer(Generic[_T]):
                 await self._back_off(error, deadline)
         return None
 
+    async def _pause(self, mismatch: Exception) -> None:
+        """Leave the jobs to other workers. Only running one shows whether the mismatch is over, so the pauses grow."""
+        resume_at = self._now() + self._pause_seconds
+        self._pause_seconds = min(2 * self._pause_seconds, _PAUSE_MAX)
+        while self._now() < resume_at and not self._is_stopped():
+            self._channel.check()
+            await self._back_off(mismatch, self._deadline)
+
     async def _take(self, deadline: float) -> Any:
+        """Return the next job, or None to be called again."""
+        set_aside = self._set_aside
+        if set_aside.prefers_ready:
+            set_aside.prefers_ready = False
+            try:
+                return await self._take_or_set_aside(wait=0, skips=True)
+            except IndexError as error:
+                if not awaited_queues(error):
+                    raise
+        skips = (now := self._now()) < set_aside.skips_until
+        wait = max(min(deadline, set_aside.skips_until if skips else now + _TAKE_INTERVAL) - now, 0)
+        return await self._take_or_set_aside(wait=wait, skips=skips)
+
+    async def _take_or_set_aside(self, *, wait: float, skips: bool) -> Any:
         """Return the next job, or None if its payload cannot be delivered."""
-        skips = (now := self._now()) < self._skips_until
-        wait = max(min(deadline, self._skips_until if skips else now + _TAKE_INTERVAL) - now, 0)
         try:
             return await self._call_taking(self._queue.take, wait=wait, skip_undecodable=skips)
         except SchemaError:
             raise
         except CommandError:
+            started_at = self._now()
             # Such a job would block the queue. Another one may be first by now, so claim it before blaming it.
             job_id = await self._call_taking(self._queue._claim, skip_undecodable=skips)
         try:
@@ -589,9 +695,11 @@ class Consumer(Generic[_T]):
         except SchemaError:
             raise
         except DecodeError as error:
-            self._log_once(f"job {job_id} is set aside until a worker and the leader can decode it: {error}")
+            if not self._set_aside.job_ids:
+                self._log_once(f"job {job_id} is set aside until a worker and the leader can decode it: {error}")
             await self._call(self._queue._give_back, is_undecodable=True)
-            self._skips_until = self._now() + _SET_ASIDE_SECONDS
+            self._set_aside.record_failure(job_id, started_at, self._now())
+            self._set_aside.prefers_ready = not skips
         except CommandError as error:
             await self._report(job_id, error, prefetches=False)
         return None
@@ -605,7 +713,12 @@ class Consumer(Generic[_T]):
             # Without waiting for the end of the loop, whose iterator may stay referenced.
             await self._lease.release(error)
             return False
-        await self._report(job_id, error, prefetches=self._prefetches and not self._is_stopped())
+        self._mismatch = _find_mismatch(error)
+        if self._mismatch is None:
+            await self._report(job_id, error, prefetches=self._prefetches and not self._is_stopped())
+        else:
+            self._log_once(f"a worker is paused: {self._mismatch}")
+            await self._call_through_outages(self._queue._give_back, is_undecodable=False)
         self._current_job, self._ended_at = None, self._now()
         return True
 
@@ -618,7 +731,7 @@ class Consumer(Generic[_T]):
 
     async def _report(self, job_id: int, failure: BaseException | None, *, prefetches: bool) -> None:
         """Tell the cluster the outcome of an attempt, and retry through outages."""
-        reason, trace, deadline = None, None, self._now() + self._wait
+        reason = trace = None
         if failure is not None:
             logger.error("job %d has failed", job_id, exc_info=failure)
             reason = "".join(traceback.format_exception_only(failure)).strip()[:_ERROR_LENGTH]
@@ -634,12 +747,8 @@ class Consumer(Generic[_T]):
             except (CommandError, LeaseLostError, *_OUTAGES) as error:
                 self._drop_lease_if_lagging(error)
         # `done` passes the version gate, needs no payload, and is harmless if the prefetch has taken effect after all.
-        while not is_reported:
-            try:
-                was_held |= await self._call(self._queue.done, job_id, reason, trace)
-                is_reported = True
-            except (SchemaError, *_OUTAGES) as error:
-                await self._back_off(error, deadline)
+        if not is_reported:
+            was_held |= await self._call_through_outages(self._queue.done, job_id, reason, trace)
         if not was_held:
             logger.warning(
                 "job %d may run again: its timeout, the worker's ttl or an admin has ended this attempt", job_id
@@ -652,6 +761,15 @@ class Consumer(Generic[_T]):
         assert self._lease is not None
         callee, args, timeout = callee_of(self._caller, method), (self._lease.id, *args), timeout or self._timeout
         return await self._channel.apply(callee, args, kwargs, timeout, wait=wait, is_stopped=self._is_stopped)
+
+    async def _call_through_outages(self, method: object, *args: Any, **kwargs: Any) -> Any:
+        """Like `_call`, for a command that ends an attempt. It is retried until ``wait`` or ``stop`` ends the loop."""
+        deadline = self._now() + self._wait
+        while True:
+            try:
+                return await self._call(method, *args, **kwargs)
+            except (SchemaError, *_OUTAGES) as error:
+                await self._back_off(error, deadline)
 
     async def _call_taking(self, method: object, *args: Any, **kwargs: Any) -> Any:
         """Like `_call`, for a command that takes a job."""
@@ -674,7 +792,7 @@ class Consumer(Generic[_T]):
     async def _back_off(self, error: Exception, deadline: float) -> None:
         if self._now() >= deadline or self._is_stopped():
             raise error
-        if isinstance(error, SchemaError):
+        if isinstance(error, SchemaError) or is_version_mismatch(error):
             self._log_once(f"a worker is paused: {error}")
         else:
             logger.warning("a worker is waiting for the cluster: %s", error)
