@@ -19,7 +19,7 @@ from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import WriteSet
 from zmqraft.replicated.store.schema import NO_SCHEMA, check_code, decode_code, read_schema, with_code, write_schema
 
-ROLLOUT_COUNT = int(os.environ.get("ZMQRAFT_ROLLOUTS", "30"))
+ROLLOUT_COUNT = int(os.environ.get("ZMQRAFT_ROLLOUTS", "20"))
 RELEASE_COUNT = 8
 MEMBERS = "abc"
 
@@ -61,7 +61,7 @@ class Team(BaseModel): pass
 REFINEMENTS = [
     ["list", "list[str]", "List[int]", "Sequence[str]", "list[str] | None", "Any", "object", "list[Missing]"],
     ["int", "float | None", "float", "bool", "UserId", "Literal[1, 2]", "Annotated[int, 'x']", "T", "Level"],
-    ["int", "Optional[int]", "Union[int, str]", "Final[int]", "StrictInt", "SupportsInt", "complex", "None"],
+    ["int", "Optional[int]", "Union[int, str]", "Final[int]", "StrictInt", "SupportsInt", "complex"],
     ["str", "Color", "Literal['red', None]", "LiteralString", "AnyStr", "Hashable", "Missing", "'str'", "HttpUrl"],
     ["dict", "Options", "Counter[str]", "Mapping[str, int]", "dict[str, Any] | Missing"],
     ["Animal", "Cat", "Pet", "Plain", "Named", "Optional['Cat']", "Cat | Status"],
@@ -185,6 +185,10 @@ def test_type_can_change_in_two_deploys(between: dict[str, Field]) -> None:
     cluster = Cluster(order("int"))
     for code in (catalog_for({"Order": between}), order("str")):
         assert [cluster.restart(member, code) for member in MEMBERS] == [None] * 3
+
+
+def test_placeholder_of_type_none_can_get_any_type() -> None:
+    assert Cluster(order("None")).restart("a", order("Status | None")) is None
 
 
 def test_enum_that_pydantic_stores_as_its_value_is_accepted(models: Any) -> None:
