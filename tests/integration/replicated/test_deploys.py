@@ -281,7 +281,7 @@ def test_removal_is_reported_at_startup(single: Cluster, caplog: pytest.LogCaptu
     assert single.objects["a"]["Counter"].total == 1
 
 
-@pytest.mark.parametrize("magic", [b"\xc1\x01", b"\xc1\x04"])
+@pytest.mark.parametrize("magic", [b"\xc1\x01", b"\xc1\x06"])
 def test_data_of_earlier_builds_is_refused_and_untouched(single: Cluster, magic: bytes) -> None:
     directory = single.directory / "a"
     peers = (PeerAddress("a", single.urls["a"]),)

@@ -16,11 +16,11 @@ from zmqraft.errors import ReplicaFailedError
 from zmqraft.replicated.store.kernel import checksum_of, pack_tuple
 from zmqraft.replicated.store.records import Store, Write, apply_writes
 
-MAGIC: Final = b"\xc1\x06"
+MAGIC: Final = b"\xc1\x08"
 #: Followed by one byte that says whether this is the first and whether it is the last fragment.
-FRAGMENT_MAGIC: Final = b"\xc1\x07"
+FRAGMENT_MAGIC: Final = b"\xc1\x09"
 #: The first bytes of entries and snapshots from earlier builds, whose values would be misread.
-OBSOLETE_MAGICS: Final = tuple(bytes([0xC1, number]) for number in range(1, 6))
+OBSOLETE_MAGICS: Final = tuple(bytes([0xC1, number]) for number in range(1, 8))
 
 _FIRST, _LAST = 1, 2
 _FRAGMENT_HEADER_SIZE: Final = len(FRAGMENT_MAGIC) + 1

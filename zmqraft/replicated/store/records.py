@@ -29,7 +29,7 @@ NESTED: Final = b"\xc1object"
 MARKERS: Final = (TABLE, QUEUE, NESTED)
 
 #: The first bytes of a snapshot.
-SNAPSHOT_MAGIC: Final = b"\xc1\x06"
+SNAPSHOT_MAGIC: Final = b"\xc1\x08"
 
 #: A change to a large record: its new head, the size of the unchanged bytes after the head, the new bytes after those,
 #: and the size of the unchanged tail.
