@@ -9,6 +9,7 @@ import pkgutil
 import signal
 import threading
 from dataclasses import dataclass, field
+from datetime import timedelta
 from typing import Final
 
 from zmqraft._logging import LOG_QUEUE, get_logger
@@ -97,7 +98,7 @@ class Connection:
         if self.location == "env":
             self._peer()
 
-    def pass_time(self, seconds: float) -> None:
+    def pass_time(self, seconds: float | timedelta) -> None:
         """Advance the clock of the location ``"memory"``, so that keys expire and timers run.
 
         Raises:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from datetime import timedelta
 from random import SystemRandom
 from typing import Any, Final, Self, TypeVar
 
@@ -71,7 +72,7 @@ class Lock(LockBase, Lease):
     and the cancellation, so call `check` after it.
     """
 
-    async def acquire(self, *, timeout: float | None = None) -> bool:
+    async def acquire(self, *, timeout: float | timedelta | None = None) -> bool:
         """Wait for the lock, where ``async with`` does not fit. A loss then cancels nothing, so call `check`.
 
         The argument and errors are those of `zmqraft.Lock.acquire`.
@@ -89,7 +90,7 @@ class Lock(LockBase, Lease):
 class Locking(LockingBase):
     """The methods for leases and locks of the asyncio `Peer`, `Observer` and `Client`."""
 
-    def lease(self, *, ttl: float = TTL) -> Lease:
+    def lease(self, *, ttl: float | timedelta = TTL) -> Lease:
         """Return a context manager for a lease, which ties data to the life of this process.
 
         For example, to register a service::
@@ -102,14 +103,21 @@ class Locking(LockingBase):
         """
         return Lease(self._channel, self._lease_terms(ttl))
 
-    async def grant_lease(self, *, ttl: float = TTL) -> int:
+    async def grant_lease(self, *, ttl: float | timedelta = TTL) -> int:
         """Return the id of a new lease that is not renewed.
 
         The argument and errors are those of `zmqraft.Peer.grant_lease`.
         """
         return await self._grant_lease(ttl)
 
-    def lock(self, name: str, *, ttl: float = TTL, timeout: float | None = None, label: str | None = None) -> Lock:
+    def lock(
+        self,
+        name: str,
+        *,
+        ttl: float | timedelta = TTL,
+        timeout: float | timedelta | None = None,
+        label: str | None = None,
+    ) -> Lock:
         """Return a context manager for a distributed lock.
 
         Waiters get the lock in FIFO order, and it is not reentrant::
@@ -122,7 +130,12 @@ class Locking(LockingBase):
         return Lock(self._channel, self._lock_terms(name, ttl, timeout, label))
 
     async def run_on_one(
-        self, name: str, function: Callable[[], Awaitable[_T]], *, ttl: float = TTL, label: str | None = None
+        self,
+        name: str,
+        function: Callable[[], Awaitable[_T]],
+        *,
+        ttl: float | timedelta = TTL,
+        label: str | None = None,
     ) -> _T:
         """Run a coroutine function in only one of the processes that call this, with failover.
 
@@ -132,7 +145,7 @@ class Locking(LockingBase):
         Args:
             name: The name of the lock.
             function: The coroutine function.
-            ttl: Seconds after which another process takes over from a dead one.
+            ttl: The time, in seconds or as a timedelta, after which another process takes over from a dead one.
             label: How `locks` shows this process. Defaults to ``host:pid``.
 
         Returns:

@@ -8,6 +8,7 @@ import math
 import os
 import signal
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from datetime import timedelta
 from threading import current_thread, main_thread
 from types import FrameType
 from typing import Any, Final, ParamSpec, Self, TypeVar
@@ -16,7 +17,7 @@ from zmqraft._logging import get_logger
 from zmqraft.asyncio.direct import CallDriver
 from zmqraft.asyncio.locks import Locking
 from zmqraft.asyncio.peer import uninterrupted
-from zmqraft.client.arguments import deadline_after
+from zmqraft.client.arguments import as_seconds, deadline_after
 from zmqraft.replicated.calls import Channel
 from zmqraft.replicated.client import ClientBase
 from zmqraft.replicated.peer import ObserverBase, PeerBase, RevisionIterator
@@ -87,12 +88,12 @@ class Peer(PeerBase, Locking):
 
     _is_stepwise = True
 
-    async def start(self, *, timeout: float | None = None) -> None:
+    async def start(self, *, timeout: float | timedelta | None = None) -> None:
         """Start the peer and, unless ``wait=False``, wait until it is `ready`. ``async with`` calls this.
 
         Args:
-            timeout: The longest wait for the cluster in seconds, or None for no limit. If it is given, this waits even
-                with ``wait=False``.
+            timeout: The longest wait for the cluster, in seconds or as a timedelta, or None for no limit. If it is
+                given, this waits even with ``wait=False``.
 
         Raises:
             RequestTimeoutError: The peer was not ready in time, and is now closed. The message says why.
@@ -101,7 +102,7 @@ class Peer(PeerBase, Locking):
             StorageError: The stored data cannot be used.
             ClosedError: The peer was already started or closed.
         """
-        seconds = deadline_after(timeout, 0.0)
+        seconds = deadline_after(as_seconds(timeout), 0.0)
         self._channel.check_process()
         self._node.claim_start()  # first, so that a second start() cannot close a running peer
         try:
@@ -195,12 +196,12 @@ class Peer(PeerBase, Locking):
         """
         await self._refresh()
 
-    def changes(self, target: Replicated, *, timeout: float | None = None) -> AsyncIterator[int]:
+    def changes(self, target: Replicated, *, timeout: float | timedelta | None = None) -> AsyncIterator[int]:
         """Iterate over the changes of an object. Changes that happen while the caller is busy are coalesced.
 
         Args:
             target: One of this peer's objects.
-            timeout: The longest wait for each change in seconds, or None for no limit.
+            timeout: The longest wait for each change, in seconds or as a timedelta, or None for no limit.
 
         Returns:
             An iterator that yields the revision of the last write to the object, once the peer has caught up and then

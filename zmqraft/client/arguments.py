@@ -5,8 +5,9 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Iterable, Mapping
+from datetime import timedelta
 from pathlib import Path
-from typing import Any, TypeAlias, TypedDict
+from typing import Any, TypeAlias, TypedDict, TypeVar
 
 import zmq
 
@@ -14,6 +15,8 @@ from zmqraft.constants import INTEGER_MAX
 from zmqraft.errors import ConfigurationError, LocalProtocolError
 from zmqraft.protocol.keys import Keys, check_has_key
 from zmqraft.protocol.url import parse_url
+
+_T = TypeVar("_T")
 
 #: The URLs of one or more peers, optionally with their ids. A URL is ``host``, ``host:port`` or ``tcp://host:port``.
 Urls: TypeAlias = "str | Iterable[str | tuple[str, str]] | Mapping[str, str]"
@@ -129,6 +132,11 @@ def parse_urls(urls: Urls, options: ClientOptions) -> list[tuple[str | None, str
         for _, url in peers:
             check_has_key(url)
     return peers
+
+
+def as_seconds(duration: _T | timedelta) -> _T | float:
+    """Convert a timedelta to seconds. Anything else is returned as it is, for the caller to validate."""
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
 
 
 def deadline_after(seconds: float | None, now: float) -> float:

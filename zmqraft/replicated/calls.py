@@ -16,12 +16,13 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from concurrent.futures import Future
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from random import Random, SystemRandom
 from typing import Any, Final, NamedTuple, Protocol, Self
 
-from zmqraft.client.arguments import ClientOptions, deadline_after
+from zmqraft.client.arguments import ClientOptions, as_seconds, deadline_after
 from zmqraft.client.io.driver import Signal
 from zmqraft.errors import ConfigurationError, RequestTimeoutError, shown
 from zmqraft.replicated.node.call_queue import COMMAND, QUERY, Call, CallKind
@@ -81,6 +82,7 @@ def hash_key(idempotency_key: str) -> bytes:
 
 def check_wait(wait: object) -> float:
     """Return the argument ``wait`` in seconds. Raises ConfigurationError."""
+    wait = as_seconds(wait)
     if isinstance(wait, bool) or not isinstance(wait, (int, float)) or not wait >= 0:
         raise ConfigurationError(f"wait must be a number of seconds from 0 to math.inf, not {shown(wait)}")
     return wait
@@ -235,25 +237,30 @@ class CallerBase(ABC):
 
     _channel: Channel
 
-    def __init__(self, timeout: float | None) -> None:
-        self._timeout = deadline_after(timeout, 0.0)
+    def __init__(self, timeout: float | timedelta | None) -> None:
+        self._timeout = deadline_after(as_seconds(timeout), 0.0)
         self._key: bytes | None = None
         self._wait_seconds = 0.0
 
     def options(
-        self, *, timeout: float | None = None, idempotency_key: str | None = None, wait: float | None = None
+        self,
+        *,
+        timeout: float | timedelta | None = None,
+        idempotency_key: str | None = None,
+        wait: float | timedelta | None = None,
     ) -> Self:
         """Return a handle with different call options: ``peer.options(timeout=3).apply(...)``.
 
         Options accumulate: None keeps the current value.
 
         Args:
-            timeout: The time limit of each call in seconds.
+            timeout: The time limit of each call, in seconds or as a timedelta.
             idempotency_key: Any string that identifies a call. Repeating a successful call with the same key returns
                 the first result, from any process, for `ObjectLimits.idempotency_ttl`. Using the key for another call
                 raises `~zmqraft.errors.IdempotencyKeyError`. Callers with an admin key have a namespace of their own.
-            wait: If a command fails because it pops an empty `Queue`, wait up to this many seconds for an item, and run
-                it again. After that, its IndexError is raised. ``timeout`` applies to each run separately.
+            wait: If a command fails because it pops an empty `Queue`, wait up to this timedelta or number of seconds
+                for an item, and run it again. After that, its IndexError is raised. ``timeout`` applies to each run
+                separately.
 
         Raises:
             TypeError: The idempotency key is not a string.
@@ -261,7 +268,7 @@ class CallerBase(ABC):
         """
         other = copy.copy(self)
         if timeout is not None:
-            other._timeout = deadline_after(timeout, 0.0)
+            other._timeout = deadline_after(as_seconds(timeout), 0.0)
         if idempotency_key is not None:
             other._key = hash_key(idempotency_key)
         if wait is not None:

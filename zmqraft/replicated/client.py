@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import replace
+from datetime import timedelta
 from pathlib import Path
 from typing import Any, ParamSpec, Self, TypeVar, cast
 
@@ -99,7 +100,7 @@ class ClientBase(CallerBase):
         secret: bytes | str | None = None,
         keys: str | Path | None = None,
         types: Iterable[type] = (),
-        timeout: float | None = TIMEOUT,
+        timeout: float | timedelta | None = TIMEOUT,
     ) -> None:
         super().__init__(timeout)
         options = client_options(secret, keys)
@@ -128,7 +129,7 @@ class ClientBase(CallerBase):
         keys: str | Path | None = None,
         namespace: str = NAMESPACE_DEFAULT,
         types: Iterable[type] = (),
-        timeout: float | None = TIMEOUT,
+        timeout: float | timedelta | None = TIMEOUT,
     ) -> Self:
         """Create a client from the configuration file of the cluster.
 
@@ -149,7 +150,7 @@ class ClientBase(CallerBase):
         return cls(**client_arguments(load_for_clients(path, namespace=namespace), keys), types=types, timeout=timeout)
 
     @classmethod
-    def from_env(cls, *, types: Iterable[type] = (), timeout: float | None = TIMEOUT) -> Self:
+    def from_env(cls, *, types: Iterable[type] = (), timeout: float | timedelta | None = TIMEOUT) -> Self:
         """Create a client from environment variables. The arguments are those of the constructor.
 
         Set ``ZMQRAFT_PEERS`` (``a=host:port,b=host:port,...``), and ``ZMQRAFT_KEYS`` or ``ZMQRAFT_SECRET``. Or set
@@ -164,7 +165,9 @@ class ClientBase(CallerBase):
         return cls(**client_arguments(env_for_clients()), types=types, timeout=timeout)
 
     @classmethod
-    def local(cls, data_dir: str | Path, *, types: Iterable[type] = (), timeout: float | None = TIMEOUT) -> Self:
+    def local(
+        cls, data_dir: str | Path, *, types: Iterable[type] = (), timeout: float | timedelta | None = TIMEOUT
+    ) -> Self:
         """Create a client of a `Peer.local` on this machine. Its calls need that peer to be running.
 
         Args:
@@ -184,9 +187,9 @@ class ClientBase(CallerBase):
         self,
         *,
         object: str | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
         idempotency_key: str | None = None,
-        wait: float | None = None,
+        wait: float | timedelta | None = None,
     ) -> Self:
         """Return a handle with different call options: ``client.options(timeout=3).apply(...)``.
 
@@ -194,7 +197,7 @@ class ClientBase(CallerBase):
 
         Args:
             object: The name of the top-level object to call, if that is not its class name.
-            timeout: The time limit of each call in seconds.
+            timeout: The time limit of each call, in seconds or as a timedelta.
             idempotency_key: Any string that identifies a call; see `Peer.options`.
             wait: Seconds for which a command waits for an item of an empty `Queue`; see `Peer.options`.
 
@@ -242,7 +245,7 @@ class ClientBase(CallerBase):
         start: Any = None,
         stop: Any = None,
         revision: int = 0,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> Watch[Any, Any]:
         """Iterate over the current contents of a `Table`, and then over every change.
 
@@ -300,7 +303,7 @@ class Client(ClientBase, Locking):
         secret: The cluster secret. Required unless ``keys`` is given.
         keys: The path of this process's own key file; see ``zmqraft keys --help``.
         types: Value classes to support in addition to those in the annotations and the module of an object.
-        timeout: The default time limit of each call in seconds, or None for no limit.
+        timeout: The default time limit of each call, in seconds or as a timedelta, or None for no limit.
 
     Raises:
         ConfigurationError: An address, the key file or ``timeout`` is invalid, or gevent or eventlet is active.

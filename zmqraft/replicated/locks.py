@@ -7,9 +7,11 @@ import os
 import socket
 import weakref
 from collections.abc import Callable
+from datetime import timedelta
 from functools import partial
 from typing import Any, Final, Self, TypeVar, cast
 
+from zmqraft.client.arguments import as_seconds
 from zmqraft.client.io.waiting import run
 from zmqraft.errors import LockTimeoutError, shown
 from zmqraft.replicated.calls import CallerBase, Channel
@@ -89,7 +91,7 @@ class LeaseBase:
             raise RuntimeError(f"this {type(self).__name__} is not acquired; use it in a `with` or `async with` block")
         return self._keeper
 
-    async def _enter(self, timeout: float | None = None, *, is_manual: bool = False) -> None:
+    async def _enter(self, timeout: float | timedelta | None = None, *, is_manual: bool = False) -> None:
         was_used, self._is_used = self._is_used, True
         if was_used:
             name = type(self).__name__
@@ -125,7 +127,7 @@ class LockBase(LeaseBase):
         """
         return cast(LockRequest, self._acquired().request).token
 
-    async def _acquire(self, timeout: float | None) -> bool:
+    async def _acquire(self, timeout: float | timedelta | None) -> bool:
         try:
             await self._enter(timeout, is_manual=True)
         except LockTimeoutError:
@@ -144,7 +146,7 @@ def process_label() -> str:
 
 
 def _wait_seconds(timeout: object) -> float:
-    seconds = math.inf if timeout is None else timeout
+    seconds = math.inf if timeout is None else as_seconds(timeout)
     if not isinstance(seconds, (int, float)) or not seconds >= 0:
         raise ValueError(f"timeout must be None or a number of seconds from 0 on, not {shown(timeout)}")
     return seconds
@@ -166,16 +168,16 @@ class Lease(LeaseBase):
     def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         run(self._exit(error))
 
-    def wait_lost(self, timeout: float | None = None) -> bool:
+    def wait_lost(self, timeout: float | timedelta | None = None) -> bool:
         """Block until it is no longer held. Use this instead of `time.sleep`, or in a thread that stops the work.
 
         Args:
-            timeout: The time limit in seconds, or None for no limit.
+            timeout: The time limit, in seconds or as a timedelta, or None for no limit.
 
         Returns:
             True if it was lost or released, and False if it is still held after the timeout.
         """
-        return run(self._acquired().wait_lost(math.inf if timeout is None else timeout))
+        return run(self._acquired().wait_lost(math.inf if timeout is None else as_seconds(timeout)))
 
 
 class Lock(LockBase, Lease):
@@ -186,13 +188,14 @@ class Lock(LockBase, Lease):
     block raises `~zmqraft.errors.LeaseLostError`, unless another exception is propagating.
     """
 
-    def acquire(self, *, timeout: float | None = None) -> bool:
+    def acquire(self, *, timeout: float | timedelta | None = None) -> bool:
         """Wait for the lock, where a ``with`` block does not fit. It is renewed until `release`.
 
         This can also raise the errors of ``apply``. After a failed attempt, it can be called again.
 
         Args:
-            timeout: Seconds to wait, or 0 to try once. Defaults to the ``timeout`` of `Peer.lock`.
+            timeout: How long to wait, in seconds or as a timedelta, or 0 to try once. Defaults to the ``timeout`` of
+                `Peer.lock`.
 
         Returns:
             True if the lock was acquired, and False if someone else still has it after the timeout.
@@ -216,20 +219,25 @@ class Lock(LockBase, Lease):
 class LockingBase(CallerBase):
     """What the blocking and asyncio methods for leases and locks share. They ignore the idempotency key."""
 
-    def _lease_terms(self, ttl: float) -> Terms:
+    def _lease_terms(self, ttl: float | timedelta) -> Terms:
+        ttl = as_seconds(ttl)
         check_ttl(ttl)
         return Terms(float(ttl), self._timeout)
 
-    async def _grant_lease(self, ttl: float) -> int:
+    async def _grant_lease(self, ttl: float | timedelta) -> int:
+        ttl = as_seconds(ttl)
         check_ttl(ttl)
         lease = self._channel.random.randrange(1, LEASE_ID_LIMIT)
         await self._call_locks(CallKind.COMMAND, "grant", lease=lease, ttl=float(ttl))
         return lease
 
-    def _lock_terms(self, name: str, ttl: float, timeout: float | None, label: str | None) -> Terms:
+    def _lock_terms(
+        self, name: str, ttl: float | timedelta, timeout: float | timedelta | None, label: str | None
+    ) -> Terms:
         label = process_label() if label is None else label
         check_text("name", name)
         check_text("label", label)
+        ttl = as_seconds(ttl)
         check_ttl(ttl, LOCK_TTL_MAX)
         return Terms(float(ttl), self._timeout, str(name), str(label), _wait_seconds(timeout))
 
@@ -253,7 +261,7 @@ class LockingBase(CallerBase):
 class Locking(LockingBase):
     """The methods for leases and locks of the blocking `Peer`, `Observer` and `Client`."""
 
-    def lease(self, *, ttl: float = TTL) -> Lease:
+    def lease(self, *, ttl: float | timedelta = TTL) -> Lease:
         """Return a context manager for a lease, which ties data to the life of this process.
 
         For example, to register a service::
@@ -266,14 +274,15 @@ class Locking(LockingBase):
         Entering the block can raise the same errors as ``apply``.
 
         Args:
-            ttl: The duration of the lease in seconds, at least 0.1. It is renewed four times per ``ttl``.
+            ttl: The duration of the lease, in seconds or as a timedelta, at least 0.1 s. It is renewed four times per
+                ``ttl``.
 
         Raises:
             ValueError: ``ttl`` is invalid.
         """
         return Lease(self._channel, self._lease_terms(ttl))
 
-    def grant_lease(self, *, ttl: float = TTL) -> int:
+    def grant_lease(self, *, ttl: float | timedelta = TTL) -> int:
         """Return the id of a new lease that is not renewed.
 
         It ends no earlier than ``ttl`` seconds after this call began, whatever the wall clocks do. Use it for a
@@ -286,14 +295,22 @@ class Locking(LockingBase):
         This can raise the same errors as ``apply``.
 
         Args:
-            ttl: The duration of the lease in seconds, at least 0.1. Time without a leader does not count.
+            ttl: The duration of the lease, in seconds or as a timedelta, at least 0.1 s. Time without a leader does not
+                count.
 
         Raises:
             ValueError: ``ttl`` is invalid.
         """
         return run(self._grant_lease(ttl))
 
-    def lock(self, name: str, *, ttl: float = TTL, timeout: float | None = None, label: str | None = None) -> Lock:
+    def lock(
+        self,
+        name: str,
+        *,
+        ttl: float | timedelta = TTL,
+        timeout: float | timedelta | None = None,
+        label: str | None = None,
+    ) -> Lock:
         """Return a context manager for a distributed lock.
 
         Waiters get the lock in FIFO order, and it is not reentrant::
@@ -309,9 +326,9 @@ class Locking(LockingBase):
 
         Args:
             name: The name of the lock.
-            ttl: Seconds after which the lock of a dead holder is released, from 0.1 to 600. A live holder keeps it
-                through an outage of about half this time.
-            timeout: Seconds to wait for the lock, 0 to try once, or None for no limit.
+            ttl: The time, in seconds or as a timedelta, after which the lock of a dead holder is released, from 0.1 to
+                600 s. A live holder keeps it through an outage of about half this time.
+            timeout: How long to wait for the lock, in seconds or as a timedelta: 0 to try once, or None for no limit.
             label: How `locks` shows this caller. Defaults to ``host:pid``.
 
         Raises:

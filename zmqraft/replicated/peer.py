@@ -8,12 +8,13 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent import futures
 from dataclasses import replace
+from datetime import timedelta
 from inspect import iscoroutinefunction
 from pathlib import Path
 from threading import TIMEOUT_MAX
 from typing import Any, ClassVar, Literal, NoReturn, ParamSpec, Self, TypeVar, cast, overload
 
-from zmqraft.client.arguments import ClientOptions, deadline_after, parse_urls
+from zmqraft.client.arguments import ClientOptions, as_seconds, deadline_after, parse_urls
 from zmqraft.client.io.io_thread import SIGNAL_CHECK_INTERVAL_S
 from zmqraft.client.io.waiting import run
 from zmqraft.errors import RequestTimeoutError, shown
@@ -83,7 +84,7 @@ class PeerBase(CallerBase):
         types: Iterable[type] = (),
         limits: ObjectLimits | None = None,
         wait: bool = True,
-        timeout: float | None = TIMEOUT,
+        timeout: float | timedelta | None = TIMEOUT,
     ) -> None:
         if not isinstance(limits, ObjectLimits | None):
             raise TypeError(f"limits must be an ObjectLimits, not {shown(limits)}")
@@ -105,7 +106,7 @@ class PeerBase(CallerBase):
         namespace: str = NAMESPACE_DEFAULT,
         types: Iterable[type] = (),
         wait: bool = True,
-        timeout: float | None = TIMEOUT,
+        timeout: float | timedelta | None = TIMEOUT,
     ) -> Self:
         """Create a peer from a configuration file, with the same settings and data directory as ``zmqraft run``.
 
@@ -132,7 +133,12 @@ class PeerBase(CallerBase):
 
     @classmethod
     def from_env(
-        cls, objects: Objects, *, types: Iterable[type] = (), wait: bool = True, timeout: float | None = TIMEOUT
+        cls,
+        objects: Objects,
+        *,
+        types: Iterable[type] = (),
+        wait: bool = True,
+        timeout: float | timedelta | None = TIMEOUT,
     ) -> Self:
         """Create a peer from environment variables. The arguments are those of the constructor.
 
@@ -150,7 +156,12 @@ class PeerBase(CallerBase):
 
     @classmethod
     def local(
-        cls, objects: Objects, data_dir: str | Path, *, types: Iterable[type] = (), timeout: float | None = TIMEOUT
+        cls,
+        objects: Objects,
+        data_dir: str | Path,
+        *,
+        types: Iterable[type] = (),
+        timeout: float | timedelta | None = TIMEOUT,
     ) -> Self:
         """Create a cluster of one for development: ``Peer.local(office, "data")``. Nothing is replicated.
 
@@ -174,7 +185,9 @@ class PeerBase(CallerBase):
         return cls._from_settings(local_config(data_dir, load_settings, create=True), catalog, True, timeout)
 
     @classmethod
-    def _from_settings(cls, settings: Settings, catalog: Catalog, wait: bool, timeout: float | None) -> Self:
+    def _from_settings(
+        cls, settings: Settings, catalog: Catalog, wait: bool, timeout: float | timedelta | None
+    ) -> Self:
         return peer_for(cls, member_node(settings, catalog, None, serves_monitor=True), wait, timeout)
 
     @property
@@ -184,7 +197,7 @@ class PeerBase(CallerBase):
     def _monitor_source(self) -> NodeHealth:
         return NodeHealth(self._node)
 
-    def _attach(self, node: Node, wait: bool, timeout: float | None) -> None:
+    def _attach(self, node: Node, wait: bool, timeout: float | timedelta | None) -> None:
         CallerBase.__init__(self, timeout)
         self._node = node
         self._wait = wait
@@ -248,7 +261,7 @@ class PeerBase(CallerBase):
         start: Any = None,
         stop: Any = None,
         revision: int = 0,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> Watch[_K, _V]:
         """Iterate over the current contents of a `Table` in key order, and then over every change in commit order.
 
@@ -265,7 +278,7 @@ class PeerBase(CallerBase):
             start: Instead, watch only the keys from this one on, as in `Table.range`.
             stop: Watch only the keys before this one.
             revision: Skip the current contents, and resume after this revision, such as a `Change.revision`.
-            timeout: The longest wait for each change in seconds, or None for no limit.
+            timeout: The longest wait for each change, in seconds or as a timedelta, or None for no limit.
 
         Returns:
             An iterator for ``for``, or with asyncio, for ``async for``.
@@ -311,7 +324,7 @@ class PeerBase(CallerBase):
         await self._channel.request(QUERY, ("", None, b"", b""), self._timeout)
 
 
-def peer_for(cls: type[_Peer], node: Node, wait: bool, timeout: float | None) -> _Peer:
+def peer_for(cls: type[_Peer], node: Node, wait: bool, timeout: float | timedelta | None) -> _Peer:
     """Create a peer or an observer for a node that its constructor cannot build."""
     peer = cls.__new__(cls)
     peer._attach(node, wait, timeout)
@@ -321,9 +334,9 @@ def peer_for(cls: type[_Peer], node: Node, wait: bool, timeout: float | None) ->
 class RevisionIterator:
     """The iterator behind `Peer.changes`. Unlike a generator, it survives a timeout or a cancellation."""
 
-    def __init__(self, peer: PeerBase, target: Replicated, timeout: float | None) -> None:
+    def __init__(self, peer: PeerBase, target: Replicated, timeout: float | timedelta | None) -> None:
         self._channel, self._view, self._path = peer._channel, peer._view_of(target), path_of(target)
-        self._timeout = deadline_after(timeout, 0.0)
+        self._timeout = deadline_after(as_seconds(timeout), 0.0)
         self._seen = -1
 
     def __aiter__(self) -> Self:
@@ -367,7 +380,7 @@ class ObserverBase(PeerBase):
         keys: str | Path | None = None,
         types: Iterable[type] = (),
         wait: bool = True,
-        timeout: float | None = TIMEOUT,
+        timeout: float | timedelta | None = TIMEOUT,
     ) -> None:
         options = client_options(secret, keys)
         check_peers(peers)
@@ -385,7 +398,7 @@ class ObserverBase(PeerBase):
         namespace: str = NAMESPACE_DEFAULT,
         types: Iterable[type] = (),
         wait: bool = True,
-        timeout: float | None = TIMEOUT,
+        timeout: float | timedelta | None = TIMEOUT,
     ) -> Self:
         """Create an observer from the configuration file of the cluster.
 
@@ -400,7 +413,12 @@ class ObserverBase(PeerBase):
 
     @classmethod
     def from_env(
-        cls, objects: Objects, *, types: Iterable[type] = (), wait: bool = True, timeout: float | None = TIMEOUT
+        cls,
+        objects: Objects,
+        *,
+        types: Iterable[type] = (),
+        wait: bool = True,
+        timeout: float | timedelta | None = TIMEOUT,
     ) -> Self:
         """Create an observer from the variables of `zmqraft.Client.from_env`, and the arguments of the constructor."""
         return cls(**client_arguments(env_for_clients()), objects=objects, types=types, wait=wait, timeout=timeout)
@@ -448,7 +466,7 @@ class Peer(PeerBase, Locking):
         limits: Time and size limits. Defaults to ``ObjectLimits()``.
         wait: Whether `start` waits until the peer is `ready`. If False, the first calls and reads wait instead, and
             raise `~zmqraft.errors.RequestTimeoutError` after ``timeout``.
-        timeout: The default time limit of each call in seconds, or None for no limit.
+        timeout: The default time limit of each call, in seconds or as a timedelta, or None for no limit.
 
     Raises:
         ConfigurationError: An address, the key file or the data directory is invalid.
@@ -456,7 +474,7 @@ class Peer(PeerBase, Locking):
         ValueError: Another argument is invalid.
     """
 
-    def start(self, *, timeout: float | None = None) -> None:
+    def start(self, *, timeout: float | timedelta | None = None) -> None:
         """Start the peer and, unless ``wait=False``, wait until it is `ready`.
 
         Call this where a ``with`` block does not fit, as in a Flask or Django application. The peer runs until `close`
@@ -464,8 +482,8 @@ class Peer(PeerBase, Locking):
         `~zmqraft.errors.ClosedError`. It does not wait for an upgrade that needs the new code on other members.
 
         Args:
-            timeout: The longest wait for the cluster in seconds, or None for no limit. If it is given, this waits even
-                with ``wait=False``.
+            timeout: The longest wait for the cluster, in seconds or as a timedelta, or None for no limit. If it is
+                given, this waits even with ``wait=False``.
 
         Raises:
             RequestTimeoutError: The peer was not ready in time, and is now closed. The message says why.
@@ -475,7 +493,7 @@ class Peer(PeerBase, Locking):
             SchemaError: The code is incompatible with the deployed code, and has the same ``version``.
             ClosedError: The peer was already started or closed.
         """
-        seconds = deadline_after(timeout, 0.0)
+        seconds = deadline_after(as_seconds(timeout), 0.0)
         self._channel.check_process()
         self._node.claim_start()
         atexit.register(self.close)
@@ -554,12 +572,12 @@ class Peer(PeerBase, Locking):
         """
         run(self._refresh())
 
-    def changes(self, target: Replicated, *, timeout: float | None = None) -> Iterator[int]:
+    def changes(self, target: Replicated, *, timeout: float | timedelta | None = None) -> Iterator[int]:
         """Iterate over the changes of an object. Changes that happen while the caller is busy are coalesced.
 
         Args:
             target: One of this peer's objects.
-            timeout: The longest wait for each change in seconds, or None for no limit.
+            timeout: The longest wait for each change, in seconds or as a timedelta, or None for no limit.
 
         Returns:
             An iterator that yields the revision of the last write to the object, once the object can be read and then
@@ -589,7 +607,7 @@ class Observer(ObserverBase, Peer):
         keys: The path of this process's key file. The ``reader`` role is sufficient if the observer never writes.
         types: Value classes to support in addition to those in the annotations and the module of an object.
         wait: Whether `start` waits until the observer has caught up. If False, the first calls and reads wait instead.
-        timeout: The default time limit of each call in seconds, or None for no limit.
+        timeout: The default time limit of each call, in seconds or as a timedelta, or None for no limit.
 
     Raises:
         ConfigurationError: An address, the key file or ``timeout`` is invalid.

@@ -11,10 +11,11 @@ import os
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
+from datetime import timedelta
 from functools import partial
 from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
 
-from zmqraft.client.arguments import deadline_after
+from zmqraft.client.arguments import as_seconds, deadline_after
 from zmqraft.client.io.driver import Signal
 from zmqraft.client.io.waiting import run
 from zmqraft.errors import ClosedError, CommandError, DecodeError, HistoryLostError, RequestTimeoutError, shown
@@ -340,11 +341,15 @@ class Watch(Generic[_K, _V]):
         return self._convert(await self._cursor.read(is_blocking=False))
 
 
-def open_watch(channel: Channel, selection: Selection, revision: int, timeout: float | None) -> Watch[Any, Any]:
+def open_watch(
+    channel: Channel, selection: Selection, revision: int, timeout: float | timedelta | None
+) -> Watch[Any, Any]:
     """Return a watch, which has not sent anything yet. Raises ValueError if an argument is invalid."""
     if type(revision) is not int or not 0 <= revision < 2**63:
         raise ValueError(f"revision must be that of a change, or 0 for the current contents, not {shown(revision)}")
-    return Watch(_ChangeFeed(channel, selection, revision, deadline_after(timeout, 0.0)), lambda change: change)
+    return Watch(
+        _ChangeFeed(channel, selection, revision, deadline_after(as_seconds(timeout), 0.0)), lambda change: change
+    )
 
 
 def filter_contents(watch: Watch[Any, Any], is_live: Callable[[Any, int], bool]) -> None:

@@ -10,10 +10,11 @@ import time
 import warnings
 from collections.abc import Callable, Iterable
 from dataclasses import replace
+from datetime import timedelta
 from typing import Any, Final, NoReturn, TypeVar
 
 from zmqraft import asyncio as aio
-from zmqraft.client.arguments import ClientOptions
+from zmqraft.client.arguments import ClientOptions, as_seconds
 from zmqraft.client.io.waiting import run
 from zmqraft.errors import CommandError
 from zmqraft.replicated.calls import TIMEOUT, value_types
@@ -68,7 +69,7 @@ class _MemoryPeerBase(PeerBase):
         *,
         types: Iterable[type] = (),
         limits: ObjectLimits | None = None,
-        timeout: float | None = TIMEOUT,
+        timeout: float | timedelta | None = TIMEOUT,
     ) -> None:
         with socket.create_server(("127.0.0.1", 0)) as server:
             address = PeerAddress(_PEER_ID, f"127.0.0.1:{server.getsockname()[1]}")
@@ -119,7 +120,8 @@ class _MemoryPeerBase(PeerBase):
         # No command has this name, so it changes nothing, not even the revision.
         await self._channel.request(COMMAND, ("-", None, b"", b""), self._timeout)
 
-    async def _pass_time(self, seconds: float) -> None:
+    async def _pass_time(self, seconds: float | timedelta) -> None:
+        seconds = as_seconds(seconds)
         if not 0 <= seconds < math.inf:
             raise ValueError(f"seconds must be finite and not negative, not {seconds!r}")
         platform, executor = self._platform, await self._settle()
@@ -197,7 +199,7 @@ class MemoryPeer(_MemoryPeerBase, Peer):
             that is closed or was never started, they move to this one, and return to their initial state.
         types: Value classes to support in addition to those in the annotations and the module of an object.
         limits: Time and size limits. Defaults to ``ObjectLimits()``. ``history_ttl`` has no effect.
-        timeout: The default time limit of each call in seconds, or None for no limit.
+        timeout: The default time limit of each call, in seconds or as a timedelta, or None for no limit.
 
     Raises:
         TypeError: An object cannot be replicated.
@@ -224,11 +226,12 @@ class MemoryPeer(_MemoryPeerBase, Peer):
         """
         return self._new_observer(Observer, objects, types)
 
-    def pass_time(self, seconds: float) -> None:
+    def pass_time(self, seconds: float | timedelta) -> None:
         """Advance `~zmqraft.Replicated.now`, and run each timer at its due time. Leases and locks remain held.
 
         Args:
-            seconds: The duration. The cost depends only on the timers that run: up to about a millisecond each.
+            seconds: The duration, in seconds or as a timedelta. The cost depends only on the timers that run: up to
+                about a millisecond each.
 
         Raises:
             CommandError: A timer has raised an exception and no retry has succeeded so far, or this code cannot run it.
@@ -271,7 +274,7 @@ class AsyncMemoryPeer(_MemoryPeerBase, aio.Peer):
         """Return a new `zmqraft.asyncio.Observer`, like `MemoryPeer.observer`. Use it with ``async with``."""
         return self._new_observer(aio.Observer, objects, types)
 
-    async def pass_time(self, seconds: float) -> None:
+    async def pass_time(self, seconds: float | timedelta) -> None:
         """Advance the time, and run the timers. The argument and errors are those of `MemoryPeer.pass_time`."""
         await self._pass_time(seconds)
 

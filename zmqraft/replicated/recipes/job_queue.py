@@ -12,10 +12,12 @@ import traceback
 import weakref
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from dataclasses import dataclass
+from datetime import timedelta
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar, cast
 
 from zmqraft._logging import get_logger, running_loop
+from zmqraft.client.arguments import as_seconds
 from zmqraft.client.io.waiting import iterate, run
 from zmqraft.errors import (
     CommandError,
@@ -157,17 +159,24 @@ class JobQueue(Replicated, Generic[_T]):
     @with_traits(Trait.ADDS_WORK)
     @command
     def put(
-        self, payload: _T, *, delay: float = 0, attempts: int = 5, backoff: float = 1, timeout: float | None = None
+        self,
+        payload: _T,
+        *,
+        delay: float | timedelta = 0,
+        attempts: int = 5,
+        backoff: float | timedelta = 1,
+        timeout: float | timedelta | None = None,
     ) -> int:
         """Add a job.
 
         Args:
             payload: Any value that a command can store.
-            delay: Seconds before a worker can take the job.
+            delay: The time, in seconds or as a timedelta, before a worker can take the job.
             attempts: The number of failed attempts after which the job becomes a dead letter.
-            backoff: Seconds before the first retry. The delay doubles with each further one, up to an hour.
-            timeout: Seconds after which an attempt has failed, or None for no limit. Its worker is not interrupted.
-                Time without a leader does not count.
+            backoff: The time, in seconds or as a timedelta, before the first retry. The delay doubles with each further
+                one, up to an hour.
+            timeout: The time, in seconds or as a timedelta, after which an attempt has failed, or None for no limit.
+                Its worker is not interrupted. Time without a leader does not count.
 
         Returns:
             The id of the job.
@@ -175,6 +184,9 @@ class JobQueue(Replicated, Generic[_T]):
         Raises:
             ValueError: ``delay``, ``attempts``, ``backoff`` or ``timeout`` is invalid.
         """
+        delay = as_seconds(delay)
+        backoff = as_seconds(backoff)
+        timeout = as_seconds(timeout)
         if type(attempts) is not int or attempts < 1:
             raise ValueError(f"attempts must be a positive integer, not {attempts!r}")
         if type(backoff) not in (int, float) or not 0 <= backoff <= _BACKOFF_MAX:
@@ -192,9 +204,9 @@ class JobQueue(Replicated, Generic[_T]):
         self,
         caller: PeerBase | ClientBase,
         *,
-        wait: float | None = None,
+        wait: float | timedelta | None = None,
         stop: threading.Event | asyncio.Event | None = None,
-        ttl: float = TTL,
+        ttl: float | timedelta = TTL,
         label: str | None = None,
     ) -> Consumer[_T]:
         """Iterate over jobs as a worker: ``jobs.consume(peer)``, or ``JobQueue.consume(client)``.
@@ -205,10 +217,11 @@ class JobQueue(Replicated, Generic[_T]):
 
         Args:
             caller: The `Peer` or `Observer` of this queue, or a `Client`. It may be blocking or for asyncio.
-            wait: End the loop after this many seconds without a job. With 0, it only runs the jobs that are ready.
+            wait: End the loop after this timedelta or number of seconds without a job. With 0, it only runs the jobs
+                that are ready.
             stop: End the loop once this event is set: after the current job, or within about two seconds if idle.
-            ttl: Seconds after which the job of a dead worker counts as failed. A job may take longer, unless it holds
-                the GIL or blocks the event loop all that time.
+            ttl: The time, in seconds or as a timedelta, after which the job of a dead worker counts as failed. A job
+                may take longer, unless it holds the GIL or blocks the event loop all that time.
             label: The name of this worker in ``zmqraft jobs list``. Defaults to ``host:pid``.
 
         Returns:
@@ -222,7 +235,7 @@ class JobQueue(Replicated, Generic[_T]):
             raise TypeError(
                 "with a peer, call jobs.consume(peer) on its queue; with a client, JobQueue.consume(client)"
             )
-        return Consumer(self, caller, math.inf if wait is None else check_wait(wait), stop, ttl, label)
+        return Consumer(self, caller, math.inf if wait is None else check_wait(wait), stop, as_seconds(ttl), label)
 
     @with_traits(Trait.IGNORES_SHORTAGE)
     @command
