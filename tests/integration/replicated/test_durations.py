@@ -105,7 +105,7 @@ def test_options_locks_leases_and_watches() -> None:
         waits: list[Any] = [app.keys.watch(peer, timeout=INSTANT), peer.changes(app.keys, timeout=INSTANT)]
         for changes in waits:
             with pytest.raises(RequestTimeoutError):
-                [*changes]
+                list(changes)
     finally:
         peer.close()
 

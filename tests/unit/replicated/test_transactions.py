@@ -331,8 +331,8 @@ class UnprintableError(Exception):
     __repr__ = __str__
 
 
-@pytest.mark.parametrize("scope", [{"Error": UnprintableError}, {"Error": KeyError, "__name__": None}])
-def test_exception_that_cannot_be_described_fails_only_its_call(scope: dict[str, Any]) -> None:
+def test_exception_that_cannot_be_described_fails_only_its_call() -> None:
+    scope = {"Error": UnprintableError, "__name__": None}
     leader = Leader(app := type("App", (Replicated,), {"run": command(lambda _: exec("raise Error", scope))})())
     with pytest.raises(CommandError, match=r"App\.run raised .*Error"):
         leader.apply(app.run)
