@@ -180,6 +180,17 @@ def test_quota_refuses_only_growth(shop: Shop) -> None:
     leader.apply(shop.store, "new", 1)
 
 
+def test_raising_the_quota_resumes_commands_and_timers(shop: Shop) -> None:
+    leader = Leader(shop, state_size=QUOTA)
+    leader.apply(shop.plan)
+    leader.apply(shop.store, "filler", 2 * QUOTA)
+    leader.pass_time(1)
+    assert [*shop.blobs] == ["filler"]
+    leader = Leader(shop := Shop(), leader.store, state_size=3 * QUOTA)
+    leader.apply(shop.store, "new", 1)
+    assert {*shop.blobs} == {"filler", "by a timer", "new"}
+
+
 def test_timers_that_wait_for_space_keep_their_order_but_stop_no_recipe(shop: Shop) -> None:
     leader = Leader(shop, state_size=QUOTA)
     leader.apply(shop.store, "old", 1)
