@@ -322,3 +322,12 @@ def test_field_that_upgrade_does_not_carry_over_is_not_noticed(kind: str) -> Non
     new = make_class(kind, "Price", cents=0)
     code, _ = upgraded(stored(make_class(kind, "Price", dollars=0)(dollars=12)), new, lambda _: new())
     assert code.plain == new(cents=0)
+
+
+@pytest.mark.parametrize("default", [0, REQUIRED], ids=["optional", "required"])
+def test_upgrade_fails_instead_of_merging_keys_that_differ_in_a_renamed_field(default: Any) -> None:
+    old = make_class("tuple", "Seat", number=default)
+    new = make_class("tuple", "Seat", position=default)
+    store = run(lambda self, _: self.store({old(1), old(2)}), Store({}), old)
+    leader = Leader(app(upgrade=lambda self: self.plain), store, types=[new])
+    assert "differ only in a field that this code lacks" in leader.executor.failures["App"]
