@@ -17,6 +17,8 @@ from zmqraft.connection import Connection
 from zmqraft.django import RaftCache, SessionStore
 from zmqraft.limits import RaftStorage
 from zmqraft.replicated.hosting import catalog_of
+from zmqraft.replicated.store import timers
+from zmqraft.replicated.store.locks import LOCKS
 from zmqraft.replicated.store.records import Store
 from zmqraft.testing import MemoryPeer
 
@@ -205,6 +207,18 @@ def test_timers_that_wait_for_space_keep_their_order_but_stop_no_recipe(shop: Sh
     leader.apply(shop.remove, "filler")
     leader.pass_time(1)
     assert [*shop.blobs] == ["by a timer"]
+
+
+def test_cancelling_a_timer_that_waits_for_space_releases_the_later_ones(shop: Shop) -> None:
+    leader = Leader(shop, state_size=QUOTA)
+    leader.apply(shop.store, "old", 1)
+    leader.apply(shop.plan)
+    leader.apply(shop.store, "filler", 2 * QUOTA)
+    leader.pass_time(3600)
+    (first_id, _), _ = timers.list_timers(leader.store.spaces, timers.WAITING)
+    assert leader.apply(leader.view.instance(LOCKS).cancel_timer, first_id)
+    leader.pass_time(1)
+    assert [*shop.blobs] == ["filler"]
 
 
 class Audited(JobQueue[str]):
