@@ -269,12 +269,15 @@ def test_version_mismatch_in_a_job_uses_no_attempt(version: int, is_local: bool)
         assert [(job.state, job.attempts) for job in jobs._jobs.values()] == [("ready", 0)] * 2
 
 
-def test_version_mismatch_is_found_in_a_task_group_and_as_a_cause() -> None:
+@pytest.mark.parametrize("is_explicit", [True, False])
+def test_version_mismatch_is_found_in_a_task_group_and_as_a_cause(is_explicit: bool) -> None:
     async def put(client: Any) -> None:
         try:
             await client.apply(top_level(Amounts, 1, False).put, "tea", 12)
         except SchemaError as error:
-            raise RuntimeError("cannot charge") from error
+            if is_explicit:
+                raise RuntimeError("cannot charge") from error
+            raise RuntimeError("cannot charge")  # noqa: B904
 
     async def work(client: Any) -> None:
         async for job in JobQueue.consume(client, wait=0):

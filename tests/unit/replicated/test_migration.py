@@ -642,7 +642,7 @@ def test_upgrade_changes_kinds_of_attributes() -> None:
         (lambda self, _: self.seats.clear() or 1 / 0, "ZeroDivisionError"),
         (lambda self, _: self.seats.update({1: bytes(2000)}), "raise ObjectLimits.upgrade_size"),
         (lambda self, _: self.seats[1], r"App\.seats\[1\].*owner"),
-        (lambda self, _: None, r"would leave data that this code cannot read.*App\.seats\[1\].*owner"),
+        (lambda self, _: None, r"would leave unconverted data \(cannot read.*App\.seats\[1\].*owner"),
     ],
 )
 def test_failed_upgrade_changes_nothing_and_allows_rollback(upgrade: Callable[..., Any], message: str) -> None:

@@ -180,6 +180,14 @@ def test_unrelated_type_is_refused(old: str, new: str) -> None:
     assert "Order.value changes its type" in str(Cluster(order(new)).restart("a", order(old)))
 
 
+def test_refusal_names_each_rename_and_how_to_convert_the_values_of_recipes(models: Any) -> None:
+    old = catalog_for({"Parcel": {"weight": Field("int")}, "Notice": {"text": Field("str")}})
+    new = catalog_for({"Parcel": {"grams": Field("int")}, "Notice": {"body": Field("str")}})
+    refusal = str(Cluster(old).restart("a", new))
+    for word in ("grams", "body", "migrate()"):
+        assert word in refusal
+
+
 @pytest.mark.parametrize("between", [{"value": Field("int | str")}, {"value": Field("Any")}, {}], ids=str)
 def test_type_can_change_in_two_deploys(between: dict[str, Field]) -> None:
     cluster = Cluster(order("int"))

@@ -317,6 +317,27 @@ def test_upgrade_gets_default_of_removed_field_for_instance_that_predates_it(kin
     assert seen == [{"dollars": 12}] * 5
 
 
+@pytest.mark.parametrize("default", [0, REQUIRED], ids=["optional", "required"])
+@pytest.mark.parametrize("kind", KINDS)
+def test_upgrade_reads_a_key_as_it_has_written_it(kind: str, default: Any) -> None:
+    new = make_class(kind, "Price", cents=default)
+
+    def convert_if_old(price: Any) -> Any:
+        old = unknown_fields(price)
+        return new(cents=100 * old["dollars"]) if old else price
+
+    def upgrade(self: Any) -> None:
+        self.keys.touch("key", 60)
+        for _ in range(2):
+            self.keys.put("key", convert_if_old(self.keys["key"]))
+
+    old = make_class(kind, "Price", dollars=0)
+    store = run(lambda self, _: self.keys.put("key", old(dollars=12)), Store({}), old)
+    leader = Leader(code := app(upgrade=upgrade), store, types=[new])
+    assert not leader.executor.failures
+    assert code.keys["key"] == new(cents=1200)
+
+
 @pytest.mark.parametrize("kind", KINDS)
 def test_field_that_upgrade_does_not_carry_over_is_not_noticed(kind: str) -> None:
     new = make_class(kind, "Price", cents=0)

@@ -105,7 +105,7 @@ def leftovers(definition: Definition, schema: Schema, spaces: Mapping[str, Space
         try:
             decode_at(codec.scope(Versioning(schema.defaults)).decode, data, label)
         except DecodeError as error:
-            yield f"it would leave data that this code {error}"
+            yield f"it would leave unconverted data ({error}); a KeyValue or JobQueue has migrate() for that"
         # An instance that lacks a removed field has its default, which may have to be converted, too.
         for cls in sorted(lacking.keys() & codec.shapes.keys()):
             if census.found.get(cls, set()) - {frozenset(codec.fields[cls])}:

@@ -531,7 +531,7 @@ def _find_mismatch(error: BaseException | None) -> Exception | None:
         if isinstance(error, ExceptionGroup):
             mismatches = [_find_mismatch(each) for each in error.exceptions]
             return None if None in mismatches else mismatches[0]
-        error = error.__cause__
+        error = error.__cause__ if error.__suppress_context__ else error.__context__
     return None
 
 
