@@ -269,15 +269,22 @@ def test_version_mismatch_in_a_job_uses_no_attempt(version: int, is_local: bool)
         assert [(job.state, job.attempts) for job in jobs._jobs.values()] == [("ready", 0)] * 2
 
 
-@pytest.mark.parametrize("is_explicit", [True, False])
-def test_version_mismatch_is_found_in_a_task_group_and_as_a_cause(is_explicit: bool) -> None:
+def test_exception_that_is_caused_by_its_own_group_fails_only_its_job() -> None:
+    with MemoryPeer(jobs := JobQueue()) as peer:
+        peer.apply(jobs.put, "x", attempts=1)
+        for job in jobs.consume(peer, wait=0):
+            with job:
+                error = KeyError("x")
+                raise error from ExceptionGroup("tasks", [error])
+        assert jobs.counts()["dead"] == 1
+
+
+def test_version_mismatch_is_found_in_a_task_group_and_as_a_cause() -> None:
     async def put(client: Any) -> None:
         try:
             await client.apply(top_level(Amounts, 1, False).put, "tea", 12)
         except SchemaError as error:
-            if is_explicit:
-                raise RuntimeError("cannot charge") from error
-            raise RuntimeError("cannot charge")  # noqa: B904
+            raise RuntimeError("cannot charge") from error
 
     async def work(client: Any) -> None:
         async for job in JobQueue.consume(client, wait=0):

@@ -330,12 +330,15 @@ def test_upgrade_reads_a_key_as_it_has_written_it(kind: str, default: Any) -> No
         self.keys.touch("key", 60)
         for _ in range(2):
             self.keys.put("key", convert_if_old(self.keys["key"]))
+        self.keys.put("copy", self.keys["key"])
+        with pytest.raises((TypeError, AttributeError)):
+            self.keys["key"].cents = 0
 
     old = make_class(kind, "Price", dollars=0)
     store = run(lambda self, _: self.keys.put("key", old(dollars=12)), Store({}), old)
     leader = Leader(code := app(upgrade=upgrade), store, types=[new])
     assert not leader.executor.failures
-    assert code.keys["key"] == new(cents=1200)
+    assert code.keys["key"] == code.keys["copy"] == new(cents=1200)
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -521,17 +521,17 @@ class Delivery(Generic[_T]):
         return self
 
 
-def _find_mismatch(error: BaseException | None) -> Exception | None:
+def _find_mismatch(error: BaseException | None, ancestors: frozenset[int] = frozenset()) -> Exception | None:
     """Return the version mismatch that has caused an exception, or all exceptions of a group, if any."""
-    seen = set()
+    seen = {*ancestors}
     while isinstance(error, Exception) and id(error) not in seen:
         seen.add(id(error))
         if is_version_mismatch(error):
             return error
         if isinstance(error, ExceptionGroup):
-            mismatches = [_find_mismatch(each) for each in error.exceptions]
+            mismatches = [_find_mismatch(each, frozenset(seen)) for each in error.exceptions]
             return None if None in mismatches else mismatches[0]
-        error = error.__cause__ if error.__suppress_context__ else error.__context__
+        error = error.__cause__
     return None
 
 
