@@ -112,7 +112,7 @@ def test_constructor_signatures_match(build: str, module: str, name: str) -> Non
     [
         ("commit_loop", [remote_peer, checksum_segment, EntryType, KeyRole], 8),
         ("packing", [layout, _packing], 23),
-        ("kernel", [_kernel], 6),
+        ("kernel", [_kernel], 5),
     ],
 )
 def test_copied_constants_match(module: str, sources: list[Any], count: int) -> None:

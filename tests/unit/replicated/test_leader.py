@@ -48,6 +48,7 @@ class Harness:
         self.peer, self.start_worker = Mock(wakeup=Wakeup(), call_soon=lambda function: function()), Mock()
         self.start_worker.return_value.wakeup = Wakeup()
         self.engine = self.peer.engine
+        self.engine.spare_size = math.inf
         self.engine.raft.configuration.urls, self.engine.dropped = ["a"], Counter()
         self.engine.clients.rejection_reason, self.engine.written_at = None, {}
         self.engine.log.term_at.return_value, self.engine.log.read.return_value = TERM, EntryBatch.from_entries([ENTRY])
