@@ -5,12 +5,12 @@ import os
 from flask import Flask, request
 from flask_limiter import Limiter
 
-import zmqraft.limits  # registers zmqraft://
+import zmqraft.contrib.limits  # registers zmqraft://
 
 app = Flask(__name__)
 uri = os.environ.get("LIMITS_URI", "zmqraft://local:data")
 limiter = Limiter(lambda: request.path, app=app, storage_uri=uri)
-assert isinstance(limiter.storage, zmqraft.limits.RaftStorage)
+assert isinstance(limiter.storage, zmqraft.contrib.limits.RaftStorage)
 limiter.storage.connection.start_peer()
 
 

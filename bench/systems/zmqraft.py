@@ -159,7 +159,7 @@ class DjangoKeyValueServer(KeyValueServer):
         """Return an entry of Django's ``CACHES``, and the environment variables that it requires."""
         peers = ",".join(f"{number}={url}" for number, url in enumerate(self.urls, 1))
         environment = {"ZMQRAFT_PEERS": peers, "ZMQRAFT_SECRET": SECRET}
-        return {"BACKEND": "zmqraft.django.RaftCache", "LOCATION": "env"}, environment
+        return {"BACKEND": "zmqraft.contrib.django.RaftCache", "LOCATION": "env"}, environment
 
 
 class ProxiedKeyValueServer(KeyValueServer):

@@ -8,8 +8,8 @@ MIDDLEWARE = ["django.contrib.sessions.middleware.SessionMiddleware"]
 
 location = "memory" if sys.argv[1:2] == ["test"] else os.environ.get("CACHE_LOCATION", "local:data")
 CACHES = {
-    "default": {"BACKEND": "zmqraft.django.RaftCache", "LOCATION": location},
-    "sessions": {"BACKEND": "zmqraft.django.RaftCache", "LOCATION": location, "KEY_PREFIX": "sessions"},
+    "default": {"BACKEND": "zmqraft.contrib.django.RaftCache", "LOCATION": location},
+    "sessions": {"BACKEND": "zmqraft.contrib.django.RaftCache", "LOCATION": location, "KEY_PREFIX": "sessions"},
 }
-SESSION_ENGINE = "zmqraft.django"
+SESSION_ENGINE = "zmqraft.contrib.django"
 SESSION_CACHE_ALIAS = "sessions"

@@ -11,7 +11,7 @@ from limits import parse
 from limits.strategies import FixedWindowRateLimiter
 
 from zmqraft import JobQueue
-from zmqraft.limits import RaftStorage
+from zmqraft.contrib.limits import RaftStorage
 
 #: Makes a light load fill the retained history within minutes, so that compaction has work to do.
 PADDING = "x" * 8000

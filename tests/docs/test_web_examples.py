@@ -98,7 +98,7 @@ def test_rate_limits(cluster: ScriptCluster) -> None:
 
 def test_slowapi(cluster: ScriptCluster) -> None:
     source = """if True:
-        import fastapi, slowapi, zmqraft.limits
+        import fastapi, slowapi, zmqraft.contrib.limits
         from slowapi.util import get_remote_address
 
         app = fastapi.FastAPI()

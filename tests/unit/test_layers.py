@@ -21,8 +21,9 @@ ROOT = Path(zmqraft.__file__).parent
 #: "*" stands for all modules that are not listed.
 LAYERS = {
     "zmqraft": "errors constants _logging _msgpack _accel core protocol api storage|client common|utils server monitor "
-    "replicated asyncio testing connection django|limits cli|pytest_plugin __main__",
+    "replicated asyncio testing contrib cli|pytest_plugin __main__",
     "zmqraft.client": "session arguments io *",
+    "zmqraft.contrib": "connection django|limits",
     "zmqraft.replicated": "store node direct calls * recipes",
     "zmqraft.server": "config engine transport runtime *",
     "zmqraft.server.engine": "peers clients *",

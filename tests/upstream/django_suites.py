@@ -1,4 +1,4 @@
-"""Run Django's cache and session tests against `zmqraft.django`. The argument is Django's ``tests`` directory."""
+"""Run Django's cache and session tests against our backends. The argument is Django's ``tests`` directory."""
 
 import importlib
 import sys
@@ -10,9 +10,9 @@ from django.core.cache import cache
 from django.test import TestCase, override_settings
 from django.test.runner import DiscoverRunner
 
-from zmqraft.django import SessionStore
+from zmqraft.contrib.django import SessionStore
 
-BACKEND = {"BACKEND": "zmqraft.django.RaftCache", "LOCATION": "memory"}
+BACKEND = {"BACKEND": "zmqraft.contrib.django.RaftCache", "LOCATION": "memory"}
 
 sys.path.insert(0, sys.argv[1])
 settings.configure(

@@ -16,7 +16,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from support.process import run_checked, run_process
-from zmqraft.limits import RaftStorage
+from zmqraft.contrib.limits import RaftStorage
 
 URI = "zmqraft://memory"
 
@@ -69,7 +69,7 @@ def test_limits(
 ) -> None:
     """Their parameters name other storages, which run in containers, so the test methods are called directly."""
     tests, clock = download_tests(pytestconfig, "limits", tmp_path), VirtualTime()
-    monkeypatch.setattr("zmqraft.limits.time", clock)
+    monkeypatch.setattr("zmqraft.contrib.limits.time", clock)
     monkeypatch.setattr(pytest, "mark", pytest.MarkGenerator(_ispytest=True))  # without --strict-markers
     for name in ("redis", "pytest_lazy_fixtures"):
         monkeypatch.setitem(sys.modules, name, MagicMock())

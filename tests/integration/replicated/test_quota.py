@@ -13,9 +13,9 @@ from support.django_settings import configure_django
 from support.executors import Leader
 from support.local_cluster import wait_for
 from zmqraft import DiskFullError, JobQueue, KeyValue, ObjectLimits, QuotaExceededError, Replicated, Table, command
-from zmqraft.connection import Connection
-from zmqraft.django import RaftCache, SessionStore
-from zmqraft.limits import RaftStorage
+from zmqraft.contrib.connection import Connection
+from zmqraft.contrib.django import RaftCache, SessionStore
+from zmqraft.contrib.limits import RaftStorage
 from zmqraft.replicated.hosting import catalog_of
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.locks import LOCKS
@@ -147,7 +147,7 @@ def test_keys_locks_and_leases(peer: MemoryPeer, shop: Shop, fill: Callable[[], 
 def test_cache_sessions_and_rate_limits(
     peer: MemoryPeer, fill: Callable[[], object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    caches = {"default": {"BACKEND": "zmqraft.django.RaftCache", "LOCATION": "env"}}
+    caches = {"default": {"BACKEND": "zmqraft.contrib.django.RaftCache", "LOCATION": "env"}}
     with peer.client() as client, override_settings(CACHES=caches):
         monkeypatch.setattr(Connection, "client", client)
         cache, session, limits = RaftCache("env", {}), SessionStore(), RaftStorage("zmqraft://env")

@@ -18,17 +18,17 @@ from support.command import free_url
 from support.django_settings import configure_django
 from support.process import run_python
 from zmqraft import Client, KeyValue, Replicated, RequestError, command
-from zmqraft.connection import Connection
-from zmqraft.django import RaftCache, SessionStore
+from zmqraft.contrib.connection import Connection
+from zmqraft.contrib.django import RaftCache, SessionStore
+from zmqraft.contrib.limits import RaftStorage
 from zmqraft.errors import ConfigurationError
-from zmqraft.limits import RaftStorage
 
 configure_django()
 
 
 @pytest.fixture(autouse=True)
 def _forget_objects(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmqraft.connection._objects", {})
+    monkeypatch.setattr("zmqraft.contrib.connection._objects", {})
 
 
 @pytest.fixture
@@ -116,7 +116,7 @@ def test_clear_and_reset_delete_only_their_own_keys(cache: RaftCache) -> None:
 
 @pytest.mark.usefixtures("outage")
 def test_outage_keeps_the_session() -> None:
-    backend = {"BACKEND": "zmqraft.django.RaftCache", "LOCATION": "env", "OPTIONS": {"timeout": 0.01}}
+    backend = {"BACKEND": "zmqraft.contrib.django.RaftCache", "LOCATION": "env", "OPTIONS": {"timeout": 0.01}}
     with override_settings(CACHES={"default": backend}):
         session = SessionStore("12345678")
         with pytest.raises(RequestError):
@@ -173,7 +173,7 @@ def test_fork(tmp_path: Path) -> None:
     """Parallel test processes each get their own memory. Workers share a directory, and outlive their parent."""
     code = """if True:
         import os
-        from zmqraft.limits import RaftStorage
+        from zmqraft.contrib.limits import RaftStorage
 
         def count():
             print(*(RaftStorage(f"zmqraft://{each}").incr("key", 600) for each in ("memory", "local:data")), flush=True)

@@ -15,7 +15,7 @@ from django.contrib.sessions.backends.base import UpdateError
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.utils.crypto import salted_hmac
 
-from zmqraft.connection import BATCH_COUNT, Connection, delete_all, stored_key
+from zmqraft.contrib.connection import BATCH_COUNT, Connection, delete_all, stored_key
 from zmqraft.errors import ConfigurationError, ZmqRaftError
 from zmqraft.replicated.client import Client
 from zmqraft.replicated.recipes.key_value import KeyValue
@@ -29,6 +29,7 @@ _SIGNATURE_SIZE: Final = 32
 def _sign(key: str, data: bytes, secret: str | bytes) -> bytes:
     # Covering the key prevents copying a value, such as an administrator's session, to another key.
     message = b"%d:%s%s" % (len(name := key.encode()), name, data)
+    # The salt is part of the stored format, and not the name of this module.
     return bytes(salted_hmac("zmqraft.django", message, secret, algorithm="sha256").digest())
 
 
@@ -194,7 +195,7 @@ class RaftCache(BaseCache):
 class SessionStore(cache_sessions.SessionStore):
     """Django's cache session engine, except that an outage logs nobody out, and no request can undo a logout.
 
-    Select it with ``SESSION_ENGINE = "zmqraft.django"``.
+    Select it with ``SESSION_ENGINE = "zmqraft.contrib.django"``.
     """
 
     def load(self) -> Any:

@@ -1,4 +1,4 @@
-"""The connection to a cluster that `zmqraft.django` and `zmqraft.limits` share."""
+"""The connection to a cluster that `zmqraft.contrib.django` and `zmqraft.contrib.limits` share."""
 
 from __future__ import annotations
 

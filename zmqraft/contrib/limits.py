@@ -10,7 +10,7 @@ from typing import Final
 
 from limits.storage import Storage
 
-from zmqraft.connection import Connection, delete_all, stored_key
+from zmqraft.contrib.connection import Connection, delete_all, stored_key
 from zmqraft.errors import ZmqRaftError
 from zmqraft.replicated.client import Client
 from zmqraft.replicated.recipes.key_value import KeyValue
