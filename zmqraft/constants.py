@@ -111,6 +111,33 @@ OBJECT_CALL: Final = b"replicated.call"
 OBJECT_ANNOUNCE: Final = b"replicated.announce"
 #: The message types that an exclusive state machine receives together with the caller's identity.
 OBJECT_TYPES: Final = frozenset({OBJECT_QUERY, OBJECT_CALL, OBJECT_ANNOUNCE})
+#: The message types with these prefixes are reserved for extensions. No state machine receives them.
+EXTENSION_PREFIXES: Final = (b"zmqraft.", b"replicated.")
+#: The extensions that this version knows. Any other type with such a prefix gets `UNSUPPORTED`.
+EXTENSION_TYPES: Final = OBJECT_TYPES | {
+    CAPABILITIES,
+    PACKED_APPEND,
+    COMMIT_NOTICE,
+    READ_INDEX,
+    SNAPSHOT_REQUESTS,
+    COPY_ENTRIES,
+    COPY_SNAPSHOT,
+    EXTENDED_INSTALL_SNAPSHOT,
+    PING,
+    FRAGMENT,
+    BOOTSTRAP,
+    REQUEST_TRANSFER,
+    TRANSFER_NOTICE,
+    UPDATES,
+    APPLY,
+    QUERY,
+    PEER_STATUS,
+    DISK_NOTICE,
+    APPLY_NOTICE,
+}
+#: Extension: the first frame of the response to an extension request that the peer does not understand. The second
+#: frame is the reason.
+UNSUPPORTED: Final = b"zmqraft.unsupported"
 #: Extension: the first frame of the response to a request that the sender's key does not authorize. The second frame is
 #: the reason.
 DENIED: Final = b"zmqraft.denied"

@@ -119,11 +119,14 @@ class AccessDeniedError(RequestError):
     The message names the key's role and the required role.
     """
 
+    __zmqraft_name__ = "zmqraft.AccessDeniedError"
+
 
 class NotSupportedError(RequestError):
-    """The peer does not support the request.
+    """The peer does not support the request, or this process does not support the format of a response or of data.
 
-    It runs zmq-raft or an older version of zmqraft, or it received a raw update although it serves replicated objects.
+    The peer runs zmq-raft or another version of zmqraft, or it received a raw update although it serves replicated
+    objects. Nothing was changed.
     """
 
 
@@ -221,9 +224,13 @@ class CommandError(ZmqRaftError):
     entry stays in the log, and whatever ``apply`` has changed stays changed.
     """
 
+    __zmqraft_name__ = "zmqraft.CommandError"
+
 
 class IdempotencyKeyError(CommandError):
     """A call was not run, because its idempotency key belongs to another call or the quota for keys is exhausted."""
+
+    __zmqraft_name__ = "zmqraft.IdempotencyKeyError"
 
 
 class DecodeError(CommandError):
@@ -232,6 +239,8 @@ class DecodeError(CommandError):
     The data is malformed, or this version of the code lacks one of its classes or enum members, or requires a field
     that the data does not have.
     """
+
+    __zmqraft_name__ = "zmqraft.DecodeError"
 
 
 class SchemaError(CommandError):
@@ -242,6 +251,8 @@ class SchemaError(CommandError):
     failed, or if the code of the leader lacks the method. A local read also raises it while the upgrade to its version
     is pending.
     """
+
+    __zmqraft_name__ = "zmqraft.SchemaError"
 
 
 class OutcomeUnknownError(RequestTimeoutError):
@@ -271,6 +282,8 @@ class HistoryLostError(RequestError):
 
 class LeaseLostError(ZmqRaftError):
     """A lease has ended, or a lock can no longer be relied on, so another process may be about to get it."""
+
+    __zmqraft_name__ = "zmqraft.LeaseLostError"
 
 
 class LockTimeoutError(ZmqRaftError, TimeoutError):

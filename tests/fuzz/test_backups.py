@@ -40,7 +40,7 @@ class Shop(Replicated):
 
 
 def backup(*values: object) -> bytes:
-    data = b"zmqraft backup 2\n" + b"".join(map(msgpack.packb, ({}, *values)))
+    data = b"zmqraft backup 10\n" + b"".join(map(msgpack.packb, ({}, *values)))
     return data + hashlib.sha256(data).digest()
 
 

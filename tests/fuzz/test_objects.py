@@ -27,6 +27,7 @@ from zmqraft.replicated.node.member import Routing
 from zmqraft.replicated.node.messages import Announce, Commands, OpenSession, Position, Response, Status
 from zmqraft.replicated.node.requests import CallSession
 from zmqraft.replicated.store import entries
+from zmqraft.replicated.store.formats import PREFIX
 from zmqraft.replicated.store.keys import key_range
 from zmqraft.replicated.store.records import SnapshotLoader, Store
 
@@ -101,14 +102,14 @@ def decoded_cheaply(message_type: bytes, frames: list[bytes]) -> messages.Operat
 def test_nested_lengths_allocate_nothing() -> None:
     caller = b"\xdc\x75\x30" * 1000 + bytes(30_000)
     for header in (b"\xdc\1\0" * 1000, msgpack.packb(("Queries", [], [caller], 1.0))):
-        assert decoded_cheaply(OBJECT_QUERY, [header, b""]) is None
+        assert decoded_cheaply(OBJECT_QUERY, [PREFIX + header, b""]) is None
 
 
 def test_error_message_for_large_request_is_cheap() -> None:
     fields: Any = 0
     for _ in range(7):
         fields = [fields] * 5
-    assert decoded_cheaply(OBJECT_QUERY, [msgpack.packb(fields), b""]) is None
+    assert decoded_cheaply(OBJECT_QUERY, [PREFIX + msgpack.packb(fields), b""]) is None
 
 
 def test_bound_with_many_elements_is_refused() -> None:
@@ -156,7 +157,7 @@ def test_no_request_stops_the_executor(seed: int, fuzz_seconds: float | None) ->
             operation = operation._replace(number=next(numbers))
         message_type, (header, body) = messages.encode_request(operation)
         if not body or random.random() < 0.4:
-            return message_type, [damaged(random, header), body]
+            return message_type, [PREFIX + damaged(random, header.removeprefix(PREFIX)), body]
         if isinstance(operation, Announce):
             return message_type, [header, damaged(random, body)]
         return message_type, [header, mutated(random, body).ljust(len(body))[: len(body)]]
@@ -193,7 +194,10 @@ def test_no_response_breaks_the_session(seed: int, fuzz_seconds: float | None) -
     codec = Leader(Shop()).services.catalog.definitions["Shop"].codec
 
     def draw(random: Random) -> tuple[CallKind, list[bytes]]:
-        frames = [*random.choice([[], [opened]]), damaged(random, random.choice(responses))]
+        frames = [
+            *random.choice([[], [opened]]),
+            PREFIX + damaged(random, random.choice(responses).removeprefix(PREFIX)),
+        ]
         return random.choice([CallKind.COMMAND, CallKind.QUERY]), frames
 
     def check(case: Any) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import os
+import re
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -25,7 +26,7 @@ from zmqraft.errors import ConfigurationError, CorruptionError, DecodeError, Rep
 from zmqraft.protocol import EntryType
 from zmqraft.protocol.url import parse_url, split_key
 from zmqraft.replicated.node.restore import RESTORED
-from zmqraft.replicated.store import entries, gaps
+from zmqraft.replicated.store import entries, formats, gaps
 from zmqraft.replicated.store.records import (
     SNAPSHOT_MAGIC,
     SnapshotLoader,
@@ -36,7 +37,10 @@ from zmqraft.replicated.store.records import (
 )
 from zmqraft.storage.fs.failure import wrap_os_errors
 
-_MAGIC: Final = b"zmqraft backup 2\n"
+_MAGIC: Final = b"zmqraft backup %d\n" % formats.FORMAT
+#: The first line of a backup of any version.
+_ANY_MAGIC: Final = re.compile(rb"zmqraft backup (\d{1,9})\n")
+_MAGIC_SIZE_MAX: Final = 32
 _DIGEST_SIZE: Final = hashlib.sha256().digest_size
 _READ_SIZE: Final = 1024 * 1024
 _MEMBER_COUNT_MAX: Final = 256
@@ -90,6 +94,7 @@ def download(cluster: ClusterAddress, file: IO[bytes]) -> None:
                 _discard_after(file, end)
             if isinstance(item, SnapshotChunk):
                 if item.offset == 0 and not item.data.startswith(SNAPSHOT_MAGIC):
+                    formats.check(item.data, "the snapshot of the cluster")
                     raise click.ClickException(_NO_OBJECTS)
                 file.write(msgpack.packb(item.data))
                 progress.update(task, description="Snapshot", completed=item.offset + len(item.data), total=item.size)
@@ -101,6 +106,7 @@ def download(cluster: ClusterAddress, file: IO[bytes]) -> None:
             for offset in range(len(item)):
                 if item.type(offset) == EntryType.STATE:
                     if not (payload := item.payload(offset)).startswith((entries.MAGIC, entries.FRAGMENT_MAGIC)):
+                        formats.check(payload, "the log of the cluster")
                         raise click.ClickException(_NO_OBJECTS)
                     file.write(msgpack.packb((item.term(offset), payload)))
             index, end = item.last_index, file.tell()
@@ -198,11 +204,8 @@ def replay(file: IO[bytes], name: str) -> Iterator[ReplayedEntry]:
     with _decoding(name):
         value = next(values, None)
         store = Store({})
-        if value is not None and (value if isinstance(value, bytes) else value[1]).startswith(entries.OBSOLETE_MAGICS):
-            raise click.ClickException(
-                f"{name} holds objects from an earlier build of zmqraft; read it with that build"
-            )
         if isinstance(value, bytes):
+            formats.check(value, f"the snapshot in {name}")
             loader.feed(value.removeprefix(SNAPSHOT_MAGIC))
             while isinstance(value := next(values, None), bytes):
                 loader.feed(value)
@@ -210,6 +213,7 @@ def replay(file: IO[bytes], name: str) -> Iterator[ReplayedEntry]:
         yield ReplayedEntry(store, [], store)
         while value is not None:
             term, payload = value
+            formats.check(payload, f"an entry in {name}")
             if (entry := entries.assemble(store.fragments, payload)[1]) is not None:
                 _check_complete(entry[len(entries.MAGIC) :])
             before, store = store, _checked(entries.apply(store, term, payload))
@@ -239,12 +243,14 @@ def _read_values(file: IO[bytes], name: str) -> Iterator[Any]:
         raise click.ClickException(f"{name} is a pipe, but a backup is verified before it is used; save it to a file")
     size = file.seek(0, os.SEEK_END) - _DIGEST_SIZE
     file.seek(0)
-    if file.read(len(_MAGIC)) != _MAGIC:
+    if (magic := _ANY_MAGIC.match(file.read(_MAGIC_SIZE_MAX))) is None:
         raise CorruptionError(f"{name} is not a file from zmqraft backup, or its first bytes are damaged")
+    # Before the checksum, which another format may compute differently.
+    formats.check_number(int(magic[1]), name)
     if _digest(file, size) != file.read():
         raise CorruptionError(f"{name} is damaged or incomplete: its checksum does not match; use another backup")
     unpacker = msgpack.Unpacker(use_list=False, max_buffer_size=0, max_array_len=2, max_map_len=_MEMBER_COUNT_MAX)
-    for data in _read(file, len(_MAGIC), size):
+    for data in _read(file, magic.end(), size):
         unpacker.feed(data)
         yield from unpacker
 

@@ -11,6 +11,7 @@ from zmqraft.cli.options import ClusterAddress, cluster_options, json_option
 from zmqraft.cli.output import Output, format_size, notice
 from zmqraft.monitor.checks import run_checks
 from zmqraft.protocol.url import split_key
+from zmqraft.replicated.store import formats
 from zmqraft.server.config.validation import camel_case
 from zmqraft.utils import PeerResponse
 
@@ -35,7 +36,11 @@ def status(address: ClusterAddress, as_json: bool) -> int:
             output.json({"id": peer.id, "url": peer.url, **_record(peer, peer.id in cluster.members)})
     else:
         rows = [(peer.id, split_key(peer.url)[0], *_cells(peer, peer.id in cluster.members)) for peer in cluster.peers]
-        output.table(_COLUMNS, rows, _COLUMNS.index("term"))
+        columns: tuple[str, ...] = _COLUMNS
+        if any(_formats(peer) for peer in cluster.peers):
+            columns = (*_COLUMNS, "formats")
+            rows = [(*row, *_format_cells(peer)) for row, peer in zip(rows, cluster.peers, strict=True)]
+        output.table(columns, rows, _COLUMNS.index("term"))
         for peer in cluster.peers:
             if peer.log is not None and peer.log.compaction_waits_for:
                 notice(f"{peer.id} cannot compact its log yet: {peer.log.compaction_waits_for}")
@@ -62,8 +67,23 @@ def _cells(response: PeerResponse, is_member: bool) -> tuple[str, ...]:
     return (state, *map(str, numbers), format_size(log.snapshot_size))
 
 
+def _formats(response: PeerResponse) -> list[int] | None:
+    """Return the lowest and the highest format that a member supports, or None if it has no objects."""
+    match response.status:
+        case {"objects": {"formatMin": int(lowest), "formatMax": int(highest)}}:
+            return [lowest, highest]
+    return None
+
+
+def _format_cells(response: PeerResponse) -> list[str]:
+    supported = _formats(response)
+    return [] if supported is None else [formats.describe(*supported)]
+
+
 def _record(response: PeerResponse, is_member: bool) -> dict[str, Any]:
     if response.log is None or response.config is None:
         return {"error": response.error}
     values = {camel_case(name): value for name, value in dataclasses.asdict(response.log).items()}
+    if (supported := _formats(response)) is not None:
+        values["formats"] = supported
     return {**values, "isMember": is_member, "peers": response.config.peers}

@@ -423,3 +423,17 @@ class Protocols:
         "secret:bytes term:uint last_applied:uint entries:entry*",
         "",
     )
+
+
+def is_unknown_extension(message_type: bytes) -> bool:
+    """Return whether a message type is an extension of another version of zmqraft."""
+    return message_type.startswith(constants.EXTENSION_PREFIXES) and message_type not in constants.EXTENSION_TYPES
+
+
+def encode_unsupported(peer_id: str, message_type: bytes) -> list[bytes]:
+    """Return the response to an extension request that a peer does not understand."""
+    reason = (
+        f"peer {peer_id} (zmqraft {constants.VERSION}) does not understand this request of type "
+        f"{message_type[:100]!r}, and has not run it. Use the same version of zmqraft here and in the cluster"
+    )
+    return [constants.UNSUPPORTED, reason.encode()]

@@ -29,7 +29,7 @@ from zmqraft.client.arguments import ClientOptions
 from zmqraft.client.io.driver import Command, Driver
 from zmqraft.client.io.io_thread import IoThread
 from zmqraft.client.io.sockets import ZmqSocketBase
-from zmqraft.constants import CLIENT_MESSAGE_ID_MAX, DENIED
+from zmqraft.constants import CLIENT_MESSAGE_ID_MAX, DENIED, UNSUPPORTED
 from zmqraft.errors import RemoteProtocolError
 from zmqraft.protocol.frames import decode_uint, encode_uint
 from zmqraft.replicated.node.call_queue import COMMAND, QUERY, Call
@@ -198,7 +198,7 @@ class DirectPath(ABC):
         for message_id, *frames in () if self._connection is None else self._connection.receive_many(sys.maxsize):
             if message_id == self._message_id:
                 try:
-                    response = NOT_RUN if frames[:1] == [DENIED] else decode_response(frames)
+                    response = NOT_RUN if frames[:1] in ([DENIED], [UNSUPPORTED]) else decode_response(frames)
                 except RemoteProtocolError:
                     self._session.counters.malformed_replies += 1
         return response

@@ -125,7 +125,7 @@ def test_writer_cannot_forge_internal_entries(tmp_path: Path) -> None:
         with cluster.peer_client("a") as writer:
             for data in (
                 entries.MAGIC + msgpack.packb([1, b"", b"", 0, 2**56, 0, 0]),
-                *entries.OBSOLETE_MAGICS,
+                b"\xc1\x08",
                 b"text",
             ):
                 with pytest.raises(RequestError, match="replicated objects"):

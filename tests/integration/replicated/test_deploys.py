@@ -281,7 +281,7 @@ def test_removal_is_reported_at_startup(single: Cluster, caplog: pytest.LogCaptu
     assert single.objects["a"]["Counter"].total == 1
 
 
-@pytest.mark.parametrize("magic", [b"\xc1\x01", b"\xc1\x06"])
+@pytest.mark.parametrize("magic", [b"\xc1\x01", b"\xc1\x08", b"\xc1\x09"])
 def test_data_of_earlier_builds_is_refused_and_untouched(single: Cluster, magic: bytes) -> None:
     directory = single.directory / "a"
     peers = (PeerAddress("a", single.urls["a"]),)
@@ -296,7 +296,7 @@ def test_data_of_earlier_builds_is_refused_and_untouched(single: Cluster, magic:
         return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
     before = files()
-    with pytest.raises(ConfigurationError, match=r"objects from an earlier build .* left unchanged"):
+    with pytest.raises(ConfigurationError, match=rf"has format {magic[1]}, but .* only format 10"):
         single.peer("a", {"Counter": Old()}).start()
     assert files() == before
 

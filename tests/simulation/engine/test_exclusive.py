@@ -9,7 +9,7 @@ import pytest
 
 from support.exclusive import Appender
 from support.virtual_cluster import SECRET, Peer, VirtualCluster, append, entry, settled
-from zmqraft.constants import ABSENT, CONFIG_BAD, OBJECT_QUERY, UPDATES
+from zmqraft.constants import ABSENT, CONFIG_BAD, OBJECT_QUERY, UNSUPPORTED, UPDATES
 from zmqraft.errors import ConfigurationError, LocalProtocolError
 from zmqraft.protocol import Protocols, new_request_id
 from zmqraft.protocol.packing import pack_updates
@@ -192,11 +192,12 @@ def test_read_waits_for_a_quorum() -> None:
 
 
 @pytest.mark.parametrize("frames", [[], [b"a"] * 3])
-def test_drops_requests_with_a_wrong_frame_count(frames: list[bytes]) -> None:
+def test_refuses_requests_with_a_wrong_frame_count(frames: list[bytes]) -> None:
     cluster, (leader,) = exclusive(1)
     cluster.request(leader.id, b"id", [OBJECT_QUERY, SECRET, *frames])
     cluster.run(0.1)
-    assert (cluster.client_replies, leader.running.dropped) == ({}, {"malformed message": 1})
+    assert [reply[0] for reply in cluster.client_replies[b"id"]] == [UNSUPPORTED]
+    assert leader.running.dropped == {"malformed message": 1}
 
 
 # --- compaction ---------------------------------------------------------------------------------------------------

@@ -47,7 +47,7 @@ def test_splice_restores_record_from_the_difference(front: bytes, removed: bytes
         assert len(payload) < len(added) + 100
 
 
-@given(st.integers(4, 150), st.integers(0, 200), st.integers(0, 5))
+@given(st.integers(5, 150), st.integers(0, 200), st.integers(0, 5))
 def test_fragments_take_effect_with_the_last_one(size_max: int, size: int, abandoned: int) -> None:
     after, payloads = entry(NO_DATA, ("s", b"k", bytes(size)), size_max=size_max)
     assert max(map(len, payloads)) <= size_max

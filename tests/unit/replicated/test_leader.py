@@ -93,7 +93,7 @@ def test_drops_queued_command_of_downgraded_key(monkeypatch: pytest.MonkeyPatch)
     assert harness.engine.dropped == {"not allowed": 1}
 
 
-def test_drops_a_command_after_any_decoding_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_refuses_a_command_after_any_decoding_error(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise, the client would stop each leader in turn."""
     decode = Mock(side_effect=[OverflowError, OpenSession()])
     monkeypatch.setattr("zmqraft.replicated.node.leader.decode_request", decode)

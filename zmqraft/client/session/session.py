@@ -42,13 +42,14 @@ from zmqraft.client.session.requests import (
     cluster_info,
     decode_cluster_info,
 )
-from zmqraft.constants import CLIENT_MESSAGE_ID_MAX, DENIED
+from zmqraft.constants import CLIENT_MESSAGE_ID_MAX, DENIED, UNSUPPORTED
 from zmqraft.errors import (
     AccessDeniedError,
     ClosedError,
     ConfigurationError,
     LocalProtocolError,
     NotLeaderError,
+    NotSupportedError,
     RemoteProtocolError,
     RequestTimeoutError,
 )
@@ -67,6 +68,8 @@ _POLLED_PEERS_MAX = 5
 _POLL_ID = b"\x01"
 #: Frames in an "access denied" reply: id, marker, reason.
 _DENIED_FRAMES = 3
+#: The errors for the replies that any request can get instead of its own.
+_REFUSALS = {DENIED: AccessDeniedError, UNSUPPORTED: NotSupportedError}
 
 
 class _LinkPhase(enum.Enum):
@@ -276,12 +279,12 @@ class ClientSession:
         if request is None:
             self.counters.unknown_replies += 1
             return
-        if len(frames) == _DENIED_FRAMES and frames[1] == DENIED:
+        if len(frames) == _DENIED_FRAMES and frames[1] in _REFUSALS:
             reason = frames[2].decode(errors="replace")
             if is_probe:
                 self.problem = reason
             else:
-                self.fail(request, AccessDeniedError(reason))
+                self.fail(request, _REFUSALS[frames[1]](reason))
             return
         self.problem, self.has_response, self.poll_urls = None, True, ()
         latency_s = now - request.touched_at

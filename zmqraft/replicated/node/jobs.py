@@ -22,6 +22,8 @@ _RUNNING_COUNT_MAX: Final = 100
 class JobRecord:
     """Everything about a job but its payload and its traceback."""
 
+    __zmqraft_name__ = "zmqraft.JobRecord"
+
     attempts_max: int
     backoff: float
     timeout: float | None

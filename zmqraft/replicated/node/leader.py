@@ -29,8 +29,6 @@ from itertools import groupby
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
-import msgpack
-
 from zmqraft.constants import OBJECT_ANNOUNCE, OBJECT_CALL, OBJECT_QUERY
 from zmqraft.errors import AccessDeniedError, CommandError, DiskFullError
 from zmqraft.protocol.keys import ANONYMOUS, Caller, KeyRole
@@ -54,10 +52,14 @@ from zmqraft.replicated.node.messages import (
     ReadTable,
     Response,
     Status,
+    Undecodable,
     Wait,
     WatchTable,
     decode_request,
     encode_request,
+    encode_without_index,
+    header_start,
+    not_understood,
     refusal,
 )
 from zmqraft.replicated.node.replica import Replica, State
@@ -107,12 +109,11 @@ _OVERLOADED: Final = Response(
     Status.REFUSED, refusal(CommandError("the call was not run: too many are pending; retry it later"))
 )
 
-#: The queues recognize a request by the start of its header, without decoding it. A header is a MessagePack array: one
-#: byte with its length, and then the name of the operation.
+#: The queues recognize a request by the start of its header, without decoding it.
 _ENCODED_REFRESH: Final = encode_request(REFRESH)
 _, (_REFRESH_HEADER, _) = _ENCODED_REFRESH
-_QUERIES_START: Final = _REFRESH_HEADER[:1] + msgpack.packb("Queries")
-_ANNOUNCE_START: Final = msgpack.Packer().pack_array_header(3) + msgpack.packb("Announce")
+_QUERIES_START: Final = header_start(REFRESH)
+_ANNOUNCE_START: Final = header_start(Announce("", 0, b""))
 
 #: The caller of the queries of this process.
 _SELF: Final = Caller("#self", "", KeyRole.PEER)
@@ -129,9 +130,9 @@ class _ReadJob(NamedTuple):
     """Work for the read worker. It takes the state when it starts, because an old state would pin deleted records."""
 
     caller: Caller
-    #: Returns the encoded response, or None to drop the request.
-    run: Callable[[], Steps[bytes | None]]
-    finish: Callable[[bytes | None], None]
+    #: Returns the encoded response.
+    run: Callable[[], Steps[bytes]]
+    finish: Callable[[bytes], None]
     #: The index that must be applied first.
     read_index: int = 0
 
@@ -198,6 +199,8 @@ class Leader:
             state.store, services.now(), is_frozen=services.is_time_frozen, is_local=peer.settings.local
         )
         self._members = tuple(peer.engine.raft.configuration.urls)
+        # The lowest and the highest format that each member has announced in this term.
+        self._formats: dict[str, tuple[int, int]] = {}
         # `Wait` requests have limits of their own, so that idle workers leave room for reads.
         self._reads, self._waits = _PendingTable(), _PendingTable()
         self._waiters = Waiters(
@@ -249,6 +252,11 @@ class Leader:
         time = self._clock.estimate(self._services.now())
         return None if time is None else time - self._services.wall_seconds()
 
+    @property
+    def member_formats(self) -> dict[str, list[int]]:
+        """The range of formats of each member that has announced itself to this leader."""
+        return {member_id: [*self._formats[member_id]] for member_id in self._members if member_id in self._formats}
+
     def _read_time(self) -> float:
         """Return the time for a read, in seconds. With the local clock, it could disagree with the commands."""
         return self._clock.estimate(self._services.now()) or self._services.wall_seconds()
@@ -297,6 +305,7 @@ class Leader:
     def receive(self, request: PendingRequest) -> None:
         """Route a request that the commit loop has not put into a queue."""
         operation = request.operation
+        assert not isinstance(operation, Undecodable)
         self.on_new_state()
         if isinstance(operation, Announce) and self._maybe_answer_announce(request, operation):
             return
@@ -508,28 +517,27 @@ class Leader:
         """Return a remote request, or drop it."""
         caller, is_announce = self._peer.identify(key.decode()), header.startswith(_ANNOUNCE_START)
         if caller is None or caller.role < (KeyRole.PEER if is_announce else KeyRole.WRITER):
-            self._drop(number, "not allowed")
+            self._commands.discard(number)
+            self._count_dropped("not allowed")
             return None
         try:
             operation = decode_request(OBJECT_ANNOUNCE if is_announce else OBJECT_CALL, (header, body))
         # Any client with the secret could otherwise stop each leader in turn.
-        except Exception:
-            self._drop(number, "malformed message")
-            return None
+        except Exception as error:
+            self._count_dropped("malformed message")
+            operation = Undecodable(not_understood(error))
         return PendingRequest(operation, caller, _IN_QUEUE, lambda _: None, 0)
 
-    def _drop(self, number: int, reason: str) -> None:
-        self._commands.discard(number)
+    def _count_dropped(self, reason: str) -> None:
         self._peer.call_soon(partial(self._engine.dropped.update, [reason]))
 
     def _propose(self, generation: int, proposal: Proposal) -> None:
         """Queue a proposal for the log. Runs in the executor's thread."""
-        replies, member_ids, packer = [], [], msgpack.Packer()
+        replies, member_ids, origin = [], [], proposal.store.origin
         for request, status, value in proposal.responses:
             assert request.number is not None
-            # An encoded `Response` without its last field, the log index, which the queue appends once it is known.
-            fields = (status, value, proposal.store.origin, self.term, 0)
-            replies.append((request.number, b"" if request.route is None else packer.pack(fields)[:-1]))
+            reply = b"" if request.route is None else encode_without_index(status, value, origin, self.term)
+            replies.append((request.number, reply))
             if isinstance(request.operation, Commands) and request.operation.member_id is not None:
                 member_ids.append(request.operation.member_id.encode())
         with self._lock:
@@ -549,6 +557,8 @@ class Leader:
         """Record a member's clock. Respond and return True, unless the executor must store its code, or upgrade."""
         if announce.member_id != self._services.peer_id and announce.member_id in self._members:
             self._clock.report(announce.member_id, announce.wall_us, self._services.now())
+        if announce.member_id in self._members:
+            self._formats[announce.member_id] = (announce.format_min, announce.format_max)
         store = self._state.store
         if manifests.stored(store.spaces, announce.member_id) != announce.manifest:
             return False
@@ -617,8 +627,7 @@ class Leader:
             yield from ()  # Unlike a query, this runs no application code.
             return (_REVOKED if self._is_revoked(request) else build()).encode()
 
-        def finish(frame: bytes | None) -> None:
-            assert frame is not None
+        def finish(frame: bytes) -> None:
             self._built_size += len(frame)
             self._peer.call_soon(partial(self._send_built, request, frame))
 
@@ -634,7 +643,7 @@ class Leader:
     def _answer_refreshes(self) -> None:
         """Let the queue answer each `REFRESH`. That needs the origin, which a new cluster gets with an entry."""
         if origin := self._state.store.origin:
-            self._queries.answer_refreshes(msgpack.packb((Status.OK, [RETURNED], origin, self.term, 0))[:-1])
+            self._queries.answer_refreshes(encode_without_index(Status.OK, [RETURNED], origin, self.term))
 
     def _run_read_jobs(self) -> Steps[None]:
         """The main loop of the read worker."""
@@ -671,13 +680,13 @@ class Leader:
         if self._unapplied:
             self._peer.hurry()
 
-    def _serve_queries(self, caller: Caller, frames: tuple[bytes, bytes], received_at: float) -> Steps[bytes | None]:
+    def _serve_queries(self, caller: Caller, frames: tuple[bytes, bytes], received_at: float) -> Steps[bytes]:
         try:
             queries = decode_request(OBJECT_QUERY, frames)
         # Any client with the secret could otherwise stop each leader in turn.
-        except Exception:
-            self._peer.call_soon(partial(self._engine.dropped.update, ["malformed message"]))
-            return None
+        except Exception as error:
+            self._count_dropped("malformed message")
+            return Response(Status.REFUSED, not_understood(error)).encode()
         assert isinstance(queries, Queries)
         response = _REVOKED
         if caller is _SELF or self._peer.identify(caller.key) is not None:

@@ -22,7 +22,14 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from zmqraft._logging import get_logger
 from zmqraft.api import LogBase, SnapshotBase
-from zmqraft.errors import ConfigurationError, CorruptionError, ReplicaFailedError
+from zmqraft.errors import (
+    ConfigurationError,
+    CorruptionError,
+    NotSupportedError,
+    PeerFailedError,
+    RemoteProtocolError,
+    ReplicaFailedError,
+)
 from zmqraft.protocol import EntryBatch, EntryType
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated.node import compatibility, jobs, manifests, migration, sessions
@@ -38,12 +45,13 @@ from zmqraft.replicated.node.messages import (
     Response,
     Status,
     decode_request,
+    not_understood,
     refusal,
 )
 from zmqraft.replicated.node.replica import Replica, State
 from zmqraft.replicated.node.restore import RESTORED, explain_split, explain_wait
 from zmqraft.replicated.node.worker import Steps, Worker
-from zmqraft.replicated.store import entries, timers
+from zmqraft.replicated.store import formats, timers
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import QUEUE, SNAPSHOT_MAGIC, TABLE, SnapshotLoader, Store
 from zmqraft.replicated.store.schema import read_schema
@@ -202,22 +210,30 @@ class Member(HostedMachine):
     # --- the log ------------------------------------------------------------------------------------------------------
 
     def check_log(self, log: LogBase) -> None:
-        first = next(iter(log.snapshot.chunks()), b"")
-        index = log.first_index
-        while not first and index <= log.last_index:
-            entry = log.read(index, index, 0)
-            first, index = entry.payload(0) if entry.type(0) == EntryType.STATE else b"", index + 1
-        if first.startswith(entries.OBSOLETE_MAGICS):
-            raise ConfigurationError(
-                f"the data directory of {self._id} holds objects from an earlier build of zmqraft, in another format. "
-                "It was left unchanged. Export the state with that build, and start with an empty directory"
-            )
+        # The format never decreases along a log, so its ends have the oldest and the newest one.
+        indexes = range(log.first_index, log.last_index + 1)
+        self._check_stored(next(iter(log.snapshot.chunks()), b""))
+        self._check_stored(_first_payload(log, indexes))
+        self._check_stored(_first_payload(log, reversed(indexes)))
+
+    def _check_stored(self, data: bytes) -> None:
+        try:
+            formats.check(data, f"the data directory of {self._id}")
+        except NotSupportedError as error:
+            raise ConfigurationError(str(error)) from None
 
     def apply_entries(self, entries: EntryBatch, term: int) -> None:
         # Set first, so that a concurrent repair cannot end before these entries.
         self._delivered_index = entries.last_index
         leader = self._leader
-        self.replica.apply(entries, {} if leader is None else leader.collect_appended())
+        try:
+            self.replica.apply(entries, {} if leader is None else leader.collect_appended())
+            if not self._can_snapshot:
+                # The replica has skipped entries, and its repair ends with a compaction that deletes them.
+                for offset in range(len(entries)):
+                    formats.check(entries.payload(offset), "an entry of the log")
+        except NotSupportedError as error:
+            raise PeerFailedError(str(error)) from None
 
     def snapshot(self) -> Iterable[bytes]:
         position, store = self.replica.state
@@ -231,11 +247,14 @@ class Member(HostedMachine):
             state = _load(snapshot)
         except CorruptionError as error:
             self.replica.fail(f"cannot load the snapshot up to entry {snapshot.index}: {error}")
+        except NotSupportedError as error:
+            raise PeerFailedError(str(error)) from None
         else:
             self.replica.replace(state, force=False)
 
     def on_deferred_snapshot(self, snapshot: SnapshotBase) -> bool:
         """At startup, begin at a snapshot that is newer than the start of the log; see `History`."""
+        self._check_stored(next(iter(snapshot.chunks()), b""))
         try:
             state = _load(snapshot)
         except CorruptionError as error:
@@ -313,7 +332,12 @@ class Member(HostedMachine):
     def on_request(
         self, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes], caller: Caller
     ) -> None:
-        operation = decode_request(message_type, frames)
+        try:
+            operation = decode_request(message_type, frames)
+        except RemoteProtocolError as error:
+            self._peer.engine.dropped["malformed message"] += 1
+            self._peer.send(route, [Response(Status.REFUSED, not_understood(error)).encode()])
+            return
         size = sum(map(len, frames))
         if isinstance(operation, (Commands, Queries)):
             size += len(operation.calls) * _CALL_SIZE
@@ -466,6 +490,10 @@ class Member(HostedMachine):
         stored = [(definitions[name], schema) for name, schema in schemas.items() if schema is not None]
         return {
             "objects": {
+                "format": formats.FORMAT,
+                "formatMin": formats.SUPPORTED[0],
+                "formatMax": formats.SUPPORTED[-1],
+                "memberFormats": {} if self._leader is None else self._leader.member_formats,
                 "failure": self.replica.failure,
                 "failures": self.replica.failure_count,
                 "restoreWaitsFor": self.restore_wait,
@@ -521,10 +549,20 @@ def _table_sizes(store: Store, paths: list[str]) -> dict[str, dict[str, int]]:
     return sizes
 
 
+def _first_payload(log: LogBase, indexes: Iterable[int]) -> bytes:
+    """Return the data of the first STATE entry among some, or no bytes."""
+    for index in indexes:
+        entry = log.read(index, index, 0)
+        if entry.type(0) == EntryType.STATE:
+            return entry.payload(0)
+    return b""
+
+
 def _load(snapshot: SnapshotBase) -> State:
-    """Return the state in a snapshot. Raises CorruptionError."""
+    """Return the state in a snapshot. Raises CorruptionError, or NotSupportedError for another format."""
     loader, chunks = SnapshotLoader(), iter(snapshot.chunks())
     if not (first := next(chunks, b"")).startswith(SNAPSHOT_MAGIC):
+        formats.check(first, f"the snapshot up to entry {snapshot.index}")
         raise CorruptionError("it does not contain replicated objects")
     for chunk in itertools.chain([first[len(SNAPSHOT_MAGIC) :]], chunks):
         loader.feed(chunk)

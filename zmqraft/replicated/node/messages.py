@@ -1,7 +1,7 @@
 """The requests that the leader serves for replicated objects, and its responses. See docs/protocol.md, "Objects".
 
 A request has two frames: a small MessagePack header, and a body that only a worker thread decodes. `decode_request` is
-the one place where requests are validated.
+the one place where requests are validated. Headers and responses start with `formats.PREFIX`.
 """
 
 from __future__ import annotations
@@ -15,9 +15,10 @@ import msgpack
 
 from zmqraft import errors
 from zmqraft._msgpack import unpack_untrusted
-from zmqraft.constants import OBJECT_ANNOUNCE, OBJECT_CALL, OBJECT_QUERY
-from zmqraft.errors import RemoteProtocolError
+from zmqraft.constants import OBJECT_ANNOUNCE, OBJECT_CALL, OBJECT_QUERY, VERSION
+from zmqraft.errors import NotSupportedError, RemoteProtocolError
 from zmqraft.replicated.node import manifests
+from zmqraft.replicated.store import formats
 from zmqraft.replicated.store.codec import DIGEST_SIZE, Codec, Defaults
 from zmqraft.replicated.store.schema import VersionMismatchError, decode_code
 
@@ -98,11 +99,13 @@ REFRESH: Final = Queries([])
 
 
 class Announce(NamedTuple):
-    """Report a member's wall clock and what its code defines. There is no value."""
+    """Report a member's wall clock, what its code defines, and the formats that it reads. There is no value."""
 
     member_id: str
     wall_us: int
     manifest: bytes
+    format_min: int = formats.SUPPORTED[0]
+    format_max: int = formats.SUPPORTED[-1]
 
 
 class ReadState(NamedTuple):
@@ -171,14 +174,46 @@ class Wait(NamedTuple):
     ticket: bytes = b""
 
 
+class Undecodable(NamedTuple):
+    """Stands for a request in the `CommandQueue` that was not understood. Only the executor can respond to it."""
+
+    #: The result of `not_understood`.
+    refusal: bytes
+
+
 Operation: TypeAlias = (
-    OpenSession | Commands | Queries | Announce | ReadState | ReadEntries | ReadTable | WatchTable | Wait
+    OpenSession | Commands | Queries | Announce | ReadState | ReadEntries | ReadTable | WatchTable | Wait | Undecodable
 )
+
+#: The names on the wire, which must not change with those of the classes.
+_NAMES: Final[dict[type, str]] = {
+    OpenSession: "OpenSession",
+    Commands: "Commands",
+    Queries: "Queries",
+    Announce: "Announce",
+    ReadState: "ReadState",
+    ReadEntries: "ReadEntries",
+    ReadTable: "ReadTable",
+    WatchTable: "WatchTable",
+    Wait: "Wait",
+}
+
+
+def _pack(*fields: object) -> bytes:
+    packed: bytes = msgpack.packb(fields)
+    return formats.PREFIX + packed
+
+
+def header_start(operation: Operation) -> bytes:
+    """Return the bytes that identify the headers of one kind of operation: the format, the length and the name."""
+    _, (header, _) = encode_request(operation)
+    name: bytes = msgpack.packb(_NAMES[type(operation)])
+    return header[: header.index(name) + len(name)]
 
 
 def encode_request(operation: Operation) -> tuple[bytes, list[bytes]]:
     """Return the message type, which determines the required role, and the frames."""
-    name = type(operation).__name__
+    name = _NAMES[type(operation)]
     match operation:
         case Commands() | Queries():
             codes: dict[bytes, int] = {}
@@ -186,22 +221,31 @@ def encode_request(operation: Operation) -> tuple[bytes, list[bytes]]:
             for method, key, arguments, code in operation.calls:
                 calls.append((method, key, len(arguments), codes.setdefault(code, len(codes))))
                 body.append(arguments)
-            header = msgpack.packb((name, *operation[:-2], calls, [*codes], operation.wait_max))
+            header = _pack(name, *operation[:-2], calls, [*codes], operation.wait_max)
             return OBJECT_CALL if isinstance(operation, Commands) else OBJECT_QUERY, [header, b"".join(body)]
         case ReadTable() | WatchTable():
-            return OBJECT_QUERY, [msgpack.packb((name, *operation[:-1])), operation.code]
+            return OBJECT_QUERY, [_pack(name, *operation[:-1]), operation.code]
         case Announce():
-            return OBJECT_ANNOUNCE, [msgpack.packb((name, *operation[:-1])), operation.manifest]
-    return OBJECT_CALL if isinstance(operation, OpenSession) else OBJECT_QUERY, [msgpack.packb((name, *operation)), b""]
+            header = _pack(name, operation.member_id, operation.wall_us, operation.format_min, operation.format_max)
+            return OBJECT_ANNOUNCE, [header, operation.manifest]
+    return OBJECT_CALL if isinstance(operation, OpenSession) else OBJECT_QUERY, [_pack(name, *operation), b""]
 
 
 def decode_request(message_type: bytes, frames: Sequence[bytes]) -> Operation:
-    """Validate a request. Raises RemoteProtocolError if it is malformed, or has the wrong message type."""
+    """Validate a request. Raises RemoteProtocolError if it is malformed, unknown, or in another format."""
     try:
+        if frames and not frames[0].startswith(formats.PREFIX):
+            formats.check(frames[0], "the request", "the peer")
+            raise ValueError("it has no format number")
         header, body = frames
         if len(header) > _HEADER_SIZE_MAX:
             raise ValueError("the header is too large")
-        fields = unpack_untrusted(header, use_list=False, max_array_len=CALLS_MAX, max_map_len=0)
+        # The fields that a later version appends to an announcement may include maps.
+        map_size_max = CALLS_MAX if message_type == OBJECT_ANNOUNCE else 0
+        packed = header[len(formats.PREFIX) :]
+        fields = unpack_untrusted(packed, use_list=False, max_array_len=CALLS_MAX, max_map_len=map_size_max)
+    except NotSupportedError as error:
+        raise RemoteProtocolError(str(error)) from error
     except ValueError as error:
         raise RemoteProtocolError(f"malformed request for replicated objects: {error}") from None
     if message_type == OBJECT_CALL:
@@ -233,9 +277,22 @@ def decode_request(message_type: bytes, frames: Sequence[bytes]) -> Operation:
                         return WatchTable(space, start, stop, revision, Position(origin, term, index), *options)
     elif message_type == OBJECT_ANNOUNCE:
         match fields:
-            case ("Announce", str(member_id), int(wall_us)) if 0 <= wall_us < 2**57:
-                return Announce(member_id, wall_us, _checked_manifest(body))
-    raise RemoteProtocolError(f"invalid request of type {message_type!r}: {errors.shown(fields)}")
+            case ("Announce", str(member_id), int(wall_us), int(lowest), int(highest), *_):
+                if 0 <= wall_us < 2**57 and lowest <= formats.FORMAT <= highest:
+                    return Announce(member_id, wall_us, _checked_manifest(body), lowest, highest)
+    raise RemoteProtocolError(f"unknown or invalid request of type {message_type!r}: {errors.shown(fields)}")
+
+
+def not_understood(error: Exception) -> bytes:
+    """Return the `refusal` for an error of `decode_request`."""
+    if isinstance(error.__cause__, NotSupportedError):
+        return refusal(error.__cause__)
+    return refusal(
+        NotSupportedError(
+            f"the peer (zmqraft {VERSION}, format {formats.FORMAT}) does not understand the request, and has not run "
+            f"it: {error}. Use the same version of zmqraft in this process and in the cluster"
+        )
+    )
 
 
 def _checked_manifest(manifest: bytes) -> bytes:
@@ -311,17 +368,28 @@ class Response(NamedTuple):
 
     def encode(self) -> bytes:
         """Return the only frame."""
-        return bytes(msgpack.packb((self.status, self.value, *self.position)))
+        return _pack(self.status, self.value, *self.position)
+
+
+def encode_without_index(status: Status, value: Any, origin: bytes, term: int) -> bytes:
+    """Return an encoded `Response` without its last field, the log index, which a queue appends once it is known."""
+    return _pack(status, value, origin, term, 0)[:-1]
 
 
 def decode_response(frames: Sequence[bytes]) -> Response:
     """Decode a response. Raises RemoteProtocolError if it is malformed."""
     try:
         (frame,) = frames
-        match fields := msgpack.unpackb(frame, use_list=False):
+        if not frame.startswith(formats.PREFIX):
+            formats.check(frame, "the response of the cluster")
+            raise ValueError("it has no format number")
+        match fields := msgpack.unpackb(memoryview(frame)[len(formats.PREFIX) :], use_list=False):
             case (int() as status, value, bytes() as origin, int() as term, int() as index) if status in _STATUSES:
                 return Response(_STATUSES[status], value, Position(origin, term, index))
         raise ValueError(errors.shown(fields))
+    except NotSupportedError as error:
+        # A peer responds in another format only if it cannot read that of the request, so it has not run it.
+        return Response(Status.REFUSED, refusal(error))
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise RemoteProtocolError(f"malformed response for replicated objects: {error}") from None
 
@@ -341,23 +409,26 @@ POSTPONED: Final = b"\4"
 #: The call was not run, because the batch was waiting or running for too long. Submit it again at once.
 SKIPPED: Final = b"\5"
 
-_REFUSALS: Final = (
-    errors.AccessDeniedError,
-    errors.CommandError,
-    errors.DecodeError,
-    errors.DiskFullError,
-    errors.HistoryLostError,
-    errors.IdempotencyKeyError,
-    errors.QuotaExceededError,
-    errors.ReplicaFailedError,
-    errors.SchemaError,
-    VersionMismatchError,
-)
+#: The names on the wire, which must not change with those of the classes.
+_ERROR_NAMES: Final[dict[type[errors.ZmqRaftError], str]] = {
+    errors.AccessDeniedError: "AccessDeniedError",
+    errors.CommandError: "CommandError",
+    errors.DecodeError: "DecodeError",
+    errors.DiskFullError: "DiskFullError",
+    errors.HistoryLostError: "HistoryLostError",
+    errors.IdempotencyKeyError: "IdempotencyKeyError",
+    errors.NotSupportedError: "NotSupportedError",
+    errors.QuotaExceededError: "QuotaExceededError",
+    errors.ReplicaFailedError: "ReplicaFailedError",
+    errors.SchemaError: "SchemaError",
+    VersionMismatchError: "VersionMismatchError",
+}
 
 
 def refusal(error: errors.ZmqRaftError) -> bytes:
     """Encode an error as a result that needs no codec."""
-    return REFUSED + bytes(msgpack.packb((type(error).__name__, str(error)), unicode_errors="replace"))
+    name = next((_ERROR_NAMES[cls] for cls in type(error).__mro__ if cls in _ERROR_NAMES), "CommandError")
+    return REFUSED + bytes(msgpack.packb((name, str(error)), unicode_errors="replace"))
 
 
 def decode_refusal(result: bytes) -> errors.ZmqRaftError:
@@ -366,7 +437,7 @@ def decode_refusal(result: bytes) -> errors.ZmqRaftError:
         name, message = msgpack.unpackb(result[1:])
     except (ValueError, TypeError, LookupError) as error:
         raise RemoteProtocolError(f"malformed result of a call: {error}") from None
-    return next((cls for cls in _REFUSALS if cls.__name__ == name), errors.CommandError)(message)
+    return next((cls for cls, known in _ERROR_NAMES.items() if known == name), errors.CommandError)(message)
 
 
 def returned(data: bytes, defaults: Defaults | None) -> bytes:

@@ -27,6 +27,7 @@ from zmqraft.errors import (
     ClosedError,
     ConfigurationError,
     CorruptionError,
+    NotSupportedError,
     PeerFailedError,
     RemoteProtocolError,
     ReplicaFailedError,
@@ -44,6 +45,7 @@ from zmqraft.replicated.node.member import Member, Routing, Threads
 from zmqraft.replicated.node.messages import REFRESH, Announce, Operation, Position, ReadEntries, ReadState, Response
 from zmqraft.replicated.node.replica import Replica, State
 from zmqraft.replicated.node.requests import CallSession, Routine, Task
+from zmqraft.replicated.store import formats
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import SnapshotLoader, Store
 from zmqraft.replicated.store.schema import NO_SCHEMA, SCHEMAS, read_schema
@@ -345,6 +347,11 @@ class Node:
         def guarded() -> Routine[None]:
             try:
                 yield from routine
+            except NotSupportedError as error:
+                logger.critical("%s: stopped: %s", self.id, error)
+                if self.member is not None:
+                    self.member.fail(error)
+                self._stop(Phase.FAILED, error)
             except Exception as error:
                 logger.critical("%s: stopped by an error: %s", self.id, error, exc_info=error)
                 self._stop(Phase.FAILED, error)
@@ -465,13 +472,15 @@ class Node:
         if member.routing is None or not member.routing.is_voter:
             return True
         try:
-            yield from self._request(
-                lambda: Announce(self.id, int(self.platform.wall_seconds() * 1e6), member.manifest), REPORT_INTERVAL
-            )
+            yield from self._request(partial(self._announcement, member), REPORT_INTERVAL)
         except RequestError as error:
             logger.debug("%s: cannot report to the leader: %s", self.id, error)
             return not isinstance(error, RequestTimeoutError)
         return True
+
+    def _announcement(self, member: Member) -> Announce:
+        wall_us = int(self.platform.wall_seconds() * 1e6)
+        return Announce(self.id, wall_us, member.manifest, formats.SUPPORTED[0], formats.SUPPORTED[-1])
 
     def _report(self, member: Member) -> Routine[None]:
         while True:
@@ -510,6 +519,8 @@ class Node:
                         batch = unpack(position.log_index + 1, *response.value)
                         self._learn_members(batch)
                         replica.apply(batch)
+                except NotSupportedError:
+                    raise
                 except (RequestError, RemoteProtocolError):
                     # If the cause persists, copying the state reports it.
                     yield from self._sleep(_RETRY_DELAY)
@@ -527,6 +538,8 @@ class Node:
             try:
                 if (state := (yield from self._read_snapshot(index))) is not None:
                     return state
+            except NotSupportedError:
+                raise
             except (RequestError, CorruptionError) as error:
                 if str(error) != logged:
                     logged = str(error)

@@ -43,6 +43,9 @@ class Replica:
         """Apply the new entries of a batch. Do nothing after a failure, or if earlier entries are missing.
 
         ``known`` holds the stores that the local executor has already computed, by term and index.
+
+        Raises:
+            NotSupportedError: An entry has another format. The state is unchanged, and the owner must stop.
         """
         with self._lock:
             (_, term, index), store = self.state

@@ -107,6 +107,8 @@ class Job(Generic[_T]):
         traceback: The end of its traceback, or None. A queue keeps the latest 1,000, and adds none if space is short.
     """
 
+    __zmqraft_name__ = "zmqraft.Job"
+
     id: int
     payload: _T
     attempts: int

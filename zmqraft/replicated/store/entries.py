@@ -13,14 +13,13 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from zmqraft.errors import ReplicaFailedError
+from zmqraft.replicated.store import formats
 from zmqraft.replicated.store.kernel import checksum_of, pack_tuple
 from zmqraft.replicated.store.records import Store, Write, apply_writes
 
-MAGIC: Final = b"\xc1\x08"
+MAGIC: Final = formats.PREFIX + b"e"
 #: Followed by one byte that says whether this is the first and whether it is the last fragment.
-FRAGMENT_MAGIC: Final = b"\xc1\x09"
-#: The first bytes of entries and snapshots from earlier builds, whose values would be misread.
-OBSOLETE_MAGICS: Final = tuple(bytes([0xC1, number]) for number in range(1, 8))
+FRAGMENT_MAGIC: Final = formats.PREFIX + b"f"
 
 _FIRST, _LAST = 1, 2
 _FRAGMENT_HEADER_SIZE: Final = len(FRAGMENT_MAGIC) + 1
@@ -108,12 +107,14 @@ def apply(store: Store, term: int, data: bytes) -> Store:
 
     Raises:
         ReplicaFailedError: The entry was computed from another state, or has another result than on the leader.
+        NotSupportedError: The entry has another format. Unlike a failure, this must not be repaired.
     """
     try:
         fragments, entry = assemble(store.fragments, data)
         if entry is None:
             return store._replace(fragments=fragments)
         if not entry.startswith(MAGIC):
+            formats.check(data, "an entry of the log")
             raise ReplicaFailedError("the entry is not a transaction")
         header, transactions = _unpack(entry)
         if (header.term, header.previous_id) != (term, store.entry_id):

@@ -47,6 +47,8 @@ class LockRequest:
         is_broken: Whether an admin has broken the lock, so that the holder can no longer renew it.
     """
 
+    __zmqraft_name__ = "zmqraft.LockRequest"
+
     name: str
     token: int
     label: str
@@ -65,6 +67,8 @@ class LockInfo:
         holder: The current holder.
         waiters: The waiters, in the order in which they will get the lock.
     """
+
+    __zmqraft_name__ = "zmqraft.LockInfo"
 
     holder: LockRequest
     waiters: tuple[LockRequest, ...]

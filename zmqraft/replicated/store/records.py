@@ -19,7 +19,7 @@ from zlib import crc32
 import msgpack
 
 from zmqraft.errors import CorruptionError
-from zmqraft.replicated.store import tree
+from zmqraft.replicated.store import formats, tree
 from zmqraft.replicated.store.kernel import NUMBER_SIZE, SPLICE_SIZE_MIN, checksum_of, read_record, write_record
 
 #: The records of attributes that have a space of their own. No encoded value starts with 0xc1.
@@ -29,7 +29,7 @@ NESTED: Final = b"\xc1object"
 MARKERS: Final = (TABLE, QUEUE, NESTED)
 
 #: The first bytes of a snapshot.
-SNAPSHOT_MAGIC: Final = b"\xc1\x08"
+SNAPSHOT_MAGIC: Final = formats.PREFIX + b"s"
 
 #: A change to a large record: its new head, the size of the unchanged bytes after the head, the new bytes after those,
 #: and the size of the unchanged tail.

@@ -33,6 +33,7 @@ from zmqraft.errors import InvariantError, LocalProtocolError, RemoteProtocolErr
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, Protocols, encode_json
 from zmqraft.protocol.keys import ANONYMOUS, Caller, KeyRole
 from zmqraft.protocol.results import encode_redirect
+from zmqraft.protocol.schema import encode_unsupported, is_unknown_extension
 from zmqraft.server.config.settings import Limits, Settings
 from zmqraft.server.engine.apply_monitor import BEHIND_DELAY, ApplyMonitor
 from zmqraft.server.engine.clients._router import split_entries
@@ -497,8 +498,12 @@ class Engine:
             if is_peer_connection(identity):
                 response = Protocols.REJECTION.encode_response(constants.REJECTED, rejection.value, self.raft.id)
                 self.clients.replies.append([identity, message_id, *response])
+        elif is_unknown_extension(message_type):
+            self._drop("unsupported request", None)
+            self.clients.replies.append([identity, message_id, *encode_unsupported(self.raft.id, message_type)])
         elif self._on_request is not None and message_type in constants.OBJECT_TYPES:
             if not _FRAMES_MIN < len(frames) <= _FRAMES_MIN + _OBJECT_FRAMES_MAX:
+                self.clients.replies.append([identity, message_id, *encode_unsupported(self.raft.id, message_type)])
                 raise RemoteProtocolError(f"a message of type {message_type!r} cannot have {len(frames)} frames")
             if caller is None:
                 self._drop("not allowed", None)
@@ -630,6 +635,9 @@ class Engine:
         try:
             if constants.REJECTED in frames[1:2]:
                 self.outbound.receive_rejection(peer_id, frames, now)
+            elif constants.UNSUPPORTED in frames[1:2]:
+                # Even a notice gets this reply, and its message id may equal that of a request in flight.
+                self._drop("unsupported by a peer", None)
             elif frames and self._poller.is_response(frames[0]):
                 self._receive_poll_response(peer_id, frames, now)
             elif frames and self._catch_up.is_response(frames):

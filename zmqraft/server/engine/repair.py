@@ -29,6 +29,7 @@ from zmqraft.errors import RESYNC_REMEDY, CorruptionError, RemoteProtocolError
 from zmqraft.protocol import EntryBatch, Protocols
 from zmqraft.protocol.entries_flow import encode_position
 from zmqraft.protocol.packing import unpack
+from zmqraft.protocol.schema import encode_unsupported, is_unknown_extension
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.peers.copies import COPY_SIZE_MAX, encode_copy, encode_snapshot_copy
 from zmqraft.server.engine.peers.identities import NONCE_SIZE, Identities, is_peer_connection, routing_id
@@ -253,6 +254,8 @@ class Repair:
                 self._reasons[peer_id] = f"rejects this peer: {reason}"
             elif response[0] == constants.DENIED:
                 self._reasons[peer_id] = "does not accept the key of this peer"
+            elif response[0] == constants.UNSUPPORTED:
+                self._reasons[peer_id] = "runs a version of zmqraft that does not understand this peer"
             elif tag == _COPY_TAG:
                 self._receive_copy(peer_id, response, now)
             elif tag == _SNAPSHOT_TAG:
@@ -412,6 +415,8 @@ class Repair:
             return Protocols.REQUEST_CONFIGURATION.encode_response(False, None, peers, self._identities.cluster_id)
         if message_type == constants.PEER_STATUS:
             return Protocols.PEER_STATUS.encode_response(self._status(wall_seconds))
+        if is_unknown_extension(message_type):
+            return encode_unsupported(self._settings.id, message_type)
         return []
 
     def _status(self, wall_seconds: float) -> dict[str, Any]:

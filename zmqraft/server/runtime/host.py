@@ -696,7 +696,7 @@ class Host:
         started_at = self.now()
         try:
             results = self.machine.apply_entries(batch, self.engine.raft.current_term)
-        except StorageError:
+        except (PeerFailedError, StorageError):
             raise
         except Exception as error:
             raise PeerFailedError(_explain_failure(error, batch)) from error

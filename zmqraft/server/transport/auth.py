@@ -22,6 +22,7 @@ from zmqraft import constants
 from zmqraft._logging import get_logger
 from zmqraft.errors import ConfigurationError, PeerFailedError
 from zmqraft.protocol.keys import Caller, KeyRole, Keys, check_private, file_version, read_authorized_keys
+from zmqraft.protocol.schema import is_unknown_extension
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.peers.inbound import InboundRpcs
 
@@ -61,7 +62,8 @@ def role_for(message_type: bytes, frame_count: int) -> KeyRole:
     """Return the role that a message requires. ``frame_count`` includes the routing id."""
     if frame_count > _CLIENT_FRAMES.get(message_type, frame_count) or message_type == constants.OBJECT_ANNOUNCE:
         return KeyRole.PEER
-    if message_type in _READ_ONLY:
+    # An unknown extension only gets an error, which must not blame the key.
+    if message_type in _READ_ONLY or is_unknown_extension(message_type):
         return KeyRole.READER
     if message_type in (constants.CONFIG_UPDATE, constants.BOOTSTRAP, constants.REQUEST_TRANSFER):
         return KeyRole.ADMIN
