@@ -1,4 +1,4 @@
-"""The parts of the build that pyproject.toml cannot express: optional extension modules and a complete source archive.
+"""The parts of the build that pyproject.toml cannot express: extension modules, the description and the source archive.
 
 Either all extension modules are built or none. Without a C compiler, or with ZMQRAFT_NO_EXTENSIONS=1, the result is the
 pure-Python build, with a note on standard error. ZMQRAFT_REQUIRE_EXTENSIONS=1 turns that into an error. ZMQRAFT_DEBUG=1
@@ -8,6 +8,7 @@ builds for debuggers and sanitizers (add their flags to CFLAGS and LDFLAGS).
 from __future__ import annotations
 
 import os
+import re
 import sys
 import sysconfig
 from collections.abc import Iterator
@@ -36,7 +37,7 @@ SOURCES = "_speedups"
 #: The path of each .pxd file must match the name of its module. Otherwise Cython silently does not find it.
 INCLUDE = f"{SOURCES}/include"
 #: What the source archive contains besides the package, so that the tests and benchmarks run from it.
-SDIST_TREES = ["docs", "tests", "bench", "examples", SOURCES, ".ci"]
+SDIST_TREES = ["docs", "tests", "bench", "examples", SOURCES, ".ci", ".github"]
 SDIST_PAGES = ["CHANGELOG.md", "CONTRIBUTING.md"]
 SDIST_EXCLUDED_SUFFIXES = {".c", ".so", ".pyd", ".pyc"}
 
@@ -136,6 +137,20 @@ def sdist_files() -> Iterator[str]:
                 yield str(path)
 
 
+def description() -> str:
+    """Return the README with paths in place of its relative links and images, which a package index cannot resolve."""
+
+    def unlink(link: re.Match[str]) -> str:
+        path = link["target"].partition("#")[0]
+        if not path:
+            return link["text"]
+        return f"{link['text']} (`{path}`)"
+
+    readme = Path("README.md").read_text(encoding="utf-8")
+    text = re.sub(r"!?\[(?P<text>[^][]+)\]\((?!https?:)(?P<target>[^)\s]+)\)", unlink, readme)
+    return f"{text}\nThe files in `docs/` are part of the source distribution.\n"
+
+
 def extensions() -> list[Extension]:
     if PURE and REQUIRED:
         raise SystemExit("zmqraft: ZMQRAFT_NO_EXTENSIONS and ZMQRAFT_REQUIRE_EXTENSIONS are both set: unset one")
@@ -154,6 +169,8 @@ def extensions() -> list[Extension]:
 
 
 setup(
+    long_description=description(),
+    long_description_content_type="text/markdown",
     packages=[*find_packages(include=["zmqraft", "zmqraft.*"]), "zmqraft._speedups"],
     package_dir={"zmqraft._speedups": SOURCES},
     ext_modules=extensions(),

@@ -14,6 +14,8 @@ jobs:
     runs-on: ubuntu-latest
     steps:
       - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
       - name: Check that the tag, package and changelog versions match
         run: |
           version=${GITHUB_REF_NAME#v}
