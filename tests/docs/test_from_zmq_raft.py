@@ -15,6 +15,7 @@ import pytest
 import zmqraft
 from support.command import printed
 from support.entries import batch_of, make_entry
+from support.reference import is_public
 from support.zmq_raft_page import Table, code_in, read_tables
 from zmqraft.client import ClientOptions
 from zmqraft.client.io.base import LogClientBase
@@ -48,8 +49,9 @@ README_NAMES = {
 
 
 @pytest.mark.parametrize("package", README_NAMES)
-def test_readme_names_import_from_the_same_place(package: str) -> None:
+def test_readme_names_are_public_in_the_same_place(package: str) -> None:
     exec(f"from zmqraft.{package} import {', '.join(README_NAMES[package].split())}", {})
+    assert [name for name in README_NAMES[package].split() if not is_public(f"zmqraft.{package}.{name}")] == []
 
 
 def test_state_machine_writer_skips_duplicates_and_rejects_gaps() -> None:

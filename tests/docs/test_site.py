@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-import zmqraft
+from support.reference import DOCUMENTED
 
 ROOT = Path(__file__).parents[2]
 
@@ -21,7 +21,7 @@ def test_reference(tmp_path: Path) -> None:
     sphinx = "import gc, runpy; gc.disable(); runpy.run_module('sphinx', run_name='__main__')"
     subprocess.run([sys.executable, "-c", sphinx, "-q", "-W", "-c", ROOT / "docs", ROOT, tmp_path], check=True)
     page = (tmp_path / "docs/reference.html").read_text(encoding="utf-8")
-    anchors = [f'id="zmqraft.{"errors." * name.endswith("Error")}{name}"' for name in zmqraft.__all__]
+    anchors = [f'id="{name}"' for name in DOCUMENTED]
     anchors += ['id="zmqraft.JobQueue.put"', 'id="zmqraft.KeyValue.get"']
     assert [anchor for anchor in anchors if anchor not in page] == []
     refresh = page.partition('id="zmqraft.Peer.refresh"')[2].partition('id="zmqraft.')[0]

@@ -1,7 +1,7 @@
 """Python objects whose state is replicated to every peer of a cluster.
 
 ``store`` holds the state and runs transactions on it, ``node`` connects that to a cluster, and ``recipes`` has
-ready-made objects. The modules at this level are the public API.
+ready-made objects. Applications import these names from `zmqraft`.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from zmqraft.replicated.client import Client
 from zmqraft.replicated.locks import Lease, Lock
 from zmqraft.replicated.peer import Observer, Peer
 from zmqraft.replicated.recipes.job_queue import Delivery, Job, JobQueue
-from zmqraft.replicated.recipes.key_value import KeyValue
+from zmqraft.replicated.recipes.key_value import Item, KeyValue, Page
 from zmqraft.replicated.store.collections import Queue, Table
 from zmqraft.replicated.store.locks import LockInfo, LockRequest
 from zmqraft.replicated.store.objects import Replicated, Timer, command, query
@@ -23,6 +23,7 @@ __all__ = [
     "Change",
     "Client",
     "Delivery",
+    "Item",
     "Job",
     "JobQueue",
     "KeyValue",
@@ -32,6 +33,7 @@ __all__ = [
     "LockRequest",
     "ObjectLimits",
     "Observer",
+    "Page",
     "Peer",
     "Queue",
     "Replicated",
