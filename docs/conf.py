@@ -35,6 +35,7 @@ exclude_patterns = [".*", "build", "dist", "site", "node_modules"]
 myst_heading_anchors = 4
 linkcheck_ignore = [r"http://127\."]
 default_role = "py:obj"
+# This implies `:members:`, so a module that lists only some members, or none, needs `:no-inherited-members:`.
 autodoc_default_options = {"inherited-members": "object, tuple, int, str, Enum, IntEnum, StrEnum"}
 autodoc_member_order = "bysource"
 autodoc_preserve_defaults = True
