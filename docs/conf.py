@@ -118,7 +118,18 @@ def unwrap_commands() -> None:
                 setattr(cls, name, member.function)
 
 
+def load_lazy_exports() -> None:
+    """Store the names that packages import on first use, because autodoc would skip them."""
+    import zmqraft.monitor
+    import zmqraft.server
+
+    for package in (zmqraft.monitor, zmqraft.server):
+        for name in package.__all__:
+            setattr(package, name, getattr(package, name))
+
+
 def setup(app: Sphinx) -> None:
+    load_lazy_exports()
     unwrap_commands()
     app.connect("source-read", prepare)
     app.connect("missing-reference", resolve_short_name)
