@@ -31,7 +31,7 @@ from zmqraft.replicated.store.view import QueryView, View
 _POLL_SECONDS = 0.3
 
 
-class _Leader(InlineLeader):
+class InlineMember(InlineLeader):
     """As on a `MemoryPeer`, the cluster time stands still while the monotonic time passes."""
 
     def __init__(self, catalog: Catalog, limits: ObjectLimits, store: Store, wall_us: int) -> None:
@@ -101,7 +101,7 @@ class InlineCluster:
         return _Client(_Connection(self), catalog, types, random)
 
     def _start(self, catalog: Catalog, store: Store, wall_us: int) -> None:
-        self.leader = _Leader(catalog, self._limits, store, wall_us)
+        self.leader = InlineMember(catalog, self._limits, store, wall_us)
         self.leader.executor.shortage = lambda: "1 KiB is free" if self.is_disk_full else None
         self.leader.run()
 

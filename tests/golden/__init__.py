@@ -1,0 +1,1 @@
+"""Samples of every format that zmqraft stores or sends. See "Golden files" in tests/README.md."""
