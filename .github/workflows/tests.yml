@@ -62,6 +62,7 @@ jobs:
   windows:
     name: Windows client
     runs-on: windows-latest
+    timeout-minutes: 15
     steps:
       - uses: actions/checkout@v6
         with:
@@ -73,17 +74,7 @@ jobs:
         env:
           ZMQRAFT_NO_EXTENSIONS: 1
       - run: zmqraft --version
-      - name: Check that a client times out without a cluster
-        shell: python
-        run: |
-          from zmqraft import RequestTimeoutError
-          from zmqraft.client import ZmqRaftClient
-
-          with ZmqRaftClient("tcp://127.0.0.1:8047", secret="demo") as client:
-              try:
-                  client.read_index(timeout=3)
-              except RequestTimeoutError as error:
-                  print("As expected:", error)
+      - run: python tests/windows_client.py
 
   workflows:
     runs-on: ubuntu-latest

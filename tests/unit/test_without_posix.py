@@ -3,22 +3,29 @@
 from __future__ import annotations
 
 import asyncio
-from pathlib import Path
+import runpy
+import sys
+from pathlib import Path, PurePosixPath, PureWindowsPath
 
 import pytest
+import zmq
 
 import zmqraft.asyncio
+from support.embedded import Cluster
 from support.local_cluster import running_cluster
 from support.process import run_python
+from zmqraft import KeyValue
 from zmqraft.errors import ConfigurationError
+from zmqraft.protocol import outgoing
+from zmqraft.replicated.store.codec import Codec, kinds, registry
 
 #: Removes what Windows does not have.
 WITHOUT_POSIX = """
 import os, sys
 for module in ("fcntl", "grp", "pwd", "resource", "termios", "tty"):
     sys.modules[module] = None
-for name in ("O_DIRECTORY", "fchmod", "fdatasync", "fork", "posix_fallocate", "pread", "pwrite", "register_at_fork",
-             "sched_getaffinity", "statvfs"):
+for name in ("O_DIRECTORY", "fchmod", "fdatasync", "fork", "geteuid", "major", "posix_fallocate", "pread",
+             "pwrite", "register_at_fork", "sched_getaffinity", "statvfs"):
     if hasattr(os, name):
         delattr(os, name)
 """
@@ -38,11 +45,15 @@ async def main():
 
 asyncio.run(main())
 """
-PEER = """
-from zmqraft import KeyValue, Peer
-with Peer("a", {"a": "127.0.0.1:1"}, KeyValue(), data_dir="data", secret="sekret"):
-    pass
+WINDOWS_CLIENT = """
+import runpy
+sys.argv = {arguments!r}
+runpy.run_path(sys.argv[0], run_name="__main__")
 """
+
+
+class WindowsPath(PureWindowsPath):
+    """Stands in for the class of pathlib, which only Windows can instantiate."""
 
 
 def test_clients(tmp_path: Path) -> None:
@@ -64,7 +75,44 @@ def test_asyncio_client_rejects_proactor_loop(monkeypatch: pytest.MonkeyPatch) -
         asyncio.run(main())
 
 
-def test_peer_reports_unsupported_platform(tmp_path: Path) -> None:
-    done = run_python(WITHOUT_POSIX + PEER, tmp_path)
-    assert done.returncode == 1
-    assert "ConfigurationError: a peer and its files need Linux or macOS; on other systems, use a client" in done.stderr
+def test_program_of_the_windows_job(tmp_path: Path) -> None:
+    program = Path(__file__).parents[1] / "windows_client.py"
+    with Cluster(tmp_path, "a", has_keys=True) as cluster:
+        cluster.start(KeyValue)
+        key_file = tmp_path / "copied-key"
+        key_file.write_bytes((tmp_path / "keys" / "writer").read_bytes())
+        key_file.chmod(0o666)  # as Windows reports for every file
+        arguments = [str(program), cluster.urls["a"], str(key_file)]
+        done = run_python(WITHOUT_POSIX + WINDOWS_CLIENT.format(arguments=arguments), tmp_path)
+    assert done.returncode == 0, done.stderr
+    assert "OK (skipped=1)" in done.stderr
+
+
+@pytest.mark.parametrize(("platform", "is_set"), [("linux", True), ("win32", False)])
+def test_option_that_wine_lacks(monkeypatch: pytest.MonkeyPatch, platform: str, is_set: bool) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "platform", platform)
+        options = runpy.run_path(outgoing.__file__)["DEAD_CONNECTION_TIMEOUTS"]
+    assert zmq.TCP_KEEPALIVE in options
+    assert (zmq.TCP_MAXRT in options) == is_set
+
+
+def test_paths_keep_their_syntax_between_systems(monkeypatch: pytest.MonkeyPatch) -> None:
+    linux = Codec([])
+    monkeypatch.setattr(registry, "STANDARD_KINDS", kinds.path_kinds(WindowsPath))
+    windows = Codec([])
+
+    # As Windows paths, these would be one key.
+    from_linux = {Path("a/b"): 1, Path("a\\b"): 2, Path("A/b"): 3, PurePosixPath("c"): 4}
+    data = linux.encode(from_linux)
+    on_windows = windows.decode(data)
+    assert on_windows == from_linux
+    assert not any(isinstance(path, Path) for path in on_windows)
+    assert windows.encode(on_windows) == data
+
+    from_windows = WindowsPath("C:/a/b")
+    data = windows.encode(from_windows)
+    assert data == linux.encode(PureWindowsPath("C:/a/b"))
+    assert data == windows.encode(PureWindowsPath("C:/a/b"))
+    assert windows.decode(data) == from_windows
+    assert type(windows.decode(data)) is WindowsPath

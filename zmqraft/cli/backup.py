@@ -42,7 +42,8 @@ def backup(cluster: ClusterAddress, file: Path) -> None:
             Path(name).rename(file)
         finally:
             Path(name).unlink(missing_ok=True)
-        OS_FILE_SYSTEM.sync_directory(str(file.parent))
+        if hasattr(os, "O_DIRECTORY"):  # Windows cannot open a directory to flush it.
+            OS_FILE_SYSTEM.sync_directory(str(file.parent))
     notice(f"wrote {file} ({file.stat().st_size} bytes)")
 
 

@@ -33,6 +33,7 @@ from zmqraft.errors import RequestError, ZmqRaftError
 from zmqraft.monitor import web_monitor
 from zmqraft.monitor.source import source_of
 from zmqraft.protocol import LogEntry
+from zmqraft.protocol.connections import check_platform
 from zmqraft.replicated import KeyValue, Observer
 from zmqraft.server.config.settings import WebMonitorSettings
 from zmqraft.storage import FileLog
@@ -71,6 +72,7 @@ def demo(file: Path | None, keep: bool, as_json: bool, dashboard: bool) -> None:
 
     With --dashboard, runs until Ctrl-C, and kills and restarts the leader once a minute.
     """
+    check_platform()
     if dashboard:
         if file is not None or as_json:
             raise click.UsageError("--dashboard cannot be combined with FILE or --json")

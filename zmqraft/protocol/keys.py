@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import enum
+import os
 import re
 import stat
 from collections.abc import Iterator
@@ -113,6 +114,8 @@ def read_authorized_keys(path: Path) -> dict[str, tuple[KeyRole, str]]:
 
 def _check_mode(path: Path, forbidden: int, action: str) -> None:
     """Raise ConfigurationError if other users have access to a file. A missing file is reported when it is read."""
+    if not hasattr(os, "geteuid"):
+        return  # Windows has access control lists instead, and reports every file as readable by all.
     try:
         status = path.stat()
     except OSError:

@@ -34,6 +34,9 @@ KEEPALIVE: Mapping[int, int] = {
 }
 #: `KEEPALIVE`, plus a timeout for unacknowledged data. On Linux, it also applies while the receive window is zero.
 DEAD_CONNECTION_TIMEOUTS: Mapping[int, int] = {**KEEPALIVE, zmq.TCP_MAXRT: 2500}
+if sys.platform == "win32":
+    # Wine lacks that timeout, and libzmq fails every connection on which it cannot set an option.
+    DEAD_CONNECTION_TIMEOUTS = KEEPALIVE
 
 #: A reconnect interval that disables reconnection in practice. Do not use -1 or ZMQ_IMMEDIATE instead: with either,
 #: libzmq 4.3.5 removes the queue of a closed connection while it is read, and aborts the process if this happens within

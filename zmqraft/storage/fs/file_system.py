@@ -371,6 +371,7 @@ class OsFileSystem(FileSystem):
         return False
 
     def lock_holder(self, path: str) -> int | None:
+        check_platform()
         # Read /proc/locks, because acquiring the lock even briefly could prevent a peer from starting.
         status = os.stat(path)
         inode = f"{os.major(status.st_dev):02x}:{os.minor(status.st_dev):02x}:{status.st_ino}"

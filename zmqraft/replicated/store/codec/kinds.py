@@ -13,7 +13,7 @@ from enum import Enum, Flag
 from functools import cache, partial, reduce
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Interface, IPv6Network
 from operator import or_
-from pathlib import PosixPath, PurePosixPath, PureWindowsPath
+from pathlib import Path, PosixPath, PurePath, PurePosixPath, PureWindowsPath
 from types import MappingProxyType
 from typing import Any, Final
 from uuid import UUID
@@ -111,10 +111,12 @@ class _LibraryKind(Kind):
 
 
 class TextKind(Kind):
-    """An immutable type that is stored as its `str`."""
+    """An immutable type that is stored as its `str`, under its own name or that of the class ``stored_as``."""
 
-    def __init__(self, cls: type, length_max: int, parse: Callable[[str], Any] | None = None) -> None:
-        super().__init__(cls, _header(cls))
+    def __init__(
+        self, cls: type, length_max: int, parse: Callable[[str], Any] | None = None, *, stored_as: type | None = None
+    ) -> None:
+        super().__init__(cls, _header(stored_as or cls))
         self._length_max = length_max
         self._parse = parse or cls
 
@@ -271,6 +273,29 @@ def _split_defaultdict(value: defaultdict[Any, Any]) -> Sequence[Any]:
     return name, dict(value)
 
 
+class ForeignPosixPath(PurePosixPath):
+    """Stands in for `PosixPath` on Windows, which cannot create one. It is written back as a `PosixPath`."""
+
+    __slots__ = ()
+
+
+def path_kinds(native: type[PurePath]) -> tuple[Kind, ...]:
+    """Return the kinds for paths, on a system where ``Path()`` has the class ``native``.
+
+    A path keeps the syntax of the system that created it. Converting it could change its meaning: on Linux, a
+    backslash is part of a name, and names that differ in case are different keys.
+    """
+    pure = (TextKind(PurePosixPath, _PATH_LENGTH_MAX), TextKind(PureWindowsPath, _PATH_LENGTH_MAX))
+    if not issubclass(native, PureWindowsPath):
+        return TextKind(PosixPath, _PATH_LENGTH_MAX), *pure
+    return (
+        TextKind(ForeignPosixPath, _PATH_LENGTH_MAX, stored_as=PosixPath),
+        *pure,
+        # Of two kinds with one header, the last one decodes. A WindowsPath is also a PureWindowsPath.
+        TextKind(native, _PATH_LENGTH_MAX, stored_as=PureWindowsPath),
+    )
+
+
 STANDARD_KINDS: Final = (
     _LibraryKind(bytearray, (bytes,), lambda value: (bytes(value),), bytearray),
     _LibraryKind(deque, (list, int | None), lambda value: (list(value), value.maxlen), deque),
@@ -290,7 +315,7 @@ STANDARD_KINDS: Final = (
     _time_kind(time),
     *(TextKind(cls, _ADDRESS_LENGTH_MAX) for cls in (IPv4Address, IPv4Interface, IPv4Network)),
     *(TextKind(cls, _ADDRESS_LENGTH_MAX) for cls in (IPv6Address, IPv6Interface, IPv6Network)),
-    *(TextKind(cls, _PATH_LENGTH_MAX) for cls in (PosixPath, PurePosixPath, PureWindowsPath)),
+    *path_kinds(type(Path())),
 )
 
 
