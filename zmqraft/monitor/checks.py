@@ -6,6 +6,7 @@ text or file path through `Cluster.quote`.
 
 from __future__ import annotations
 
+import contextlib
 import re
 import time
 from collections import defaultdict
@@ -14,7 +15,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, Final
 
-from zmqraft.constants import NO_SPACE
+from zmqraft.constants import NO_SPACE, VERSION
 from zmqraft.monitor.probe import Cluster
 from zmqraft.protocol.outgoing import Failure
 from zmqraft.protocol.url import split_key, with_key
@@ -22,7 +23,7 @@ from zmqraft.server.engine.apply_monitor import STALL_DELAY
 from zmqraft.server.engine.peers.identities import STATE_MACHINE_REMEDY, Rejection
 from zmqraft.server.engine.status import is_planned
 from zmqraft.utils import PeerResponse
-from zmqraft.utils.monitor import REPAIRING
+from zmqraft.utils.monitor import REPAIRING, STATUS_ERRORS
 
 _CLOCK_SKEW_MAX_S: Final = 5.0
 _TIME_OFFSET_MAX_S: Final = 60.0
@@ -160,7 +161,16 @@ def run_checks(cluster: Cluster) -> list[Finding]:
         _wrong_secret_clients,
         _non_members,
     ]
-    findings = [finding for check in checks for finding in check(cluster)]
+    findings: list[Finding] = []
+    skipped: list[str] = []
+    for check in checks:
+        try:
+            findings.extend(check(cluster))
+        except STATUS_ERRORS:
+            skipped.append(check.__name__.strip("_").replace("_", " "))
+    if skipped:
+        message = f"The status of a peer is not as zmqraft {VERSION} expects. Incomplete checks: {names(skipped)}."
+        findings.append(Finding("unknown status", (), message, "Use the version of zmqraft that the peers run."))
     return sorted(findings, key=lambda finding: not finding.blocks_writes)
 
 
@@ -535,7 +545,9 @@ def _duplicate_processes(cluster: Cluster) -> Iterator[Finding]:
 
 def _settings(cluster: Cluster) -> Iterator[Finding]:
     for name in cluster.zmqraft_peers[0].status["settings"] if cluster.zmqraft_peers else ():
-        values = {peer.id: peer.status["settings"][name] for peer in cluster.zmqraft_peers}
+        values = {
+            peer.id: peer.status["settings"][name] for peer in cluster.zmqraft_peers if name in peer.status["settings"]
+        }
         for ids, others in _outliers(values):
             value, typical = values[ids[0]], values[others[0]]
             yield Finding(
@@ -856,14 +868,15 @@ def _quotas(cluster: Cluster) -> Iterator[Finding]:
 def describe_queues(cluster: Cluster) -> dict[str, str]:
     """Return the backlog of each job queue, by its path."""
     descriptions = {}
-    for path, queue in (cluster.leader_objects or {}).get("jobs", {}).items():
-        ages = {"ready": queue["oldestReadySeconds"], "running": queue["oldestRunningSeconds"]}
-        parts = [
-            f"{count:,} {state}" + (f" (the oldest for {ages[state]:,.0f} s)" if state in ages else "")
-            for state, count in queue["counts"].items()
-            if count
-        ]
-        descriptions[path] = ", ".join(parts) or "none"
+    with contextlib.suppress(*STATUS_ERRORS):
+        for path, queue in (cluster.leader_objects or {}).get("jobs", {}).items():
+            ages = {"ready": queue["oldestReadySeconds"], "running": queue["oldestRunningSeconds"]}
+            parts = [
+                f"{count:,} {state}" + (f" (the oldest for {ages[state]:,.0f} s)" if state in ages else "")
+                for state, count in queue["counts"].items()
+                if count
+            ]
+            descriptions[path] = ", ".join(parts) or "none"
     return descriptions
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
@@ -16,9 +17,17 @@ from zmqraft.monitor.probe import Cluster
 from zmqraft.protocol.url import split_key
 from zmqraft.server.engine.status import SECONDS
 from zmqraft.utils import PeerResponse
+from zmqraft.utils.monitor import STATUS_ERRORS
 
-#: The fields of the status that are passed on as they are.
-_FIELDS: Final = ("compactionWaitsFor", "diskFree", "followers", "leaderSeconds", "logSize", "recentSyncSeconds")
+#: The fields of the status that are passed on as they are, if they have the type that the page expects.
+_FIELDS: Final = {
+    "compactionWaitsFor": str,
+    "diskFree": int | float,
+    "followers": dict,
+    "leaderSeconds": int | float,
+    "logSize": int | float,
+    "recentSyncSeconds": int | float,
+}
 #: Seconds between probes.
 INTERVAL: Final = 1.0
 #: The timeout of a probe's requests in seconds. A hung member delays each update by this much.
@@ -41,7 +50,7 @@ class Dashboard:
     def update(self, cluster: Cluster) -> None:
         """Take the result of the next probe."""
         self._previous, self.cluster = self.cluster, cluster
-        self._leaders |= {peer.id: peer.status["leaders"] for peer in cluster.zmqraft_peers}
+        self._leaders |= {peer.id: _leader_history(peer) for peer in cluster.zmqraft_peers}
 
     def previous(self, peer: PeerResponse) -> PeerResponse | None:
         """Return a peer's response to the previous probe, if it has responded."""
@@ -94,31 +103,56 @@ class Dashboard:
             before, after = _count(old), _count(new)
             if before is not None and after is not None and (rate := self.rate(before, after)) is not None:
                 rates.append(rate)
-            histograms = (peer.status.get("commitSeconds", {}).get("counts", ()) for peer in (old, new))
-            for bucket, (old_count, new_count) in enumerate(zip(*histograms, strict=False)):
-                commits[bucket] += max(new_count - old_count, 0)
+            with suppress(*STATUS_ERRORS):
+                histograms = [peer.status["commitSeconds"]["counts"] for peer in (old, new)]
+                # With other buckets, the counts would mean other latencies.
+                buckets = zip(commits, *histograms, strict=True)
+                commits = [total + max(new_count - old_count, 0) for total, old_count, new_count in buckets]
         return {"rate": sum(rates) if rates else None, "p50": _quantile(commits, 0.5), "p99": _quantile(commits, 0.99)}
+
+
+def _leader_history(peer: PeerResponse) -> list[tuple[str | None, int, float, str]]:
+    """Return the leader changes that a peer reports, as far as this version understands them."""
+    history: list[tuple[str | None, int, float, str]] = []
+    changes = peer.status.get("leaders")
+    for change in changes if isinstance(changes, Sequence) else ():
+        match change:
+            case [str() | None as leader_id, int(term), int() | float() as seconds, str(reason), *_]:
+                history.append((leader_id, term, seconds, reason))
+    return history
+
+
+def _typed(value: object, kind: Any) -> object:
+    return value if isinstance(value, kind) else None
+
+
+def _connection_count(peer: PeerResponse) -> int | None:
+    with suppress(*STATUS_ERRORS):
+        return int(sum(peer.status["connections"].values()))
+    return None
 
 
 def _count(peer: PeerResponse) -> int | None:
     """Return the number of calls, or without objects the commit index of a leader."""
     if "objects" in peer.status:
         # One entry holds the effects of many calls, and a query has none.
-        return sum(each["calls"] for each in peer.status["objects"]["commands"].values())
+        with suppress(*STATUS_ERRORS):
+            return int(sum(each["calls"] for each in peer.status["objects"]["commands"].values()))
+        return None
     return peer.log.commit_index if peer.log and peer.log.is_leader else None
 
 
 def _member(peer: PeerResponse) -> dict[str, Any]:
     member: dict[str, Any] = {"id": peer.id, "url": split_key(peer.url)[0], "status": None}
     if (log := peer.log) is not None:
-        member["status"] = {name: peer.status.get(name) for name in _FIELDS} | {
+        member["status"] = {name: _typed(peer.status.get(name), kind) for name, kind in _FIELDS.items()} | {
             # A zmq-raft peer only tells whether it is the leader.
             "state": peer.status.get("state", "Leader" if log.is_leader else "Follower"),
             "currentTerm": log.term,
             "commitIndex": log.commit_index,
             "lastApplied": log.last_applied,
-            "connections": sum(peer.status["connections"].values()) if peer.status else None,
-            "revision": peer.status.get("objects", {}).get("revision"),
+            "connections": _connection_count(peer),
+            "revision": _typed(peer.status.get("objects", {}).get("revision"), int | float),
         }
     return member
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from itertools import accumulate
 from typing import Any, Final
 
@@ -14,8 +15,12 @@ from zmqraft.errors import ZmqRaftError
 from zmqraft.monitor.source import Monitored, PeerHealth, source_of
 from zmqraft.server.engine.status import ENTRIES, SECONDS
 from zmqraft.server.runtime.peer import PeerProperties
+from zmqraft.utils.monitor import STATUS_ERRORS
 
 __all__ = ["PeerCollector"]
+
+#: Leaves out a metric whose field is missing, null, or of another type.
+_if_present: Final = suppress(*STATUS_ERRORS)
 
 #: Metric name, help text and status field.
 _GAUGES: Final = (
@@ -50,6 +55,10 @@ _FOLLOWER_GAUGES: Final = (
     ("follower_match_index", "Index of the last entry known to be durable on the follower.", "matchIndex"),
     ("follower_contact_age_seconds", "Time since the follower's last response.", "contactSeconds"),
     ("follower_round_trip_seconds", "Recent round-trip time, including the follower's sync.", "roundTripSeconds"),
+)
+_OBJECT_COUNTERS: Final = (
+    ("replica_failures", "Number of times that the replica has failed.", "failures"),
+    ("timers_evicted", "Number of failed timers that were evicted from their list.", "evictedTimers"),
 )
 #: The value is the status field, or its length.
 _OBJECT_GAUGES: Final = (
@@ -126,66 +135,79 @@ class _Families:
         self._peer_id = peer_id
 
     def from_status(self, status: Mapping[str, Any]) -> Iterator[Metric]:
+        """Yield the metrics. A standby worker may get the status of another version, so any of them can be missing."""
         yield self._family(GaugeMetricFamily, "info", "The zmqraft version.", {(VERSION,): 1}, "version")
-        yield self.gauge("has_leader", "Whether a leader is known.", status["leaderId"] is not None)
-        yield self.gauge("is_leader", "Whether this peer is the leader.", status["state"] == "Leader")
+        with _if_present:
+            yield self.gauge("has_leader", "Whether a leader is known.", status["leaderId"] is not None)
+        with _if_present:
+            yield self.gauge("is_leader", "Whether this peer is the leader.", status["state"] == "Leader")
         for name, text, key in _GAUGES:
-            if (value := status.get(key)) is not None:
-                yield self.gauge(name, text, value)
-        if (snapshot := status.get("snapshot")) is not None:
+            with _if_present:
+                yield self.gauge(name, text, status[key])
+        with _if_present:
+            snapshot = status["snapshot"]
             yield self.gauge("snapshot_index", "Index of the last entry in the snapshot.", snapshot["logIndex"])
             yield self.gauge("snapshot_bytes", "Size of the snapshot.", snapshot["dataSize"])
-        if (peers := status.get("peers")) is not None:
-            yield self.gauge("members", "Number of members in this peer's configuration.", len(peers))
+        with _if_present:
+            yield self.gauge("members", "Number of members in this peer's configuration.", len(status["peers"]))
         for name, text, key in _COUNTERS:
-            if key in status:
+            with _if_present:
                 yield self._family(CounterMetricFamily, name, text, {(): status[key]})
         for name, text, key in _COUNTERS_BY_REASON:
-            if key in status:
+            with _if_present:
                 samples = {(reason,): count for reason, count in status[key].items()}
                 yield self._family(CounterMetricFamily, name, text, samples, "reason")
         for name, text, key, bounds in _HISTOGRAMS:
-            if key in status:
+            with _if_present:
                 histogram = HistogramMetricFamily(f"zmqraft_{name}", text, labels=["peer"])
-                buckets = zip([*map(str, bounds), "+Inf"], accumulate(status[key]["counts"]), strict=True)
-                histogram.add_metric([self._peer_id], [*buckets], status[key]["sum"])
+                counts = accumulate(map(float, status[key]["counts"]))
+                buckets = zip([*map(str, bounds), "+Inf"], counts, strict=True)
+                histogram.add_metric([self._peer_id], [*buckets], float(status[key]["sum"]))
                 yield histogram
-        followers = status.get("followers", {})
         for name, text, key in _FOLLOWER_GAUGES:
-            samples = {(peer_id,): values[key] for peer_id, values in followers.items() if values[key] is not None}
-            yield self._family(GaugeMetricFamily, name, text, samples, "follower")
+            with _if_present:
+                followers = status.get("followers", {}).items()
+                samples = {(peer_id,): values[key] for peer_id, values in followers if values[key] is not None}
+                yield self._family(GaugeMetricFamily, name, text, samples, "follower")
         if (objects := status.get("objects")) is not None:
             yield from self._from_objects(objects)
 
     def _from_objects(self, objects: Mapping[str, Any]) -> Iterator[Metric]:
-        yield self.gauge(
-            "replica_healthy", "Whether the replica of the objects is healthy.", objects["failure"] is None
-        )
-        text = "Number of times that the replica has failed."
-        yield self._family(CounterMetricFamily, "replica_failures", text, {(): objects["failures"]})
-        text = "Number of failed timers that were evicted from their list."
-        yield self._family(CounterMetricFamily, "timers_evicted", text, {(): objects["evictedTimers"]})
+        with _if_present:
+            text = "Whether the replica of the objects is healthy."
+            yield self.gauge("replica_healthy", text, objects["failure"] is None)
+        for name, text, key in _OBJECT_COUNTERS:
+            with _if_present:
+                yield self._family(CounterMetricFamily, name, text, {(): objects[key]})
         for name, text, key in _OBJECT_GAUGES:
-            yield self.gauge(name, text, objects[key] if isinstance(objects[key], int | float) else len(objects[key]))
+            with _if_present:
+                value = objects[key]
+                yield self.gauge(name, text, len(value) if isinstance(value, list | dict) else value)
         for name, text, key in _TABLE_GAUGES:
-            sizes = {(path,): table[key] for path, table in objects["tables"].items()}
-            yield self._family(GaugeMetricFamily, name, text, sizes, "table")
-        queues = objects["jobs"].items()
-        jobs = {(path, state): count for path, queue in queues for state, count in queue["counts"].items()}
-        yield self._family(GaugeMetricFamily, "jobs", "Number of jobs.", jobs, "queue", "state")
+            with _if_present:
+                sizes = {(path,): table[key] for path, table in objects["tables"].items()}
+                yield self._family(GaugeMetricFamily, name, text, sizes, "table")
+        with _if_present:
+            queues = objects["jobs"].items()
+            jobs = {(path, state): count for path, queue in queues for state, count in queue["counts"].items()}
+            yield self._family(GaugeMetricFamily, "jobs", "Number of jobs.", jobs, "queue", "state")
         for name, text, key in _QUEUE_GAUGES:
-            yield self._family(GaugeMetricFamily, name, text, {(path,): queue[key] for path, queue in queues}, "queue")
-        samples: dict[tuple[str, str], int] = {}
-        for command, counts in objects["commands"].items():
-            samples[command, "result"] = counts["calls"] - counts["failed"] - counts["aborted"]
-            samples[command, "exception"] = counts["failed"] - counts["bugs"]
-            samples[command, "bug"] = counts["bugs"]
-            samples[command, "aborted"] = counts["aborted"]
-        text = "Number of commands and queries run as leader."
-        yield self._family(CounterMetricFamily, "commands", text, samples, "command", "outcome")
+            with _if_present:
+                ages = {(path,): queue[key] for path, queue in objects["jobs"].items()}
+                yield self._family(GaugeMetricFamily, name, text, ages, "queue")
+        with _if_present:
+            samples: dict[tuple[str, str], int] = {}
+            for command, counts in objects["commands"].items():
+                samples[command, "result"] = counts["calls"] - counts["failed"] - counts["aborted"]
+                samples[command, "exception"] = counts["failed"] - counts["bugs"]
+                samples[command, "bug"] = counts["bugs"]
+                samples[command, "aborted"] = counts["aborted"]
+            text = "Number of commands and queries run as leader."
+            yield self._family(CounterMetricFamily, "commands", text, samples, "command", "outcome")
         for name, text, key in _COMMAND_COUNTERS:
-            totals = {(command,): counts[key] for command, counts in objects["commands"].items()}
-            yield self._family(CounterMetricFamily, name, text, totals, "command")
+            with _if_present:
+                totals = {(command,): counts[key] for command, counts in objects["commands"].items()}
+                yield self._family(CounterMetricFamily, name, text, totals, "command")
 
     def gauge(self, name: str, text: str, value: float) -> Metric:
         return self._family(GaugeMetricFamily, name, text, {(): value})
@@ -201,5 +223,5 @@ class _Families:
         """Return a metric family. The keys of ``samples`` are tuples with the values of ``labels``."""
         family = kind(f"zmqraft_{name}", text, labels=["peer", *labels])
         for label_values, value in samples.items():
-            family.add_metric([self._peer_id, *label_values], value)
+            family.add_metric([self._peer_id, *label_values], float(value))
         return family

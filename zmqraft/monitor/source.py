@@ -16,7 +16,7 @@ from zmqraft.errors import ClosedError, NotSupportedError, RequestTimeoutError, 
 from zmqraft.monitor.probe import Cluster, probe_cluster
 from zmqraft.server.runtime.local_updates import PrivateContext
 from zmqraft.server.runtime.peer import PeerProperties, ZmqRaft, threaded_peer
-from zmqraft.utils.monitor import PeerResponse, query_peer
+from zmqraft.utils.monitor import STATUS_ERRORS, PeerResponse, query_peer
 
 #: Stall time of the peer's loop after which the liveness check fails, in seconds.
 _STALL_TIMEOUT_S: Final = 10.0
@@ -66,7 +66,7 @@ class PeerHealth:
 
     def members(self) -> dict[str, str]:
         """Return the URLs of the members and of this peer, by ID. Uses cached URLs if the peer is unresponsive."""
-        with contextlib.suppress(ZmqRaftError):
+        with contextlib.suppress(ZmqRaftError, *STATUS_ERRORS):
             if "peers" in (status := self.status()):
                 members = self._link_urls({status["id"]: status["url"], **dict(status["peers"])})
                 self._members = dict(sorted(members.items()))

@@ -38,6 +38,7 @@ from zmqraft.server.config.settings import (
 from zmqraft.server.runtime.local_updates import PrivateContext
 from zmqraft.server.runtime.parts import open_log
 from zmqraft.server.runtime.peer import ZmqRaft
+from zmqraft.utils.monitor import clean_status
 
 logger = get_logger(__name__)
 
@@ -103,7 +104,7 @@ class NodeHealth(PeerHealth):
         if node.config.open_peer is not None and (url := node.config.peers.get(node.id)) is not None:
             with self.connect(node.id, url, idle_timeout=self.timeout) as client:
                 frames = client.request_message(PEER_STATUS)
-            return dict(Protocols.PEER_STATUS.decode_response(frames)[0])
+            return {"id": node.id} | clean_status(*Protocols.PEER_STATUS.decode_response(frames))
         index = node.replica.state.position.log_index
         return {"state": "Observer", "id": node.id, "leaderId": None, "lastApplied": index}
 

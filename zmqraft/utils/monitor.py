@@ -27,6 +27,18 @@ REPAIRING = "repairing its log"
 _CONCLUSIVE = (Failure.UNRESOLVED, Failure.REFUSED, Failure.TIMED_OUT, Failure.KEYS_NEEDED, Failure.NO_KEYS)
 #: Seconds between checks of a connection.
 _CHECK_INTERVAL = 0.02
+#: What reading the status of another version of zmqraft may raise, because a field is missing or has another type.
+STATUS_ERRORS = (ArithmeticError, AttributeError, LookupError, TypeError, ValueError)
+#: The types of the fields that identify a peer, or that are used everywhere. Readers may rely on them, if they exist.
+_CORE_TYPES: dict[str, type | tuple[type, ...]] = {
+    "id": str,
+    "url": str,
+    "state": str,
+    "clusterId": (str, type(None)),
+    "clock": (int, float),
+    "repair": str,
+    "objects": dict,
+}
 
 
 @dataclass(frozen=True)
@@ -111,16 +123,24 @@ def query_peer(url: str, timeout: float, *, fail_fast: bool = False, **options: 
             if cluster_id is None:
                 return PeerResponse(address, url, config, client.request_log_info())
             sent_at = time.time()
-            (status,) = client.request(Protocols.PEER_STATUS)
-            ahead_s = max(status["clock"] - time.time(), 0.0) + min(status["clock"] - sent_at, 0.0)
+            status = clean_status(*client.request(Protocols.PEER_STATUS))
+            clock = status.get("clock", sent_at)
+            ahead_s = max(clock - time.time(), 0.0) + min(clock - sent_at, 0.0)
             if "repair" in status:
                 return PeerResponse(address, url, error=REPAIRING, problem=status["repair"])
             log = client.request_log_info()
-            return PeerResponse(status["id"], url, config, log, status=status, ahead_s=ahead_s)
+            return PeerResponse(status.get("id", address), url, config, log, status=status, ahead_s=ahead_s)
         except RequestTimeoutError as error:
             return PeerResponse(address, url, error=NO_RESPONSE, problem=error.problem)
         except RequestError as error:
             return PeerResponse(address, url, error=str(error))
+
+
+def clean_status(status: object) -> dict[str, Any]:
+    """Return the status of any version of zmqraft, without the core fields that have an unexpected type."""
+    if not isinstance(status, dict):
+        return {}
+    return {name: value for name, value in status.items() if isinstance(value, _CORE_TYPES.get(name, object))}
 
 
 class _FailFastClient(ZmqRaftPeerClient):

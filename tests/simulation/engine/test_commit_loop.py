@@ -11,6 +11,7 @@ from zmqraft import constants
 from zmqraft._accel import EXTENSIONS
 from zmqraft.protocol import Protocols, new_request_id
 from zmqraft.server.engine.clients.requests import ACCEPT_AFTER
+from zmqraft.server.engine.peers.outbound import LinkAction
 from zmqraft.server.engine.queues import CommandQueue, ReadQueue
 
 needs_loop = pytest.mark.skipif(not EXTENSIONS, reason="the commit loop is compiled")
@@ -225,3 +226,26 @@ def test_accepts_slow_update_in_time_after_idle(monkeypatch: pytest.MonkeyPatch)
     request_id = cluster.update(leader.id, b"data")
     cluster.run(1.1 * ACCEPT_AFTER)
     assert cluster.client_replies[request_id] == [Protocols.REQUEST_UPDATE.encode_response(True)]
+
+
+@pytest.mark.parametrize("is_exclusive", [False, True])
+def test_unknown_extension_gets_an_error(is_exclusive: bool) -> None:
+    cluster, *peers = steady_cluster(is_exclusive=is_exclusive)
+    for peer in peers:
+        for message_type in (b"zmqraft.later", b"zmqraft.updates2", b"replicated.call2"):
+            message_id = new_request_id()
+            cluster.request(peer.id, message_id, [message_type, SECRET, b"header", b"body"])
+            cluster.run(0.05)
+            assert [reply[0] for reply in cluster.client_replies[message_id]] == [constants.UNSUPPORTED]
+
+
+def test_peer_ignores_the_error_for_its_notice() -> None:
+    """The leader plays a later version, with a notice that its follower does not know."""
+    cluster, leader, follower, _ = steady_cluster()
+    term, actions = leader.running.raft.current_term, list[LinkAction]()
+    leader.running.outbound.notify(actions, follower.id, [b"zmqraft.later", SECRET])
+    leader.send(actions)
+    cluster.run(1.0)
+    assert follower.running.dropped == {"unsupported request": 1}
+    assert leader.running.dropped == {"unsupported by a peer": 1}
+    assert (leader.running.raft.is_leader, leader.running.raft.current_term) == (True, term)

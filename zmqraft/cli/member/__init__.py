@@ -216,7 +216,8 @@ def _check_addresses(change: MemberChange, cluster: ClusterAddress) -> None:
     responses = query_peers(urls, timeout=min(_PROBE_TIMEOUT_S, cluster.timeout), **cluster.credentials)
     for name, url in moved:
         for response in (responses[url], responses[before[name]]):
-            if response.status.get("id") == name and (own := split_key(response.status["url"])[0]) != split_key(url)[0]:
+            own, _ = split_key(response.status.get("url", url))
+            if response.status.get("id") == name and own != split_key(url)[0]:
                 raise RequestError(
                     f"nothing was changed: {name} is running at {own}, so {split_key(url)[0]} may be a tunnel or a "
                     "copy. To move a member, see: zmqraft data move --help"
