@@ -25,7 +25,7 @@ from zmqraft import (
     command,
 )
 from zmqraft.cli.keys import create_key
-from zmqraft.constants import DENIED, OBJECT_QUERY
+from zmqraft.constants import DENIED
 from zmqraft.protocol.keys import Keys
 from zmqraft.replicated.node import messages
 from zmqraft.replicated.node.messages import Announce, Commands, OpenSession, Operation, Queries, ReadState, Response
@@ -155,13 +155,12 @@ def test_reader_cannot_freeze_peers(tmp_path: Path) -> None:
         cluster.roll("import time")
         cpu_seconds = cluster.evaluate("a", "time.process_time()")
         with RawClient(cluster.urls["a"], keys=Keys(cluster.keys / "reader")) as reader:
-            # The largest arguments that are decoded, and then larger ones, which are dropped.
-            largest, dropped = (
+            # The largest arguments that are decoded, and then larger ones, which are refused.
+            largest, refused = (
                 prefix + bytes([layout.INT]) + codec.encode(b"\1" * size)[1:]
                 for size in (messages.QUERY_SIZE_MAX - 99, 10**6)
             )
-            _, frames = messages.encode_request(Queries([("KeyValue.get", None, dropped, b"")]))
-            reader.send(b"\2", OBJECT_QUERY, SECRET.encode(), *frames)
+            assert request(reader, Queries([("KeyValue.get", None, refused, b"")])).status is messages.Status.REFUSED
             for _ in range(5):
                 (result,) = request(reader, Queries([("KeyValue.get", None, largest, b"")])).value
                 with pytest.raises(DecodeError):

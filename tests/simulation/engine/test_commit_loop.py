@@ -246,6 +246,6 @@ def test_peer_ignores_the_error_for_its_notice() -> None:
     leader.running.outbound.notify(actions, follower.id, [b"zmqraft.later", SECRET])
     leader.send(actions)
     cluster.run(1.0)
-    assert follower.running.dropped == {"unsupported request": 1}
-    assert leader.running.dropped == {"unsupported by a peer": 1}
+    assert follower.running.dropped["unsupported request"] == 1
+    assert leader.running.dropped["unsupported by a peer"] == 1
     assert (leader.running.raft.is_leader, leader.running.raft.current_term) == (True, term)
