@@ -27,6 +27,7 @@ from zmqraft.errors import CommandError, shown
 from zmqraft.protocol import EntryBatch, EntryType
 from zmqraft.protocol.log_index import BatchBuilder
 from zmqraft.protocol.results import Outcome, Result, to_outcomes
+from zmqraft.replicated.store.introspection import signature_of
 from zmqraft.server.runtime.adapter import MachineAdapter, overrides
 from zmqraft.server.runtime.results import checked
 from zmqraft.storage.memory import MemorySnapshot
@@ -220,7 +221,7 @@ class _Check:
     def _open_peer(self, directory: Path, term: int = 2) -> Iterator[_Peer]:
         factory: Callable[..., _Machine] = self.factory
         try:
-            inspect.signature(factory).bind()
+            signature_of(factory).bind()
         except TypeError:
             factory = partial(factory, directory)
         with contextlib.ExitStack() as stack:

@@ -1,0 +1,41 @@
+"""Reads the signatures and annotations of application code.
+
+Since Python 3.14, annotations are evaluated when they are read. They may name a class that is defined later, or only
+under ``TYPE_CHECKING``, and then `inspect` raises NameError by default.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable
+from typing import Any, ForwardRef
+
+if sys.version_info >= (3, 14):
+    import annotationlib
+
+
+def signature_of(function: Callable[..., Any]) -> inspect.Signature:
+    """Return the signature of a function without evaluating its annotations."""
+    if sys.version_info >= (3, 14):
+        return inspect.signature(function, annotation_format=annotationlib.Format.STRING)
+    return inspect.signature(function)
+
+
+def annotations_of(definition: Any) -> dict[str, Any]:
+    """Return the annotations of a function or class body. What cannot be evaluated is a string or `ForwardRef`."""
+    if sys.version_info >= (3, 14):
+        return annotationlib.get_annotations(definition, format=annotationlib.Format.FORWARDREF)
+    return inspect.get_annotations(definition)
+
+
+def parts_of(reference: ForwardRef) -> list[Any]:
+    """Return the text of a forward reference, and the values for which that text has only placeholders.
+
+    In ``Sequence[Item]``, Python 3.14 replaces ``Item`` with a placeholder if only ``Sequence`` is undefined.
+
+    Returns:
+        The text, followed by the values.
+    """
+    values = getattr(reference, "__extra_names__", None) or {}
+    return [reference.__forward_arg__, *values.values()]
