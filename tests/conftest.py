@@ -60,11 +60,17 @@ def pytest_cmdline_main(config: pytest.Config) -> None:
     config.option.markexpr = config.option.markexpr or "not slow"
     is_worker = hasattr(config, "workerinput")
     if not is_worker and config.pluginmanager.hasplugin("xdist") and config.option.numprocesses is None:
-        config.option.numprocesses = 0 if config.option.usepdb else 2 * len(os.sched_getaffinity(0))
+        config.option.numprocesses = 0 if config.option.usepdb else 2 * _core_count()
         # The tests of a file share its clusters.
         config.option.dist = "loadfile"
         # xdist would begin with the files that have the most tests, and end with those that have a few long ones.
         config.option.loadscopereorder = False
+
+
+def _core_count() -> int:
+    if hasattr(os, "sched_getaffinity"):
+        return len(os.sched_getaffinity(0))
+    return os.cpu_count() or 1
 
 
 def pytest_configure(config: pytest.Config) -> None:

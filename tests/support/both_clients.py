@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
-import os
+import stat
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine
@@ -21,6 +21,7 @@ import zmq
 import zmqraft.asyncio
 import zmqraft.client
 from support.command import WAIT_TIMEOUT_S
+from support.process import open_descriptors
 
 #: Synchronous methods that return a stream or another client.
 _STREAMS = {"options", "request_entries", "request_updates"}
@@ -135,11 +136,8 @@ def no_leaks(count_descriptors: bool = True) -> Any:
 
 def _descriptors() -> int:
     """Return the number of open sockets and event descriptors. Files and pipes belong to peers."""
-    count = 0
-    for name in os.listdir("/proc/self/fd"):
-        with contextlib.suppress(FileNotFoundError):
-            count += os.readlink(f"/proc/self/fd/{name}").startswith(("socket:", "anon_inode:"))
-    return count
+    # The event descriptors of Linux have no file type.
+    return sum(stat.S_IFMT(status.st_mode) in (stat.S_IFSOCK, 0) for status in open_descriptors().values())
 
 
 def _client_threads() -> list[str]:

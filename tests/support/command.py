@@ -104,10 +104,12 @@ def _is_free(port: int) -> bool:
 
 def command_lines() -> Iterator[str]:
     """Yield the command lines of all processes."""
-    for name in filter(str.isdigit, os.listdir("/proc")):
-        # The process may exit at any moment.
-        with contextlib.suppress(OSError):
-            yield Path("/proc", name, "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
+    import psutil  # Most processes that import this module do not need it.
+
+    for pid in psutil.pids():
+        # The process may exit at any moment, or belong to another user.
+        with contextlib.suppress(psutil.Error, OSError):
+            yield " ".join(psutil.Process(pid).cmdline())
 
 
 def write_config(directory: Path, peers: Sequence[Any], **settings: Any) -> Path:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import os
+import sys
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
@@ -15,6 +16,11 @@ import pytest
 
 from support.loop_file_system import mounted
 from support.process import run_checked
+
+
+def linux_only(requirement: str) -> pytest.MarkDecorator:
+    """Skip a test on other systems, and name what they lack."""
+    return pytest.mark.skipif(sys.platform != "linux", reason=f"needs Linux, for {requirement}")
 
 
 def deselect(config: pytest.Config, items: list[pytest.Item], mark: str, missing: Callable[[], str | None]) -> None:

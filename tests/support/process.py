@@ -179,8 +179,22 @@ def disk_usage_mib(directory: Path) -> float:
     return size / (1 << 20)
 
 
+def open_descriptors() -> dict[int, os.stat_result]:
+    """Return the file descriptors of this process, with their status."""
+    found = {}
+    for descriptor in map(int, os.listdir("/dev/fd")):
+        # It may have been closed by now, like the one that listed the directory.
+        with contextlib.suppress(OSError):
+            found[descriptor] = os.fstat(descriptor)
+    return found
+
+
 def resident_kib(pid: int, *, peak: bool = False) -> int:
-    """Return the current or peak resident memory of a process, in KiB."""
+    """Return the current or peak resident memory of a process, in KiB. Only Linux reports the peak."""
+    if sys.platform != "linux" and not peak:
+        import psutil  # The benchmarks use this function, too, and do not depend on psutil.
+
+        return int(psutil.Process(pid).memory_info().rss) // 1024
     status = Path(f"/proc/{pid}/status").read_text()
     name = "VmHWM:" if peak else "VmRSS:"
     return next(int(line.split()[1]) for line in status.splitlines() if line.startswith(name))

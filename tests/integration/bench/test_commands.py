@@ -19,9 +19,10 @@ from bench.systems.third_party import ThirdParty
 from bench.systems.zmqraft import EmbeddedKeyValue
 from support.command import WAIT_TIMEOUT_S, command_lines
 from support.local_cluster import wait_for
+from support.missing import linux_only
 from zmqraft import __version__
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, linux_only("the benchmarks")]
 
 Bench = Callable[[str], tuple[int, str, str]]
 

@@ -13,6 +13,9 @@ import pytest
 
 from bench.harness.processes import BenchError, Process, Worker, cpu_time, kill_all, run, wait_until
 from support.command import WAIT_TIMEOUT_S, free_ports
+from support.missing import linux_only
+
+pytestmark = linux_only("the benchmarks")
 
 SLEEP = ["sleep", "600"]
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import fcntl
 import json
 import os
 import pty
@@ -34,6 +35,7 @@ from support.embedded import Cluster
 from support.local_cluster import SECRET as LOG_SECRET
 from support.local_cluster import running_cluster, wait_for
 from support.logs import batch_of, make_entry
+from support.missing import linux_only
 from support.process import ZMQRAFT, Process
 from support.process_cluster import SECRET
 from zmqraft import ConfigurationError, HistoryLostError, KeyValue, LeaseLostError, Peer, Replicated, command
@@ -515,10 +517,12 @@ def test_killed_restore_cannot_start_and_can_be_repeated(
     config, data = write_config(tmp_path, [["a", free_url()]]), tmp_path / "data" / "a"
     restore = ("restore", "--copy", "-c", config, backup.file, "a")
     crashes: dict[frozenset[tuple[Path, int]], Path] = {}
+    # macOS syncs with fcntl.
+    steps = (os.fsync, getattr(os, "fdatasync", fcntl.fcntl), os.replace, os.rename)
 
     def crash(frame: FrameType, event: str, function: Any) -> None:
         is_loading = event == "call" and frame.f_code is archive.state_before.__code__
-        if is_loading or (event == "c_call" and function in (os.fsync, os.fdatasync, os.replace, os.rename)):
+        if is_loading or (event == "c_call" and function in steps):
             files = frozenset((path, path.stat().st_size) for path in data.rglob("*"))
             if (files or is_loading) and files not in crashes:
                 crashes[files] = shutil.copytree(data, tmp_path / f"crash {len(crashes)}")
@@ -576,7 +580,7 @@ def test_write_error_names_file(shop: tuple[Peer, Shop, str], tmp_path: Path) ->
     assert [*tmp_path.iterdir()] == []
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="needs /dev/full")
+@linux_only("/dev/full")
 def test_write_error_names_temporary_directory(shop: tuple[Peer, Shop, str]) -> None:
     with mock.patch.object(archive, "tempfile") as temporary, Path("/dev/full").open("w+b") as full:
         temporary.TemporaryFile.return_value = full

@@ -13,6 +13,7 @@ import pytest
 from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, printed, run_command
 from support.local_cluster import running_cluster
 from support.logs import batch_of, make_entry
+from support.missing import linux_only
 from zmqraft.cli.output import decode_msgpack
 from zmqraft.constants import ENTRY_HEADER_SIZE
 from zmqraft.protocol import EntryType, LogEntry
@@ -357,6 +358,7 @@ def test_invalid_path_is_one_line(tool: str, tmp_path: Path) -> None:
     assert run_command("data", tool, tmp_path / "missing").returncode == 2
 
 
+@linux_only("/proc/locks")
 def test_tools_work_on_running_peer(tmp_path: Path) -> None:
     path = tmp_path / "1"
     with running_cluster(tmp_path, 1) as (peer,):

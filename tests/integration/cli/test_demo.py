@@ -11,6 +11,7 @@ import urllib.request
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 
 from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, run_command
@@ -36,7 +37,7 @@ def temporary(tmp_path: Path) -> dict[str, str]:
 
 
 def children(pid: int) -> list[int]:
-    return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
+    return [child.pid for child in psutil.Process(pid).children()]
 
 
 def test_replicates_user_file(tmp_path: Path, temporary: dict[str, str]) -> None:

@@ -14,6 +14,7 @@ import pytest
 
 from support.command import assert_fails_in_one_line, free_ports, printed, run_command, write_config
 from support.local_cluster import wait_for
+from support.missing import linux_only
 from support.process import ZMQRAFT, Process, running_peer
 from zmqraft.protocol.request_id import new_request_id
 from zmqraft.utils import NO_RESPONSE
@@ -200,6 +201,8 @@ WITHOUT_STREAMS = [
 
 @pytest.mark.parametrize(("line", "status", "message"), WITHOUT_STREAMS, ids=[case[0] for case in WITHOUT_STREAMS])
 def test_closed_or_full_stream(config: Path, line: str, status: int, message: str) -> None:
+    if "/dev/full" in line and not os.path.exists("/dev/full"):
+        pytest.skip("needs /dev/full")
     append(config, b"x" * 100_000)
     with Process("sh", "-c", f"exec {shlex.join(ZMQRAFT)} " + line.format(config=config)) as process:
         assert (process.finish(), process.output, process.log) == (status, [], message.splitlines())
@@ -213,6 +216,7 @@ def test_broken_pipe_in_help_exits_141() -> None:
         assert (process.finish(), process.log) == (141, [])
 
 
+@linux_only("/proc")
 def test_closed_streams_are_reserved(tmp_path: Path) -> None:
     """Otherwise, a library that writes to standard error would write into the log."""
     (port,) = free_ports(1)

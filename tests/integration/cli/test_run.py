@@ -18,6 +18,7 @@ import pytest
 
 from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_ports, run_command, write_config
 from support.local_cluster import wait_for
+from support.missing import linux_only
 from support.process import Process, running_peer
 from zmqraft.cli.run import _Supervisor, _watchdog, run_peer
 from zmqraft.client import ZmqRaftClient
@@ -41,6 +42,7 @@ def test_prints_url_and_stops_on_signal(one: Path, tmp_path: Path) -> None:
     FileLog.open(tmp_path / "data/a/log", tmp_path / "data/a/snap").close()
 
 
+@linux_only("systemd's socket, whose path is too long elsewhere")
 def test_notifies_systemd(one: Path, tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(str(tmp_path / "notify"))
@@ -57,6 +59,7 @@ def test_notifies_systemd(one: Path, tmp_path: Path) -> None:
             assert process.stop() == 0
 
 
+@linux_only("abstract sockets")
 def test_watchdog_stops_while_peer_hangs(one: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     hangs, end = threading.Event(), threading.Event()
 
@@ -111,6 +114,7 @@ def test_flags_override_config_file(tmp_path: Path) -> None:
         pass
 
 
+@linux_only("prlimit")
 def test_write_failure_exits_1(one: Path, tmp_path: Path) -> None:
     settings = load_settings(one, id="a")
     url = settings.peers[0].url

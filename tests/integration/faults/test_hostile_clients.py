@@ -15,6 +15,7 @@ from zmq.utils import z85
 from support.command import WAIT_TIMEOUT_S
 from support.floods import FLOODS
 from support.local_cluster import wait_for
+from support.missing import linux_only
 from support.process import resident_kib
 from support.process_cluster import ProcessCluster
 from zmqraft.client import ZmqRaftClient
@@ -97,6 +98,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster
 
 
 @pytest.mark.parametrize("flood", FLOODS)
+@linux_only("the peak memory in /proc")
 def test_flood_does_not_disrupt_cluster(cluster: ProcessCluster, flood: Callable[[str], Iterator[None]]) -> None:
     """Other clients are served, no peer needs much more memory, and the leader stays the same."""
     for peer in cluster.running.values():

@@ -23,6 +23,7 @@ import zmqraft.server
 from support.command import WAIT_TIMEOUT_S
 from support.embedded import HOOKS, SECRET, Cluster, Shop
 from support.local_cluster import wait_for
+from support.process import open_descriptors
 from zmqraft import ClosedError, ConfigurationError, PeerFailedError, RequestTimeoutError
 from zmqraft.api import StateMachineBase
 from zmqraft.protocol import EntryBatch
@@ -131,9 +132,9 @@ class Subject(contextlib.ExitStack):
 def open_files() -> set[str]:
     gc.collect()
     found = set()
-    for name in os.listdir("/proc/self/fd"):
+    for descriptor in open_descriptors():
         with contextlib.suppress(FileNotFoundError):
-            found.add(f"{name} {os.readlink(f'/proc/self/fd/{name}')}")
+            found.add(f"{descriptor} {os.path.realpath(f'/dev/fd/{descriptor}')}")
     return found
 
 

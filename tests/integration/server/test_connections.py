@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 
 import pytest
 
+from support.missing import linux_only
 from support.process import run_python
 
 _PRELUDE = """
@@ -41,6 +41,7 @@ def test_raises_descriptor_limit(tmp_path: Path, soft: int, hard: int, raised: i
     assert done.stdout.strip() == f"({raised}, {hard})", done.stderr
 
 
+@linux_only("TCP_INFO")
 def test_evicts_only_accepted_connections(tmp_path: Path) -> None:
     """The connections that have been idle longest are evicted first."""
     done = run_python(
@@ -196,7 +197,7 @@ with zmq.Context() as context, context.socket(zmq.ROUTER) as router:
     assert done.stdout == "False Counter()\n", done.stderr
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+@linux_only("/proc")
 def test_scans_do_not_release_gil_per_connection(tmp_path: Path) -> None:
     """Beside a busy application thread, a scan of 1,000 connections stalled the peer for longer than an election."""
     done = run_python(
@@ -238,6 +239,7 @@ with zmq.Context() as context, context.socket(zmq.ROUTER) as router:
     assert done.stdout == "Counter({'127.0.0.1': 200}) True\n", done.stderr
 
 
+@linux_only("TCP_INFO")
 def test_evicts_endless_message(tmp_path: Path) -> None:
     """Clients that complete their messages are not limited, nor are those of a busy peer in the same process."""
     done = run_python(
@@ -300,7 +302,7 @@ with zmq.Context() as context, context.socket(zmq.ROUTER) as router:
     assert done.stdout == "Counter()\n", done.stderr
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="needs 127.0.0.2")
+@linux_only("127.0.0.2")
 def test_spares_application_sockets(tmp_path: Path) -> None:
     """Even on the peer's port number, they are not made non-blocking, disconnected, or closed in a child process."""
     done = run_python(

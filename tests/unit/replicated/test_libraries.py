@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import copy
 import functools
+import importlib
 import json
 import warnings
 from collections.abc import Callable
@@ -28,7 +30,6 @@ from support.executors import Leader
 from support.values import Box, Crate, Model, Pair, Point, Slotted, describe, examples
 from zmqraft import Queue, Replicated, Table
 
-orjson = pytest.importorskip("orjson")
 configure_django()
 ROW: Any = type("Row", (models.Model,), {"__module__": __name__, "Meta": type("Meta", (), {"app_label": "test"})})
 
@@ -88,9 +89,10 @@ def cached(value: Any) -> Any:
 JSON: dict[str, Callable[[Any], object]] = {
     "json": json.dumps,
     "indented json": functools.partial(json.dumps, indent=1, cls=DjangoJSONEncoder),
-    "orjson": orjson.dumps,
     "JsonResponse": lambda value: JsonResponse(value, safe=False).content,
 }
+with contextlib.suppress(ImportError):
+    JSON["orjson"] = importlib.import_module("orjson").dumps
 OTHERS: dict[str, Callable[[Any], object]] = {
     "jsonable_encoder": jsonable_encoder,
     "endpoint": lambda value: respond(value, response_model=None),
@@ -127,6 +129,7 @@ def test_every_library_accepts_read_only_value() -> None:
     """Otherwise, the comparisons could pass because both sides raise."""
     for function in (JSON | OTHERS).values():
         function(read([1, 2]))
+    orjson = pytest.importorskip("orjson")
     assert orjson.dumps(read([Box(1), Slotted(2)])) == b'[{"content":1,"tags":[]},{"content":2}]'
 
 
