@@ -55,7 +55,9 @@ def execute(connection: sqlite3.Connection, data: bytes) -> bytes:
             raise CommandError(f"{word[0]} is not allowed; if it is part of a value, pass that as a parameter")
         with closing(connection.execute(sql, parameters)) as rows:
             return json.dumps(rows.fetchall(), default=bytes.hex).encode()
-    except (ValueError, TypeError, OverflowError, RecursionError) as error:
+    except RecursionError as error:  # Its message can differ between peers.
+        raise CommandError("expected a JSON array of SQL and its parameters, without nesting") from error
+    except (ValueError, TypeError, OverflowError) as error:
         raise CommandError(f"expected a JSON array of SQL and its parameters: {error}") from error
     except sqlite3.Error as error:
         # Python's own errors have no code. The low byte of a code is its category.
