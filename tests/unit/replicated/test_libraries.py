@@ -91,16 +91,18 @@ JSON: dict[str, Callable[[Any], object]] = {
     "indented json": functools.partial(json.dumps, indent=1, cls=DjangoJSONEncoder),
     "JsonResponse": lambda value: JsonResponse(value, safe=False).content,
 }
-with contextlib.suppress(ImportError):
-    JSON["orjson"] = importlib.import_module("orjson").dumps
 OTHERS: dict[str, Callable[[Any], object]] = {
     "jsonable_encoder": jsonable_encoder,
     "endpoint": lambda value: respond(value, response_model=None),
-    "ORJSONResponse": lambda v: respond(v, response_model=None, response_class=fastapi.responses.ORJSONResponse),
     "loop": functools.partial(render, "{% for x in v %}{{ x }},{% endfor %}{{ v|length }}"),
     "lookups": functools.partial(render, "{{ v.content }}|{{ v.a }}|{{ v.0 }}"),
     "filter": lambda value: str(ROW.objects.filter(pk__in=value).query),
 }
+with contextlib.suppress(ImportError):
+    JSON["orjson"] = importlib.import_module("orjson").dumps
+    OTHERS["ORJSONResponse"] = lambda v: respond(
+        v, response_model=None, response_class=fastapi.responses.ORJSONResponse
+    )
 
 
 def outcome(function: Callable[[Any], object], value: Any) -> object:
