@@ -42,9 +42,12 @@ jobs:
         include:
           - { os: ubuntu-latest, python: "3.14" }
           - { os: ubuntu-latest, python: "3.14t" }
+          - { os: ubuntu-latest, python: "3.15" }
           - { os: macos-latest, python: "3.13" }
     env:
       ZMQRAFT_REQUIRE_EXTENSIONS: 1
+      # Like the wheels. `.ci/run` tests the other build.
+      ZMQRAFT_LIMITED_API: 1
     steps:
       - uses: actions/checkout@v6
         with:
