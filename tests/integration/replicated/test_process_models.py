@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import sys
+import urllib.error
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
@@ -46,6 +47,9 @@ def get(port: int, path: str = "/") -> str | None:
     try:
         with urllib.request.urlopen(f"http://127.0.0.1:{port}{path}", timeout=WAIT_TIMEOUT_S) as response:
             return str(response.read().decode())
+    except urllib.error.HTTPError as error:
+        error.close()
+        return None
     except OSError:
         return None
 
