@@ -17,14 +17,17 @@ from golden.wire import Samples
 from zmqraft import JobQueue, KeyValue, constants
 from zmqraft.api import SnapshotContext, SnapshotStore
 from zmqraft.cli import keys as keys_command
+from zmqraft.contrib.connection import stored_key
 from zmqraft.core.raft import Role
 from zmqraft.protocol.keys import AUTHORIZED_NAME, read_authorized_keys
 from zmqraft.protocol.url import NO_KEY, with_key
 from zmqraft.replicated import owner
 from zmqraft.replicated.calls import hash_key
+from zmqraft.replicated.node import messages
 from zmqraft.replicated.node.restore import RESTORED
+from zmqraft.replicated.store import keys as table_keys
 from zmqraft.replicated.store import schema, timers
-from zmqraft.replicated.store.codec import Codec, kinds
+from zmqraft.replicated.store.codec import Codec, kinds, layout
 from zmqraft.replicated.store.keys import encode_key
 from zmqraft.replicated.store.locks import Locks
 from zmqraft.replicated.store.objects import Method
@@ -67,6 +70,20 @@ def _values() -> Samples:
     yield "hash of an idempotency key", hash_key("é\ud800")
     arguments = CODEC.encode({"values": {**app.VALUES}, "amount": 1})
     yield "fingerprint", CODEC.fingerprint("a.call", arguments, {"amount": 1, "omitted": app.Seat(2)})
+
+
+def _thresholds() -> Samples:
+    """Show both sides of each size at which an encoding changes, and the limits below which old data must be read."""
+    for text in ("k" * 250, "k" * 251, "é" * 125, "é" * 126, "\ud800" * 84):
+        yield f"key of a cache with {len(text)} of {ord(text[0])}", stored_key("cache/", text)
+    for count in (15, 16):
+        yield f"string with {count} of two bytes", CODEC.encode("é" * count)
+    for count in (127, 128, 16383, 16384):
+        yield f"size of {count} bytes", CODEC.encode(bytes(count))[:-count]
+    for module in (layout, kinds, table_keys, messages):
+        for name, value in vars(module).items():
+            if name.endswith("_MAX") and "CACHED" not in name:
+                yield f"limit {module.__name__.rpartition('.')[2]}.{name.lstrip('_')}", value
 
 
 def _records(cluster: history.Cluster) -> Samples:
@@ -176,6 +193,7 @@ def record(directory: Path) -> None:
     with tempfile.TemporaryDirectory() as scratch:
         for name, samples in {
             "values.txt": _values(),
+            "thresholds.txt": _thresholds(),
             "records.txt": _records(cluster),
             "calls.txt": _calls(cluster),
             "names.txt": _names(),
