@@ -80,6 +80,20 @@ def test_commands_and_queries(load: Load, kind: str) -> None:
             peer.apply(shop.add)
 
 
+def test_annotation_may_be_any_expression(load: Load) -> None:
+    source = """
+from typing import Annotated
+LIMITS = {"gt": 0}
+
+class Shop(Replicated):
+    @command
+    def add(self, count: Annotated[int, dict(**LIMITS), f"within {LIMITS}", ", ".join(LIMITS)]) -> int:
+        return count
+"""
+    with MemoryPeer(shop := load(source).Shop()) as peer:
+        assert peer.apply(shop.add, 1) == 1
+
+
 @pytest.mark.parametrize(
     "hint",
     ["Sequence[values.Point]", "Mapping[str, list[values.Point]]", "values.Point | Sequence", "list[Row]"],

@@ -16,9 +16,9 @@ if sys.version_info >= (3, 14):
 
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
-    """Return the signature of a function without evaluating its annotations."""
+    """Return the signature of a function whose annotations may name what is undefined."""
     if sys.version_info >= (3, 14):
-        return inspect.signature(function, annotation_format=annotationlib.Format.STRING)
+        return inspect.signature(function, annotation_format=annotationlib.Format.FORWARDREF)
     return inspect.signature(function)
 
 
