@@ -82,6 +82,11 @@ def assert_start_is_refused(cluster: Cluster) -> None:
     before = files()
     with pytest.raises(ConfigurationError, match=REFUSAL):
         cluster.peer("a", Shop()).start()
+    settings = {"id": "a", "secret": SECRET, "peers": [{"id": "a", "url": cluster.urls["a"]}]}
+    config = cluster.directory / "config.json"
+    config.write_text(json.dumps({"raft": settings | {"data": {"path": str(cluster.directory / "a")}}}))
+    recovery = run_command("data", "recover", "-c", config, "--yes")
+    assert f"has format {NEWER}, but" in recovery.stderr.decode()
     assert files() == before
 
 

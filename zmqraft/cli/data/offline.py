@@ -111,9 +111,12 @@ def recover(settings: Settings, yes: bool, as_json: bool) -> None:
     Every file is backed up before it is changed, and the paths of the backups are printed. Copy a snapshot's backup
     elsewhere to keep it: by default, the next start deletes old snapshots.
     """
+    from zmqraft.replicated.node.member import check_format
     from zmqraft.server.runtime.offline import recover_offline
 
-    recovery = recover_offline(settings, lambda plan: _confirm(plan, yes))
+    recovery = recover_offline(
+        settings, lambda plan: _confirm(plan, yes), check_objects=lambda log: check_format(log, settings.id)
+    )
     if recovery is None:
         raise RequestError("not confirmed; nothing was changed. Use --yes to skip the prompt")
     output = Output()

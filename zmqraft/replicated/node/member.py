@@ -210,17 +210,7 @@ class Member(HostedMachine):
     # --- the log ------------------------------------------------------------------------------------------------------
 
     def check_log(self, log: LogBase) -> None:
-        # The format never decreases along a log, so its ends have the oldest and the newest one.
-        indexes = range(log.first_index, log.last_index + 1)
-        self._check_stored(next(iter(log.snapshot.chunks()), b""))
-        self._check_stored(_first_payload(log, indexes))
-        self._check_stored(_first_payload(log, reversed(indexes)))
-
-    def _check_stored(self, data: bytes) -> None:
-        try:
-            formats.check(data, f"the data directory of {self._id}")
-        except NotSupportedError as error:
-            raise ConfigurationError(str(error)) from None
+        check_format(log, self._id)
 
     def apply_entries(self, entries: EntryBatch, term: int) -> None:
         # Set first, so that a concurrent repair cannot end before these entries.
@@ -254,7 +244,7 @@ class Member(HostedMachine):
 
     def on_deferred_snapshot(self, snapshot: SnapshotBase) -> bool:
         """At startup, begin at a snapshot that is newer than the start of the log; see `History`."""
-        self._check_stored(next(iter(snapshot.chunks()), b""))
+        _check_stored(next(iter(snapshot.chunks()), b""), self._id)
         try:
             state = _load(snapshot)
         except CorruptionError as error:
@@ -547,6 +537,22 @@ def _table_sizes(store: Store, paths: list[str]) -> dict[str, dict[str, int]]:
         if store.space(owner).get(name.encode()) in (TABLE, QUEUE):
             sizes[path] = {"items": store.space(path).length, "size": store.space(path).size}
     return sizes
+
+
+def check_format(log: LogBase, peer_id: str) -> None:
+    """Raise ConfigurationError if the objects in a peer's log have an unsupported format."""
+    # The format never decreases along a log, so its ends have the oldest and the newest one.
+    indexes = range(log.first_index, log.last_index + 1)
+    _check_stored(next(iter(log.snapshot.chunks()), b""), peer_id)
+    _check_stored(_first_payload(log, indexes), peer_id)
+    _check_stored(_first_payload(log, reversed(indexes)), peer_id)
+
+
+def _check_stored(data: bytes, peer_id: str) -> None:
+    try:
+        formats.check(data, f"the data directory of {peer_id}")
+    except NotSupportedError as error:
+        raise ConfigurationError(str(error)) from None
 
 
 def _first_payload(log: LogBase, indexes: Iterable[int]) -> bytes:

@@ -20,7 +20,7 @@ from random import Random, SystemRandom
 from types import ModuleType
 from typing import Any, TypeVar
 
-from zmqraft.api import SnapshotContext, StateMachineBase
+from zmqraft.api import LogBase, SnapshotContext, StateMachineBase
 from zmqraft.constants import RECOVERY_TERM_MARGIN
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.errors import ConfigurationError, CorruptionError, PeerFailedError, StorageError, ZmqRaftError
@@ -274,6 +274,7 @@ def recover_offline(
     settings: Settings,
     confirm: Callable[[RecoveryPlan], bool],
     *,
+    check_objects: Callable[[LogBase], None] | None = None,
     fs: FileSystem = OS_FILE_SYSTEM,
     random: Random | None = None,
 ) -> Recovery | None:
@@ -282,6 +283,7 @@ def recover_offline(
     Args:
         settings: The peer settings. Their secret becomes that of the new cluster.
         confirm: Approves the plan.
+        check_objects: Receives the log if it holds replicated objects, and raises to refuse the recovery.
         random: Draws the cluster id and the term.
         fs: The file system.
 
@@ -298,7 +300,7 @@ def recover_offline(
     _check_log(settings.data, fs)
     random = random or SystemRandom()
     with lock_directory(settings.data.directory, fs=fs):
-        plan = _plan_recovery(settings, fs, random)
+        plan = _plan_recovery(settings, fs, random, check_objects)
         return _execute_recovery(settings, plan, fs, random) if confirm(plan) else None
 
 
@@ -315,7 +317,9 @@ def _has_new_secret(settings: Settings, fs: FileSystem) -> bool:
     return False
 
 
-def _plan_recovery(settings: Settings, fs: FileSystem, random: Random) -> RecoveryPlan:
+def _plan_recovery(
+    settings: Settings, fs: FileSystem, random: Random, check_objects: Callable[[LogBase], None] | None
+) -> RecoveryPlan:
     """Return the plan, opening the data as at startup but on an overlay, so that nothing is modified."""
     overlay = OverlayFileSystem(fs)
     try:
@@ -325,6 +329,8 @@ def _plan_recovery(settings: Settings, fs: FileSystem, random: Random) -> Recove
         ):
             if log.last_index == 0:
                 raise ConfigurationError(f"the log at {log.path} is empty, so there is nothing to recover")
+            if check_objects is not None and AdmissionRecord.decode(state.admission).is_exclusive:
+                check_objects(log)
             history = recover_configurations(settings, log, state)
             plan = RecoveryPlan(
                 peer_id=settings.id,
