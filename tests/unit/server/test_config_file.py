@@ -124,7 +124,7 @@ INVALID_FILES: list[tuple[str, str, str | bytes, str]] = [
     ("tag", "x.yaml", "raft: !!python/object/apply:os.getcwd []", "could not determine a constructor"),
     ("value of another tag", "x.yaml", "raft: !!timestamp x", "a value does not match its tag"),
     ("key of another tag", "x.yaml", "raft: {!!timestamp x : 1}", "a value does not match its tag"),
-    ("deep", "x.json", "[" * 100_000, "recursion"),
+    ("deep", "x.json", "[" * 100_000, "while decoding a JSON array"),
 ]
 
 
