@@ -11,7 +11,6 @@ from zmqraft.cli.options import ClusterAddress, cluster_options, json_option
 from zmqraft.cli.output import Output, format_size, notice
 from zmqraft.monitor.checks import run_checks
 from zmqraft.protocol.url import split_key
-from zmqraft.replicated.store import formats
 from zmqraft.server.config.validation import camel_case
 from zmqraft.utils import PeerResponse
 
@@ -77,7 +76,11 @@ def _formats(response: PeerResponse) -> list[int] | None:
 
 def _format_cells(response: PeerResponse) -> list[str]:
     supported = _formats(response)
-    return [] if supported is None else [formats.describe(*supported)]
+    if supported is None:
+        return []
+    # Not `formats.describe`, because importing the object layer would slow down the command.
+    lowest, highest = supported
+    return [str(lowest) if lowest == highest else f"{lowest}-{highest}"]
 
 
 def _record(response: PeerResponse, is_member: bool) -> dict[str, Any]:
