@@ -108,8 +108,9 @@ thread.join()
 def test_fork_waits_for_handler() -> None:
     """The child would inherit the locks that the handler holds, such as that of a buffered stream."""
     program = f"""
-import logging, os, threading, time
+import logging, os, threading, time, warnings
 from zmqraft import _logging
+warnings.filterwarnings("ignore", "This process .* is multi-threaded")
 _logging._CLOSE_WAIT = {WAIT_TIMEOUT_S}
 lock, entered = threading.Lock(), threading.Event()
 def emit(record):

@@ -62,7 +62,6 @@ def test_returns_results_on_every_peer(tmp_path: Path, inline: bool) -> None:
         )
 
 
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_forked_process_cannot_use_peer(tmp_path: Path) -> None:
     """Calls raise instead of blocking forever."""
     with running(tmp_path, 1, Sum) as (peer,):
