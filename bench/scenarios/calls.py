@@ -34,9 +34,9 @@ from bench.systems.zmqraft import Embedded, EncryptedZmqRaft, Member
 from zmqraft import Client, JobQueue, KeyValue
 from zmqraft import asyncio as aio
 from zmqraft.replicated import ObjectLimits
-from zmqraft.replicated.hosting import catalog_of
-from zmqraft.replicated.node.inline import InlineLeader
-from zmqraft.replicated.node.messages import Commands, OpenSession, decode_result
+from zmqraft.replicated.leader.inline import InlineLeader
+from zmqraft.replicated.messages import Commands, OpenSession, decode_result
+from zmqraft.replicated.node.hosting import catalog_of
 from zmqraft.replicated.store.records import Store
 from zmqraft.server.runtime import host
 

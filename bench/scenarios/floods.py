@@ -27,8 +27,8 @@ from zmqraft.client import ZmqRaftClient
 from zmqraft.constants import PEER_STATUS
 from zmqraft.protocol import Protocols
 from zmqraft.protocol.keys import Keys, connect
-from zmqraft.replicated.hosting import catalog_of
-from zmqraft.replicated.node.messages import Operation, Queries, ReadState, ReadTable, WatchTable, encode_request
+from zmqraft.replicated.messages import Operation, Queries, ReadState, ReadTable, WatchTable, encode_request
+from zmqraft.replicated.node.hosting import catalog_of
 
 #: The connections of a flooding reader, and its requests in flight on each.
 _CONNECTIONS, _IN_FLIGHT = 4, 32

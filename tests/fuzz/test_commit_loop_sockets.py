@@ -45,7 +45,7 @@ from zmqraft.protocol import EntryBatch, EntryType, LogEntry, decode_uint
 from zmqraft.protocol.keys import Keys
 from zmqraft.protocol.packing import pack
 from zmqraft.protocol.results import pack_queries
-from zmqraft.replicated.node import messages
+from zmqraft.replicated import messages
 from zmqraft.replicated.store.codec import Codec
 from zmqraft.server.builder import build_peer
 from zmqraft.server.config.settings import Settings

@@ -20,12 +20,10 @@ from zmqraft import Replicated, command
 from zmqraft.constants import OBJECT_QUERY
 from zmqraft.errors import CorruptionError, DiskFullError, RemoteProtocolError, ReplicaFailedError, ZmqRaftError
 from zmqraft.protocol.keys import KeyRole
-from zmqraft.replicated import KeyValue, Queue, Table
-from zmqraft.replicated.node import messages
-from zmqraft.replicated.node.call_queue import Call, CallKind
-from zmqraft.replicated.node.member import Routing
-from zmqraft.replicated.node.messages import Announce, Commands, OpenSession, Position, Response, Status
-from zmqraft.replicated.node.requests import CallSession
+from zmqraft.replicated import KeyValue, Queue, Table, messages
+from zmqraft.replicated.caller.call_queue import Call, CallKind
+from zmqraft.replicated.caller.session import CallSession, Routing
+from zmqraft.replicated.messages import Announce, Commands, OpenSession, Position, Response, Status
 from zmqraft.replicated.store import entries
 from zmqraft.replicated.store.formats import PREFIX
 from zmqraft.replicated.store.keys import key_range

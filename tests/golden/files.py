@@ -16,7 +16,7 @@ from zmqraft.client import SnapshotChunk
 from zmqraft.constants import CHECKPOINT_DATA, REQUEST_ID_NONE
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
 from zmqraft.protocol.frames import encode_json
-from zmqraft.replicated import local
+from zmqraft.replicated.node import local
 from zmqraft.replicated.store import entries
 from zmqraft.replicated.store.records import SNAPSHOT_MAGIC, Store
 from zmqraft.server.config.settings import DataSettings

@@ -15,11 +15,11 @@ from support.inline_cluster import InlineCluster, InlineMember
 from zmqraft import JobQueue, KeyValue, ObjectLimits
 from zmqraft.constants import RECOVERY_TERM_MARGIN
 from zmqraft.protocol.keys import Caller, KeyRole
+from zmqraft.replicated.caller.call_queue import Call
 from zmqraft.replicated.client import reset_time
-from zmqraft.replicated.node.call_queue import Call
-from zmqraft.replicated.node.clock import LeaderClock
-from zmqraft.replicated.node.executor import Executor, Proposal
-from zmqraft.replicated.node.messages import DROP, RETURNED, Invocation, Operation, Status
+from zmqraft.replicated.leader.clock import LeaderClock
+from zmqraft.replicated.leader.executor import Executor, Proposal
+from zmqraft.replicated.messages import DROP, RETURNED, Invocation, Operation, Status
 from zmqraft.replicated.store import entries, timers
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.locks import LOCKS, Locks

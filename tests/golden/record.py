@@ -21,9 +21,9 @@ from zmqraft.contrib.connection import stored_key
 from zmqraft.core.raft import Role
 from zmqraft.protocol.keys import AUTHORIZED_NAME, read_authorized_keys
 from zmqraft.protocol.url import NO_KEY, with_key
-from zmqraft.replicated import owner
-from zmqraft.replicated.calls import hash_key
-from zmqraft.replicated.node import messages
+from zmqraft.replicated import messages
+from zmqraft.replicated.caller.calls import hash_key
+from zmqraft.replicated.node import owner
 from zmqraft.replicated.node.restore import RESTORED
 from zmqraft.replicated.store import keys as table_keys
 from zmqraft.replicated.store import schema, timers

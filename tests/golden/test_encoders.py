@@ -18,7 +18,7 @@ from golden import app, files, wire
 from golden.record import CODEC, DATA, PACKAGE, read_samples, recipe_methods
 from support.builds import PURE
 from zmqraft import constants
-from zmqraft.replicated.node import messages
+from zmqraft.replicated import messages
 from zmqraft.replicated.store import entries, keys
 from zmqraft.replicated.store.codec import kinds, shapes
 from zmqraft.replicated.store.locks import LOCKS

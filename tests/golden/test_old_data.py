@@ -20,8 +20,8 @@ from zmqraft.cli.archive import replay, state_before
 from zmqraft.client import ZmqRaftClient
 from zmqraft.errors import IdempotencyKeyError
 from zmqraft.protocol import EntryBatch
-from zmqraft.replicated.node import sessions
-from zmqraft.replicated.node.messages import Commands, Status, returned
+from zmqraft.replicated.leader import sessions
+from zmqraft.replicated.messages import Commands, Status, returned
 from zmqraft.replicated.store import entries, timers
 from zmqraft.replicated.store.locks import Locks
 from zmqraft.replicated.store.records import SNAPSHOT_MAGIC, SnapshotLoader, Store

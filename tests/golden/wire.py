@@ -15,8 +15,8 @@ from golden.history import START_SECONDS
 from support.virtual_cluster import SECRET, WALL_START, VirtualCluster
 from zmqraft import KeyValue, errors
 from zmqraft.protocol import EntryBatch, FramesProtocol, Protocols, packing, results
-from zmqraft.replicated.node import manifests, messages
-from zmqraft.replicated.node.messages import Position, Response, Status
+from zmqraft.replicated import manifests, messages
+from zmqraft.replicated.messages import Position, Response, Status
 from zmqraft.replicated.store import formats
 from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.schema import CLI_VERSION, encode_code

@@ -14,7 +14,7 @@ from simulator.cluster import SECRET, SimulatedCluster
 from simulator.peer import SimulatedPeer
 from simulator.runner import Process
 from zmqraft import KeyValue
-from zmqraft.replicated.hosting import catalog_of
+from zmqraft.replicated.node.hosting import catalog_of
 from zmqraft.replicated.node.member import Member
 from zmqraft.replicated.node.node import Node, NodeConfig
 from zmqraft.server.config.settings import ObjectLimits
@@ -91,7 +91,7 @@ class Cluster(SimulatedCluster):
 
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
-    monkeypatch.setattr("zmqraft.replicated.node.leader.BATCH_SIZE", VALUE_SIZE)
+    monkeypatch.setattr("zmqraft.replicated.leader.leader.BATCH_SIZE", VALUE_SIZE)
     monkeypatch.setattr("zmqraft.replicated.store.records._PART_SIZE", VALUE_SIZE)
     yield (cluster := Cluster())
     for process in cluster.processes:

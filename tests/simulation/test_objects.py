@@ -18,7 +18,7 @@ from simulator.workers import Workers, queue_of
 from zmqraft.errors import RequestTimeoutError
 from zmqraft.protocol.keys import ANONYMOUS, Caller, KeyRole
 from zmqraft.replicated.locks import LockBase
-from zmqraft.replicated.node.messages import (
+from zmqraft.replicated.messages import (
     CALLS_MAX,
     SKIPPED,
     Commands,

@@ -46,12 +46,13 @@ from zmqraft.errors import (
     StorageError,
 )
 from zmqraft.protocol import EntryBatch, Protocols
-from zmqraft.replicated import direct
-from zmqraft.replicated.node import manifests, watches
-from zmqraft.replicated.node.clock import REPORT_INTERVAL
+from zmqraft.replicated import manifests
+from zmqraft.replicated.caller import direct
+from zmqraft.replicated.leader import watches
+from zmqraft.replicated.leader.clock import REPORT_INTERVAL
 from zmqraft.replicated.node.member import Member
 from zmqraft.replicated.node.node import Node, NodeConfig
-from zmqraft.replicated.node.replica import Replica
+from zmqraft.replicated.replica import Replica
 from zmqraft.replicated.store.records import EMPTY, Store
 from zmqraft.replicated.store.schema import UpgradePendingError
 from zmqraft.server.config.settings import ObjectLimits

@@ -21,11 +21,11 @@ from zmqraft.errors import (
     ReplicaFailedError,
     RequestTimeoutError,
 )
-from zmqraft.replicated.calls import Channel
+from zmqraft.replicated.caller.call_queue import Call
+from zmqraft.replicated.caller.calls import Channel
 from zmqraft.replicated.client import ClientBase
-from zmqraft.replicated.hosting import catalog_of
 from zmqraft.replicated.locks import LockingBase
-from zmqraft.replicated.node.call_queue import Call
+from zmqraft.replicated.node.hosting import catalog_of
 from zmqraft.replicated.node.node import Node
 from zmqraft.replicated.peer import PeerBase
 from zmqraft.replicated.store.catalog import Catalog

@@ -9,10 +9,10 @@ from typing import Any
 from simulator.driver import WAKE_UP_SECONDS
 from simulator.runner import Process, SimulatedSignal
 from zmqraft.asyncio.direct import LoopPath
-from zmqraft.replicated.direct import DIRECT_TIMEOUT, BlockingPath
-from zmqraft.replicated.node.call_queue import Call
-from zmqraft.replicated.node.messages import Position, Response, decode_response
-from zmqraft.replicated.node.requests import CallSession
+from zmqraft.replicated.caller.call_queue import Call
+from zmqraft.replicated.caller.direct import DIRECT_TIMEOUT, BlockingPath
+from zmqraft.replicated.caller.session import CallSession
+from zmqraft.replicated.messages import Position, Response, decode_response
 
 
 class SimulatedBlockingPath(BlockingPath):

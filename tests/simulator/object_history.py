@@ -17,7 +17,7 @@ from simulator.environment import Violation
 from zmqraft.constants import RECOVERY_TERM_MARGIN
 from zmqraft.errors import ReplicaFailedError
 from zmqraft.protocol import EntryBatch, EntryType
-from zmqraft.replicated.node.replica import State
+from zmqraft.replicated.replica import State
 from zmqraft.replicated.store import entries
 from zmqraft.replicated.store.records import Store
 from zmqraft.replicated.store.schema import NO_SCHEMA, read_schema

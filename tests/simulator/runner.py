@@ -13,8 +13,8 @@ from typing import Any, Final
 from simulator.cluster import SimulatedCluster
 from simulator.driver import WAKE_UP_SECONDS, SimulatedDriver
 from simulator.peer import SimulatedPeer
-from zmqraft.replicated.node.requests import CallSession
-from zmqraft.replicated.node.worker import Aborted, Steps, TimedCall
+from zmqraft.replicated.caller.session import CallSession
+from zmqraft.replicated.leader.worker import Aborted, Steps, TimedCall
 from zmqraft.server.engine.queues import Wakeup
 
 #: The durations of a job, in seconds. The longest one exceeds the executor's time slice.

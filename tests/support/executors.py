@@ -6,13 +6,12 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from zmqraft.protocol.keys import Caller, KeyRole
-from zmqraft.replicated import ObjectLimits
-from zmqraft.replicated.calls import Callee, hash_key
-from zmqraft.replicated.hosting import catalog_of
-from zmqraft.replicated.node import manifests
-from zmqraft.replicated.node.executor import Proposal
-from zmqraft.replicated.node.inline import InlineLeader
-from zmqraft.replicated.node.messages import Announce, Invocation, decode_result
+from zmqraft.replicated import ObjectLimits, manifests
+from zmqraft.replicated.caller.calls import Callee, hash_key
+from zmqraft.replicated.leader.executor import Proposal
+from zmqraft.replicated.leader.inline import InlineLeader
+from zmqraft.replicated.messages import Announce, Invocation, decode_result
+from zmqraft.replicated.node.hosting import catalog_of
 from zmqraft.replicated.store import entries
 from zmqraft.replicated.store.catalog import Objects
 from zmqraft.replicated.store.objects import BoundCommand

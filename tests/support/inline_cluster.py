@@ -14,15 +14,15 @@ from typing import Any, NoReturn
 from support.executors import NO_DATA, START_US
 from zmqraft import Client, ObjectLimits
 from zmqraft.errors import RequestTimeoutError
-from zmqraft.replicated.calls import Channel
-from zmqraft.replicated.node import compatibility
-from zmqraft.replicated.node.call_queue import QUERY, Call
-from zmqraft.replicated.node.clock import LeaderClock
-from zmqraft.replicated.node.executor import Executor, reject, state_size
-from zmqraft.replicated.node.inline import InlineLeader
-from zmqraft.replicated.node.invoker import Series
-from zmqraft.replicated.node.messages import POSTPONED
-from zmqraft.replicated.node.requests import Routine
+from zmqraft.replicated import compatibility
+from zmqraft.replicated.caller.call_queue import QUERY, Call
+from zmqraft.replicated.caller.calls import Channel
+from zmqraft.replicated.caller.session import Routine
+from zmqraft.replicated.leader.clock import LeaderClock
+from zmqraft.replicated.leader.executor import Executor, reject, state_size
+from zmqraft.replicated.leader.inline import InlineLeader
+from zmqraft.replicated.leader.invoker import Series
+from zmqraft.replicated.messages import POSTPONED
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import Store
 from zmqraft.replicated.store.view import QueryView, View

@@ -4,19 +4,20 @@ from __future__ import annotations
 
 from support.mutant import Mutant, RareMutant, UnsimulatedMutant, both, changed, replaced
 from zmqraft.errors import OutcomeUnknownError
-from zmqraft.replicated.direct import BlockingPath, DirectPath
-from zmqraft.replicated.keeper import LeaseKeeper
-from zmqraft.replicated.node import executor, manifests, migration, scheduler
-from zmqraft.replicated.node.clock import LeaderClock
-from zmqraft.replicated.node.executor import Executor
-from zmqraft.replicated.node.invoker import Invoker
-from zmqraft.replicated.node.leader import Leader
+from zmqraft.replicated import manifests
+from zmqraft.replicated.caller.direct import BlockingPath, DirectPath
+from zmqraft.replicated.caller.keeper import LeaseKeeper
+from zmqraft.replicated.caller.session import CallSession
+from zmqraft.replicated.leader import executor, migration, scheduler
+from zmqraft.replicated.leader.clock import LeaderClock
+from zmqraft.replicated.leader.executor import Executor
+from zmqraft.replicated.leader.invoker import Invoker
+from zmqraft.replicated.leader.leader import Leader
+from zmqraft.replicated.leader.waiters import Waiters
+from zmqraft.replicated.leader.watches import Watches
+from zmqraft.replicated.messages import Status
 from zmqraft.replicated.node.member import Member
-from zmqraft.replicated.node.messages import Status
 from zmqraft.replicated.node.node import Node
-from zmqraft.replicated.node.requests import CallSession
-from zmqraft.replicated.node.waiters import Waiters
-from zmqraft.replicated.node.watches import Watches
 from zmqraft.replicated.store import entries, schema
 from zmqraft.replicated.store.codec import Codec, Scope
 from zmqraft.replicated.store.locks import Locks

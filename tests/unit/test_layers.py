@@ -24,7 +24,7 @@ LAYERS = {
     "replicated asyncio testing contrib cli|pytest_plugin __main__",
     "zmqraft.client": "session arguments io *",
     "zmqraft.contrib": "connection django|limits",
-    "zmqraft.replicated": "store node direct calls * recipes",
+    "zmqraft.replicated": "store manifests compatibility messages replica caller|leader node * recipes",
     "zmqraft.server": "config engine transport runtime *",
     "zmqraft.server.engine": "peers clients *",
     "zmqraft.storage": "_checksums|_request_index checksums|request_index fs state snapshot log memory recovery",

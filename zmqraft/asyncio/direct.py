@@ -1,4 +1,4 @@
-"""The direct path of an asyncio caller. See `zmqraft.replicated.direct` for its purpose and its rules."""
+"""The direct path of an asyncio caller. See `zmqraft.replicated.caller.direct` for its purpose and its rules."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from zmqraft.asyncio.loop_driver import LoopDriver, LoopSignal
 from zmqraft.client.arguments import ClientOptions
 from zmqraft.client.io.driver import Command
 from zmqraft.errors import ClosedError
-from zmqraft.replicated.direct import DIRECT_TIMEOUT, NOT_RUN, DirectPath, result_of
-from zmqraft.replicated.node.call_queue import Call
-from zmqraft.replicated.node.messages import Response, decode_response
-from zmqraft.replicated.node.requests import CallSession
+from zmqraft.replicated.caller.call_queue import Call
+from zmqraft.replicated.caller.direct import DIRECT_TIMEOUT, NOT_RUN, DirectPath, result_of
+from zmqraft.replicated.caller.session import CallSession
+from zmqraft.replicated.messages import Response, decode_response
 
 
 class LoopPath(DirectPath):

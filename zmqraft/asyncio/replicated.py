@@ -18,7 +18,7 @@ from zmqraft.asyncio.direct import CallDriver
 from zmqraft.asyncio.locks import Locking
 from zmqraft.asyncio.peer import uninterrupted
 from zmqraft.client.arguments import as_seconds, deadline_after
-from zmqraft.replicated.calls import Channel
+from zmqraft.replicated.caller.calls import Channel
 from zmqraft.replicated.client import ClientBase
 from zmqraft.replicated.peer import ObserverBase, PeerBase, RevisionIterator
 from zmqraft.replicated.store.objects import BoundCommand, ClassCommand, ClassQuery, Replicated

@@ -17,9 +17,9 @@ from zmqraft.cli.options import peer_options
 from zmqraft.cli.output import notice
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol.url import host_and_port, split_key
-from zmqraft.replicated.node.manifests import MEMBERS
+from zmqraft.replicated.leader.sessions import SESSIONS
+from zmqraft.replicated.manifests import MEMBERS
 from zmqraft.replicated.node.restore import RESTORED
-from zmqraft.replicated.node.sessions import SESSIONS
 from zmqraft.replicated.store.records import SNAPSHOT_MAGIC, Store
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.runtime.offline import check_restored_id, restore_offline

@@ -175,7 +175,7 @@ class _Supervisor:
         owner: ZmqRaft | Node
         try:
             if objects := self._make_objects():
-                from zmqraft.replicated.hosting import NodeHealth, host
+                from zmqraft.replicated.node.hosting import NodeHealth, host
 
                 owner, peer = host(self._settings, objects, stopped=lambda: self.is_stopping)
                 owner.claim_start()

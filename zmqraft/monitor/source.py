@@ -26,7 +26,7 @@ NO_LEADER: Final = "no leader is known; a quorum may be unavailable"
 class PeerHealth:
     """Reports the status and health of a `ZmqRaft`. Methods may block for up to a second.
 
-    `zmqraft.replicated.hosting.NodeSource` adds the replicated objects.
+    `zmqraft.replicated.node.hosting.NodeSource` adds the replicated objects.
 
     Args:
         get_raft: Returns the peer, or None while it is starting.

@@ -17,7 +17,7 @@ from zmqraft.client.arguments import parse_urls
 from zmqraft.client.io.driver import Driver
 from zmqraft.client.io.waiting import run
 from zmqraft.errors import ClosedError
-from zmqraft.replicated.calls import (
+from zmqraft.replicated.caller.calls import (
     TIMEOUT,
     Callee,
     CallerBase,
@@ -29,11 +29,11 @@ from zmqraft.replicated.calls import (
     client_options,
     value_types,
 )
-from zmqraft.replicated.direct import CallThread
-from zmqraft.replicated.local import local_config
+from zmqraft.replicated.caller.direct import CallThread
+from zmqraft.replicated.caller.session import CallSession
 from zmqraft.replicated.locks import Locking
-from zmqraft.replicated.node.messages import RESET_TIME
-from zmqraft.replicated.node.requests import CallSession
+from zmqraft.replicated.messages import RESET_TIME
+from zmqraft.replicated.node.local import local_config
 from zmqraft.replicated.store.catalog import codec_for
 from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.objects import ClassCommand, ClassQuery, Method, Replicated

@@ -14,10 +14,10 @@ from typing import Any, Final, Self, TypeVar, cast
 from zmqraft.client.arguments import as_seconds
 from zmqraft.client.io.waiting import run
 from zmqraft.errors import LockTimeoutError, shown
-from zmqraft.replicated.calls import CallerBase, Channel
-from zmqraft.replicated.keeper import LeaseKeeper, Terms, acquire, locks_codec
-from zmqraft.replicated.node.call_queue import CallKind
-from zmqraft.replicated.node.messages import decode_result
+from zmqraft.replicated.caller.call_queue import CallKind
+from zmqraft.replicated.caller.calls import CallerBase, Channel
+from zmqraft.replicated.caller.keeper import LeaseKeeper, Terms, acquire, locks_codec
+from zmqraft.replicated.messages import decode_result
 from zmqraft.replicated.store.locks import (
     LEASE_ID_LIMIT,
     LOCK_TTL_MAX,

@@ -18,7 +18,8 @@ from zmqraft.client.arguments import ClientOptions, as_seconds, deadline_after, 
 from zmqraft.client.io.io_thread import SIGNAL_CHECK_INTERVAL_S
 from zmqraft.client.io.waiting import run
 from zmqraft.errors import RequestTimeoutError, shown
-from zmqraft.replicated.calls import (
+from zmqraft.replicated.caller.call_queue import QUERY
+from zmqraft.replicated.caller.calls import (
     TIMEOUT,
     Callee,
     CallerBase,
@@ -26,14 +27,13 @@ from zmqraft.replicated.calls import (
     client_arguments,
     client_options,
 )
-from zmqraft.replicated.direct import CallThread
-from zmqraft.replicated.hosting import NodeHealth, RealNodePlatform, catalog_of, member_node
-from zmqraft.replicated.local import local_config
+from zmqraft.replicated.caller.direct import CallThread
 from zmqraft.replicated.locks import Locking
-from zmqraft.replicated.node.call_queue import QUERY
-from zmqraft.replicated.node.messages import DROP
+from zmqraft.replicated.messages import DROP
+from zmqraft.replicated.node.hosting import NodeHealth, RealNodePlatform, catalog_of, member_node
+from zmqraft.replicated.node.local import local_config
 from zmqraft.replicated.node.node import Node, NodeConfig
-from zmqraft.replicated.replica_channel import ReplicaChannel
+from zmqraft.replicated.node.replica_channel import ReplicaChannel
 from zmqraft.replicated.store.catalog import Catalog, Objects
 from zmqraft.replicated.store.collections import Table, Unreadable, checked_range, items_of
 from zmqraft.replicated.store.objects import BoundCommand, Method, Replicated, path_of, source_of

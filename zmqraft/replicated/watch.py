@@ -19,10 +19,10 @@ from zmqraft.client.arguments import as_seconds, deadline_after
 from zmqraft.client.io.driver import Signal
 from zmqraft.client.io.waiting import run
 from zmqraft.errors import ClosedError, CommandError, DecodeError, HistoryLostError, RequestTimeoutError, shown
-from zmqraft.replicated.calls import Channel
-from zmqraft.replicated.node import messages
-from zmqraft.replicated.node.call_queue import Call
-from zmqraft.replicated.node.messages import WATCH_WAIT, Operation, Position, ReadTable, RecordChange, Response, Status
+from zmqraft.replicated import messages
+from zmqraft.replicated.caller.call_queue import Call
+from zmqraft.replicated.caller.calls import Channel
+from zmqraft.replicated.messages import WATCH_WAIT, Operation, Position, ReadTable, RecordChange, Response, Status
 from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.keys import KeyRange, decode_key, key_range, prefix_range
 from zmqraft.replicated.store.transaction import decode_at

@@ -17,13 +17,13 @@ from zmqraft import asyncio as aio
 from zmqraft.client.arguments import ClientOptions, as_seconds
 from zmqraft.client.io.waiting import run
 from zmqraft.errors import CommandError
-from zmqraft.replicated.calls import TIMEOUT, value_types
+from zmqraft.replicated import compatibility
+from zmqraft.replicated.caller.call_queue import COMMAND
+from zmqraft.replicated.caller.calls import TIMEOUT, value_types
 from zmqraft.replicated.client import Client
-from zmqraft.replicated.hosting import RealNodePlatform, catalog_of
-from zmqraft.replicated.node import compatibility
-from zmqraft.replicated.node.call_queue import COMMAND
-from zmqraft.replicated.node.executor import Executor
-from zmqraft.replicated.node.inline import InlineLeader
+from zmqraft.replicated.leader.executor import Executor
+from zmqraft.replicated.leader.inline import InlineLeader
+from zmqraft.replicated.node.hosting import RealNodePlatform, catalog_of
 from zmqraft.replicated.node.member import Member
 from zmqraft.replicated.node.node import Node, NodeConfig
 from zmqraft.replicated.peer import Observer, Peer, PeerBase, peer_for

@@ -19,8 +19,8 @@ from zmqraft import Client, CommandError, JobQueue, KeyValue, ObjectLimits, Peer
 from zmqraft.cli.options import ClusterAddress
 from zmqraft.monitor.checks import Finding, run_checks
 from zmqraft.monitor.probe import Cluster
+from zmqraft.replicated.leader.clock import LeaderClock
 from zmqraft.replicated.node import node
-from zmqraft.replicated.node.clock import LeaderClock
 from zmqraft.replicated.store import timers
 
 #: Findings that a busy test machine can cause.
@@ -190,7 +190,7 @@ def test_aborted_command_and_abandoned_thread(hosts: Hosts) -> None:
 
 @pytest.fixture
 def nothing_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmqraft.replicated.node.invoker._SLOW_SECONDS", WAIT_TIMEOUT_S)
+    monkeypatch.setattr("zmqraft.replicated.leader.invoker._SLOW_SECONDS", WAIT_TIMEOUT_S)
 
 
 @pytest.mark.usefixtures("nothing_is_slow")

@@ -30,7 +30,7 @@ from zmqraft.monitor import PeerCollector, app
 from zmqraft.monitor import source as source_module
 from zmqraft.monitor.server import serving
 from zmqraft.monitor.source import Monitored, PeerHealth, source_of
-from zmqraft.replicated import hosting
+from zmqraft.replicated.node import hosting
 from zmqraft.server import ZmqRaft, build_peer
 from zmqraft.server.config.settings import WebMonitorSettings
 

@@ -27,8 +27,8 @@ from zmqraft import (
 from zmqraft.cli.keys import create_key
 from zmqraft.constants import DENIED
 from zmqraft.protocol.keys import Keys
-from zmqraft.replicated.node import messages
-from zmqraft.replicated.node.messages import Announce, Commands, OpenSession, Operation, Queries, ReadState, Response
+from zmqraft.replicated import messages
+from zmqraft.replicated.messages import Announce, Commands, OpenSession, Operation, Queries, ReadState, Response
 from zmqraft.replicated.store import entries
 from zmqraft.replicated.store.codec import Codec, layout
 from zmqraft.replicated.store.records import SnapshotLoader

@@ -79,7 +79,7 @@ class Upgraded(Old):
 @pytest.fixture(autouse=True)
 def _await_reports(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a leader wait for members that are slow to report, or to take over, instead of refusing the call."""
-    monkeypatch.setattr("zmqraft.replicated.node.clock.REPORT_INTERVAL", WAIT_TIMEOUT_S)
+    monkeypatch.setattr("zmqraft.replicated.leader.clock.REPORT_INTERVAL", WAIT_TIMEOUT_S)
 
 
 def deploy(cluster: Cluster, cls: type[Replicated], ids: str = "") -> None:
@@ -134,7 +134,7 @@ def test_new_leader_waits_for_reports_before_refusing(cluster: Cluster) -> None:
 @pytest.mark.parametrize("is_query", [False, True])
 def test_call_outlasts_failed_handover(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, is_query: bool) -> None:
     monkeypatch.setattr("zmqraft.replicated.node.node.REPORT_INTERVAL", 1)
-    monkeypatch.setattr("zmqraft.replicated.node.clock._REPORT_TTL", WAIT_TIMEOUT_S)
+    monkeypatch.setattr("zmqraft.replicated.leader.clock._REPORT_TTL", WAIT_TIMEOUT_S)
     deploy(cluster, Old)
     deploy(cluster, Extended, "c")
     cluster.pin_leader("a")
@@ -142,7 +142,7 @@ def test_call_outlasts_failed_handover(cluster: Cluster, monkeypatch: pytest.Mon
 
     def fail_once(*args: object, **options: object) -> None:
         # The leader is no longer new, so it only waits for members that have reported.
-        monkeypatch.setattr("zmqraft.replicated.node.clock.REPORT_INTERVAL", 0)
+        monkeypatch.setattr("zmqraft.replicated.leader.clock.REPORT_INTERVAL", 0)
         del transfer.begin
 
     transfer.begin = fail_once  # type: ignore[assignment, method-assign]

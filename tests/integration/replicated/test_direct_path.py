@@ -22,7 +22,8 @@ from zmqraft import Client, Peer
 from zmqraft import asyncio as aio
 from zmqraft.client.io import io_thread
 from zmqraft.errors import ClosedError, RequestTimeoutError
-from zmqraft.replicated import direct, replica_channel
+from zmqraft.replicated.caller import direct
+from zmqraft.replicated.node import replica_channel
 from zmqraft.server.engine import _queues
 
 #: Seconds that never pass, so that a call leaves the path only for the reason under test.
@@ -32,7 +33,7 @@ SHARED_FILES = {direct.__file__, io_thread.__file__, replica_channel.__file__, _
 
 
 def set_direct_timeout(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
-    monkeypatch.setattr("zmqraft.replicated.direct.DIRECT_TIMEOUT", seconds)
+    monkeypatch.setattr("zmqraft.replicated.caller.direct.DIRECT_TIMEOUT", seconds)
     monkeypatch.setattr("zmqraft.asyncio.direct.DIRECT_TIMEOUT", seconds)
 
 

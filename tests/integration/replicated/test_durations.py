@@ -12,7 +12,7 @@ import pytest
 import zmqraft
 from zmqraft import JobQueue, KeyValue, Replicated, RequestTimeoutError, command
 from zmqraft import asyncio as aio
-from zmqraft.replicated.calls import channel_of
+from zmqraft.replicated.caller.calls import channel_of
 from zmqraft.testing import AsyncMemoryPeer, MemoryPeer
 
 SECOND = timedelta(seconds=1)

@@ -22,7 +22,7 @@ from support.process import PYTHON, Process
 from support.process_cluster import SECRET
 from zmqraft import Client, ClosedError, JobQueue, Peer, Queue, Replicated, command
 from zmqraft.client.io.waiting import run
-from zmqraft.replicated.node.call_queue import COMMAND
+from zmqraft.replicated.caller.call_queue import COMMAND
 from zmqraft.replicated.recipes import job_queue
 from zmqraft.testing import AsyncMemoryPeer, MemoryPeer
 
@@ -90,7 +90,7 @@ def test_wait_ends_with_the_error_of_the_command_or_with_the_peer() -> None:
 @pytest.mark.slow
 def test_idle_waiters_write_nothing(single: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Afterward, each gets one item, unless it was cancelled."""
-    monkeypatch.setattr("zmqraft.replicated.node.waiters.WAKEUP_TIMEOUT", WAIT_TIMEOUT_S)
+    monkeypatch.setattr("zmqraft.replicated.leader.waiters.WAKEUP_TIMEOUT", WAIT_TIMEOUT_S)
     peer, _ = single.start(Inbox)
     waiters, polls = peer._node.member._leader._waiters, Counter[int]()
     add = waiters.add
@@ -320,7 +320,7 @@ def test_worker_continues_after_losing_its_lease(caplog: pytest.LogCaptureFixtur
 
 
 def test_stop_ends_an_idle_worker(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmqraft.replicated.node.waiters.WATCH_WAIT", 0.1)
+    monkeypatch.setattr("zmqraft.replicated.leader.waiters.WATCH_WAIT", 0.1)
     monkeypatch.setattr("zmqraft.replicated.recipes.job_queue._TAKE_INTERVAL", math.inf)
     with ThreadPoolExecutor() as pool, MemoryPeer(jobs := JobQueue()) as peer:
         worker = pool.submit(list, jobs.consume(peer, stop=(stop := threading.Event())))
@@ -403,7 +403,7 @@ def test_no_job_is_lost_when_leaders_and_workers_are_killed(tmp_path: Path) -> N
 
 def test_job_costs_at_most_one_empty_execution(monkeypatch: pytest.MonkeyPatch) -> None:
     """In the worst case, all workers are idle whenever a job arrives. Each also starts with an empty execution."""
-    monkeypatch.setattr("zmqraft.replicated.node.waiters.WAKEUP_TIMEOUT", WAIT_TIMEOUT_S)
+    monkeypatch.setattr("zmqraft.replicated.leader.waiters.WAKEUP_TIMEOUT", WAIT_TIMEOUT_S)
     monkeypatch.setattr("zmqraft.replicated.recipes.job_queue._TAKE_INTERVAL", math.inf)
 
     def work() -> None:

@@ -35,10 +35,10 @@ from zmqraft import (
     command,
 )
 from zmqraft.cli.keys import create_key
+from zmqraft.replicated.leader.executor import PendingRequest
+from zmqraft.replicated.leader.watches import Watches
 from zmqraft.replicated.locks import LeaseBase
-from zmqraft.replicated.node.executor import PendingRequest
-from zmqraft.replicated.node.messages import WatchTable
-from zmqraft.replicated.node.watches import Watches
+from zmqraft.replicated.messages import WatchTable
 from zmqraft.replicated.store.keys import encode_key
 from zmqraft.replicated.store.locks import LOCKS, Locks
 

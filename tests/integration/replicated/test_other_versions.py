@@ -37,10 +37,12 @@ from zmqraft.monitor.metrics import PeerCollector
 from zmqraft.monitor.probe import probe_cluster
 from zmqraft.monitor.source import PeerHealth
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry, new_request_id
-from zmqraft.replicated.hosting import catalog_of
-from zmqraft.replicated.node import member, messages, requests
+from zmqraft.replicated import messages
+from zmqraft.replicated.caller import session as requests
+from zmqraft.replicated.messages import Announce, OpenSession, ReadEntries, Response, Status
+from zmqraft.replicated.node import member
+from zmqraft.replicated.node.hosting import catalog_of
 from zmqraft.replicated.node.jobs import JobRecord
-from zmqraft.replicated.node.messages import Announce, OpenSession, ReadEntries, Response, Status
 from zmqraft.replicated.recipes.job_queue import Job
 from zmqraft.replicated.recipes.key_value import Item, Page
 from zmqraft.replicated.store import entries, formats
@@ -289,7 +291,9 @@ def test_tools_cope_with_any_status(single: Cluster) -> None:
 #: Announces a wider range and another field, and has another field in its status. It writes this format.
 LATER_VERSION = """
 import msgpack
-from zmqraft.replicated.node import member, messages, requests
+from zmqraft.replicated.node import member
+from zmqraft.replicated import messages
+from zmqraft.replicated.caller import session as requests
 from zmqraft.replicated.store import formats
 
 formats.SUPPORTED = range(formats.FORMAT, formats.FORMAT + 2)

@@ -42,7 +42,7 @@ from zmqraft.client.io.driver import Driver
 from zmqraft.errors import CorruptionError
 from zmqraft.monitor.source import source_of
 from zmqraft.protocol.url import split_key, with_key
-from zmqraft.replicated.hosting import host
+from zmqraft.replicated.node.hosting import host
 from zmqraft.replicated.node.member import Member
 from zmqraft.replicated.store.records import SnapshotLoader
 from zmqraft.server import DataSettings, PeerAddress, Settings
@@ -488,7 +488,7 @@ def test_failed_takeover_is_logged_once(
 
     single.start()
     with single.peer("a", Shop()):
-        monkeypatch.setattr("zmqraft.replicated.hosting.build_peer", fail)
+        monkeypatch.setattr("zmqraft.replicated.node.hosting.build_peer", fail)
         assert all(attempts.acquire(timeout=WAIT_TIMEOUT_S) for _ in range(3))
     assert caplog.messages.count("a: cannot take over: entry 2 is damaged") == 1
 

@@ -6,7 +6,7 @@ import ast
 from pathlib import Path
 
 import zmqraft.client
-from zmqraft.replicated.node import requests
+from zmqraft.replicated.caller import session as requests
 
 CLIENT = Path(zmqraft.client.__file__).parent
 IO = {"zmq", "time", "datetime", "threading", "queue", "socket", "select", "asyncio", "concurrent", "random", "os"}

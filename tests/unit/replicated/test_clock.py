@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from zmqraft.errors import CommandError
-from zmqraft.replicated.node.clock import LeaderClock
+from zmqraft.replicated.leader.clock import LeaderClock
 from zmqraft.replicated.store.records import Store
 
 START = 1_000_000

@@ -25,13 +25,12 @@ import pydantic
 
 from support.executors import NO_DATA, START_US
 from zmqraft.errors import CommandError, DecodeError, IdempotencyKeyError, SchemaError
-from zmqraft.replicated import ObjectLimits
-from zmqraft.replicated.calls import Callee, hash_key
-from zmqraft.replicated.hosting import catalog_of
-from zmqraft.replicated.node import compatibility
-from zmqraft.replicated.node.inline import InlineLeader
-from zmqraft.replicated.node.invoker import Series
-from zmqraft.replicated.node.messages import POSTPONED, decode_result
+from zmqraft.replicated import ObjectLimits, compatibility
+from zmqraft.replicated.caller.calls import Callee, hash_key
+from zmqraft.replicated.leader.inline import InlineLeader
+from zmqraft.replicated.leader.invoker import Series
+from zmqraft.replicated.messages import POSTPONED, decode_result
+from zmqraft.replicated.node.hosting import catalog_of
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.view import QueryView, View
 

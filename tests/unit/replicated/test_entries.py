@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from support.executors import NO_DATA, contents, reloaded
 from zmqraft.errors import CorruptionError, ReplicaFailedError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
-from zmqraft.replicated.node.messages import Position
-from zmqraft.replicated.node.replica import Replica, State
+from zmqraft.replicated.messages import Position
+from zmqraft.replicated.replica import Replica, State
 from zmqraft.replicated.store import entries
 from zmqraft.replicated.store.records import SnapshotLoader, Store, Write, WriteSet, splice
 

@@ -16,10 +16,11 @@ from zmqraft import KeyValue, Replicated, command, query
 from zmqraft.errors import AccessDeniedError, CommandError, DiskFullError, IdempotencyKeyError
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated import ObjectLimits, Queue, Table, Timer
-from zmqraft.replicated.node import sessions
-from zmqraft.replicated.node.executor import Executor, PendingRequest, Proposal
-from zmqraft.replicated.node.invoker import Invoker, Series
-from zmqraft.replicated.node.messages import (
+from zmqraft.replicated.leader import sessions
+from zmqraft.replicated.leader.executor import Executor, PendingRequest, Proposal
+from zmqraft.replicated.leader.invoker import Invoker, Series
+from zmqraft.replicated.leader.worker import Aborted, TimedCall
+from zmqraft.replicated.messages import (
     DROP,
     RESET_TIME,
     RETURNED,
@@ -30,7 +31,6 @@ from zmqraft.replicated.node.messages import (
     decode_refusal,
     decode_result,
 )
-from zmqraft.replicated.node.worker import Aborted, TimedCall
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.transaction import Context, Transaction
 from zmqraft.replicated.store.view import QueryView

@@ -9,7 +9,7 @@ from typing import Any, TypeAlias
 
 import pytest
 
-from zmqraft.replicated.owner import code_digest
+from zmqraft.replicated.node.owner import code_digest
 from zmqraft.replicated.store.codec.discovery import field_types, find_classes
 from zmqraft.testing import MemoryPeer
 

@@ -12,7 +12,7 @@ import pytest
 
 from support.executors import START_US, Leader, reloaded
 from zmqraft import CommandError, JobQueue, KeyValue, Replicated, command
-from zmqraft.replicated.node.messages import RESET_TIME, RETURNED
+from zmqraft.replicated.messages import RESET_TIME, RETURNED
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.locks import LOCKS

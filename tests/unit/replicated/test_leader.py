@@ -16,9 +16,10 @@ from zmqraft import KeyValue
 from zmqraft.constants import REQUEST_ID_NONE
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
 from zmqraft.protocol.keys import Caller, KeyRole
-from zmqraft.replicated.node.executor import PendingRequest
-from zmqraft.replicated.node.leader import Leader
-from zmqraft.replicated.node.messages import (
+from zmqraft.replicated.leader.executor import PendingRequest
+from zmqraft.replicated.leader.leader import Leader
+from zmqraft.replicated.leader.worker import Steps
+from zmqraft.replicated.messages import (
     OpenSession,
     Operation,
     Position,
@@ -30,8 +31,7 @@ from zmqraft.replicated.node.messages import (
     decode_response,
     encode_request,
 )
-from zmqraft.replicated.node.replica import State
-from zmqraft.replicated.node.worker import Steps
+from zmqraft.replicated.replica import State
 from zmqraft.replicated.store.keys import encode_key
 from zmqraft.replicated.store.records import WriteSet
 from zmqraft.server.engine.queues import Wakeup
@@ -85,7 +85,7 @@ def test_pending_read_of_revoked_key_gets_no_data() -> None:
 
 
 def test_drops_queued_command_of_downgraded_key(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmqraft.replicated.node.leader.decode_request", Mock(return_value=OpenSession()))
+    monkeypatch.setattr("zmqraft.replicated.leader.leader.decode_request", Mock(return_value=OpenSession()))
     harness = Harness()
     harness.engine.commands.add(b"client", b"1", b"", b"header", b"", 0.0)
     harness.peer.identify.return_value = executors.WRITER._replace(role=KeyRole.READER)
@@ -96,7 +96,7 @@ def test_drops_queued_command_of_downgraded_key(monkeypatch: pytest.MonkeyPatch)
 def test_refuses_a_command_after_any_decoding_error(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise, the client would stop each leader in turn."""
     decode = Mock(side_effect=[OverflowError, OpenSession()])
-    monkeypatch.setattr("zmqraft.replicated.node.leader.decode_request", decode)
+    monkeypatch.setattr("zmqraft.replicated.leader.leader.decode_request", decode)
     harness = Harness()
     harness.peer.identify.return_value = executors.WRITER
     for message_id in (b"hostile", b"valid"):
@@ -111,7 +111,7 @@ def remote(operation: Operation, key: str, number: int, reply: Callable[[bytes],
 
 
 def test_pending_reads_of_one_key_leave_room_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmqraft.replicated.node.leader._PENDING_COUNT_MAX", 4)
+    monkeypatch.setattr("zmqraft.replicated.leader.leader._PENDING_COUNT_MAX", 4)
     harness, frames = Harness(), list[bytes]()
     for number, key in enumerate("aaaaab"):
         harness.leader.receive(remote(ReadEntries(1, TERM), key, number, frames.append))
@@ -126,7 +126,7 @@ def test_reader_cannot_wait_for_a_queue() -> None:
 
 
 def test_waiters_leave_room_for_reads(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmqraft.replicated.node.leader._PENDING_COUNT_MAX", 2)
+    monkeypatch.setattr("zmqraft.replicated.leader.leader._PENDING_COUNT_MAX", 2)
     harness, frames = Harness(), list[bytes]()
     harness.engine.raft.commit_index = 2
     for number, operation in enumerate([*[Wait(("Inbox.items",), each) for each in range(3)], ReadEntries(0, TERM)]):
@@ -158,7 +158,7 @@ def test_keys_take_turns_on_the_worker_and_one_in_debt_waits() -> None:
 
 
 def test_worker_waits_until_its_responses_are_taken(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmqraft.replicated.node.leader._UNSENT_SIZE_MAX", 1)
+    monkeypatch.setattr("zmqraft.replicated.leader.leader._UNSENT_SIZE_MAX", 1)
     harness = Harness()
     harness.engine.begin_read, harness.peer.call_soon = lambda confirm: confirm(1), Mock()
     for number in range(3):
@@ -171,7 +171,7 @@ def test_worker_waits_until_its_responses_are_taken(monkeypatch: pytest.MonkeyPa
 
 
 def test_command_counts_as_a_write_of_its_key(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmqraft.replicated.node.leader.decode_request", Mock(return_value=OpenSession()))
+    monkeypatch.setattr("zmqraft.replicated.leader.leader.decode_request", Mock(return_value=OpenSession()))
     harness = Harness()
     harness.peer.identify.return_value = executors.WRITER
     harness.engine.commands.add(b"client", b"id", b"", b"header", b"", 0.0)

@@ -17,15 +17,14 @@ import pytest
 from zmqraft import AccessDeniedError, ClosedError, LeaseLostError, LockTimeoutError, ObjectLimits, RequestTimeoutError
 from zmqraft.errors import DiskFullError
 from zmqraft.protocol.keys import Caller, KeyRole
-from zmqraft.replicated.calls import Channel
-from zmqraft.replicated.hosting import catalog_of
-from zmqraft.replicated.keeper import LeaseKeeper, Terms, acquire, locks_codec
-from zmqraft.replicated.node import executor
-from zmqraft.replicated.node.call_queue import Call, CallKind
-from zmqraft.replicated.node.executor import Proposal
-from zmqraft.replicated.node.inline import InlineLeader
-from zmqraft.replicated.node.member import Routing
-from zmqraft.replicated.node.messages import (
+from zmqraft.replicated.caller.call_queue import Call, CallKind
+from zmqraft.replicated.caller.calls import Channel
+from zmqraft.replicated.caller.keeper import LeaseKeeper, Terms, acquire, locks_codec
+from zmqraft.replicated.caller.session import CallSession, Routing
+from zmqraft.replicated.leader import executor
+from zmqraft.replicated.leader.executor import Proposal
+from zmqraft.replicated.leader.inline import InlineLeader
+from zmqraft.replicated.messages import (
     CALLS_MAX,
     Commands,
     OpenSession,
@@ -37,7 +36,7 @@ from zmqraft.replicated.node.messages import (
     decode_result,
     refusal,
 )
-from zmqraft.replicated.node.requests import CallSession
+from zmqraft.replicated.node.hosting import catalog_of
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.locks import LOCKS, Locks
 from zmqraft.replicated.store.records import Store

@@ -19,12 +19,20 @@ from pydantic import BaseModel
 from support.executors import NO_DATA, WRITER, Leader, view_of
 from zmqraft import Replicated, command
 from zmqraft.errors import DecodeError, IdempotencyKeyError, SchemaError
-from zmqraft.replicated import JobQueue, KeyValue, Queue, Table, timer_arguments, unknown_fields
-from zmqraft.replicated.calls import Callee, hash_key
-from zmqraft.replicated.hosting import catalog_of
-from zmqraft.replicated.node import compatibility, manifests
-from zmqraft.replicated.node.executor import PendingRequest, Proposal
-from zmqraft.replicated.node.messages import POSTPONED, Commands, OpenSession, decode_result
+from zmqraft.replicated import (
+    JobQueue,
+    KeyValue,
+    Queue,
+    Table,
+    compatibility,
+    manifests,
+    timer_arguments,
+    unknown_fields,
+)
+from zmqraft.replicated.caller.calls import Callee, hash_key
+from zmqraft.replicated.leader.executor import PendingRequest, Proposal
+from zmqraft.replicated.messages import POSTPONED, Commands, OpenSession, decode_result
+from zmqraft.replicated.node.hosting import catalog_of
 from zmqraft.replicated.store import schema, timers
 from zmqraft.replicated.store.records import Store, WriteSet
 

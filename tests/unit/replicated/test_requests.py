@@ -16,9 +16,9 @@ from support.session_driver import SECRET, URLS, Driver, Sent
 from zmqraft.constants import DENIED
 from zmqraft.errors import AccessDeniedError, ClosedError, DiskFullError, OutcomeUnknownError, RequestTimeoutError
 from zmqraft.protocol import Protocols
-from zmqraft.replicated.node.call_queue import Call, CallKind
-from zmqraft.replicated.node.member import Routing
-from zmqraft.replicated.node.messages import (
+from zmqraft.replicated.caller.call_queue import Call, CallKind
+from zmqraft.replicated.caller.session import CallSession, Routine, Routing
+from zmqraft.replicated.messages import (
     POSTPONED,
     RETURNED,
     SKIPPED,
@@ -30,7 +30,6 @@ from zmqraft.replicated.node.messages import (
     decode_request,
     refusal,
 )
-from zmqraft.replicated.node.requests import CallSession, Routine
 
 DISK_FULL = refusal(DiskFullError("full"))
 

@@ -14,7 +14,7 @@ import pytest
 
 from zmqraft import Replicated
 from zmqraft.errors import SchemaError
-from zmqraft.replicated.node import manifests
+from zmqraft.replicated import manifests
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import WriteSet
 from zmqraft.replicated.store.schema import NO_SCHEMA, check_code, decode_code, read_schema, with_code, write_schema

@@ -10,9 +10,9 @@ import pytest
 from support.executors import WRITER, Leader, reloaded
 from zmqraft import AccessDeniedError, CommandError, KeyValue, LeaseLostError, Replicated, SchemaError, command
 from zmqraft.replicated import Queue, Table, Timer
-from zmqraft.replicated.node.executor import Proposal
-from zmqraft.replicated.node.messages import DROP, RESET_TIME, RETURNED, Commands, OpenSession, decode_result
-from zmqraft.replicated.node.worker import Aborted, TimedCall
+from zmqraft.replicated.leader.executor import Proposal
+from zmqraft.replicated.leader.worker import Aborted, TimedCall
+from zmqraft.replicated.messages import DROP, RESET_TIME, RETURNED, Commands, OpenSession, decode_result
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.locks import LOCKS
 from zmqraft.replicated.store.records import Store

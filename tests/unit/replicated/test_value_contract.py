@@ -14,9 +14,9 @@ import pytest
 
 from support.executors import Leader, view_of
 from zmqraft import JobQueue, KeyValue, Queue, Replicated, Table, command, timer_arguments, unknown_fields
-from zmqraft.replicated.calls import Callee
-from zmqraft.replicated.hosting import catalog_of
-from zmqraft.replicated.node.messages import decode_result
+from zmqraft.replicated.caller.calls import Callee
+from zmqraft.replicated.messages import decode_result
+from zmqraft.replicated.node.hosting import catalog_of
 from zmqraft.replicated.store.records import Store
 
 WITH_DICT = ["dataclass", "attrs", "model"]

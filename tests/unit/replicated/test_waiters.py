@@ -8,9 +8,9 @@ import pytest
 
 from support import executors
 from zmqraft import Queue, Replicated, command
-from zmqraft.replicated.node.executor import PendingRequest
-from zmqraft.replicated.node.messages import WATCH_WAIT, Wait
-from zmqraft.replicated.node.waiters import WAKEUP_TIMEOUT, Waiters
+from zmqraft.replicated.leader.executor import PendingRequest
+from zmqraft.replicated.leader.waiters import WAKEUP_TIMEOUT, Waiters
+from zmqraft.replicated.messages import WATCH_WAIT, Wait
 from zmqraft.replicated.store.collections import awaited_queues
 
 HIGH, LOW = "Inbox.high", "Inbox.low"

@@ -21,12 +21,13 @@ from zmqraft.constants import RECOVERY_TERM_MARGIN
 from zmqraft.errors import RemoteProtocolError
 from zmqraft.protocol import LogEntry
 from zmqraft.protocol.keys import Caller, KeyRole
-from zmqraft.replicated.calls import Channel
-from zmqraft.replicated.hosting import catalog_of
-from zmqraft.replicated.node import messages, watches
-from zmqraft.replicated.node.call_queue import Call
-from zmqraft.replicated.node.messages import WATCH_WAIT, Position, ReadTable, Status
-from zmqraft.replicated.node.replica import State
+from zmqraft.replicated import messages
+from zmqraft.replicated.caller.call_queue import Call
+from zmqraft.replicated.caller.calls import Channel
+from zmqraft.replicated.leader import watches
+from zmqraft.replicated.messages import WATCH_WAIT, Position, ReadTable, Status
+from zmqraft.replicated.node.hosting import catalog_of
+from zmqraft.replicated.replica import State
 from zmqraft.replicated.store import entries, gaps
 from zmqraft.replicated.store.keys import encode_key
 from zmqraft.replicated.store.records import SNAPSHOT_MAGIC, TABLE, Store, WriteSet

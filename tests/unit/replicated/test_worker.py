@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from zmqraft.replicated.node.worker import Aborted, Steps, ThreadWorker, TimedCall
+from zmqraft.replicated.leader.worker import Aborted, Steps, ThreadWorker, TimedCall
 
 TIMEOUT = 60
 LIMIT = 10_000

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from zmqraft.api import LogBase
-from zmqraft.replicated.node.replica import State
+from zmqraft.replicated.replica import State
 from zmqraft.replicated.store import entries
 from zmqraft.server.config.settings import ObjectLimits
 

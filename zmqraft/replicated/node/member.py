@@ -32,12 +32,14 @@ from zmqraft.errors import (
 )
 from zmqraft.protocol import EntryBatch, EntryType
 from zmqraft.protocol.keys import Caller, KeyRole
-from zmqraft.replicated.node import compatibility, jobs, manifests, migration, sessions
-from zmqraft.replicated.node.executor import Executor, PendingRequest, Services, describe_largest, state_size
-from zmqraft.replicated.node.history import History
-from zmqraft.replicated.node.invoker import Invoker
-from zmqraft.replicated.node.leader import POLL_TIMEOUT, Leader
-from zmqraft.replicated.node.messages import (
+from zmqraft.replicated import compatibility, manifests
+from zmqraft.replicated.caller.session import Routing
+from zmqraft.replicated.leader import migration, sessions
+from zmqraft.replicated.leader.executor import Executor, PendingRequest, Services, describe_largest, state_size
+from zmqraft.replicated.leader.invoker import Invoker
+from zmqraft.replicated.leader.leader import POLL_TIMEOUT, Leader
+from zmqraft.replicated.leader.worker import Steps, Worker
+from zmqraft.replicated.messages import (
     Commands,
     Operation,
     Position,
@@ -48,9 +50,10 @@ from zmqraft.replicated.node.messages import (
     not_understood,
     refusal,
 )
-from zmqraft.replicated.node.replica import Replica, State
+from zmqraft.replicated.node import jobs
+from zmqraft.replicated.node.history import History
 from zmqraft.replicated.node.restore import RESTORED, explain_split, explain_wait
-from zmqraft.replicated.node.worker import Steps, Worker
+from zmqraft.replicated.replica import Replica, State
 from zmqraft.replicated.store import formats, timers
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import QUEUE, SNAPSHOT_MAGIC, TABLE, SnapshotLoader, Store
@@ -76,21 +79,6 @@ _RESTORE_INTERVAL: Final = 0.05
 _TIMER_ERRORS_SHOWN: Final = 5
 #: The approximate bytes that a snapshot adds to each record, for its framing and its place in the insertion order.
 _RECORD_OVERHEAD: Final = 32
-
-
-class Routing(NamedTuple):
-    """Where a member's process must send its requests."""
-
-    leader_id: str | None
-    #: Why the leader has changed.
-    reason: str
-    #: The URLs at which this process reaches the other members, by id.
-    urls: dict[str, str]
-    cluster_id: str | None
-    #: Whether this peer is in the configuration.
-    is_voter: bool
-    #: Submits a request without a socket, if this peer is the leader. The callback gets the response in any thread.
-    submit: Callable[[Operation, Callable[[bytes], None]], None] | None
 
 
 class _HeldRequest(NamedTuple):

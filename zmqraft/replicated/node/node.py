@@ -38,13 +38,13 @@ from zmqraft.errors import (
 )
 from zmqraft.protocol import EntryBatch, decode_json
 from zmqraft.protocol.packing import unpack
-from zmqraft.replicated.node import compatibility
-from zmqraft.replicated.node.call_queue import Call
-from zmqraft.replicated.node.clock import REPORT_INTERVAL
-from zmqraft.replicated.node.member import Member, Routing, Threads
-from zmqraft.replicated.node.messages import REFRESH, Announce, Operation, Position, ReadEntries, ReadState, Response
-from zmqraft.replicated.node.replica import Replica, State
-from zmqraft.replicated.node.requests import CallSession, Routine, Task
+from zmqraft.replicated import compatibility
+from zmqraft.replicated.caller.call_queue import Call
+from zmqraft.replicated.caller.session import CallSession, Routine, Routing, SessionDriver, Task
+from zmqraft.replicated.leader.clock import REPORT_INTERVAL
+from zmqraft.replicated.messages import REFRESH, Announce, Operation, Position, ReadEntries, ReadState, Response
+from zmqraft.replicated.node.member import Member, Threads
+from zmqraft.replicated.replica import Replica, State
 from zmqraft.replicated.store import formats
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import SnapshotLoader, Store
@@ -86,17 +86,6 @@ class NodeRole(enum.Enum):
     #: Another process on this host holds the data directory.
     STANDBY = enum.auto()
     OBSERVER = enum.auto()
-
-
-class SessionDriver(Protocol):
-    """Runs a session in some thread; see `Driver`."""
-
-    def now(self) -> float: ...
-    def boot_time(self) -> float: ...
-    def check(self) -> None: ...
-    def call(self, command: Callable[[float], object]) -> None: ...
-    def post(self, command: Callable[[float], object]) -> None: ...
-    def close(self) -> None: ...
 
 
 class NodePlatform(Threads, Protocol):

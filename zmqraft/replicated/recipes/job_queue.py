@@ -28,11 +28,11 @@ from zmqraft.errors import (
     SchemaError,
     ZmqRaftError,
 )
-from zmqraft.replicated.calls import CallerBase, callee_of, channel_of, check_wait
+from zmqraft.replicated.caller.call_queue import REPLICA_LAG
+from zmqraft.replicated.caller.calls import CallerBase, callee_of, channel_of, check_wait
+from zmqraft.replicated.caller.keeper import LeaseKeeper, Terms, acquire
 from zmqraft.replicated.client import ClientBase
-from zmqraft.replicated.keeper import LeaseKeeper, Terms, acquire
 from zmqraft.replicated.locks import TTL, process_label
-from zmqraft.replicated.node.call_queue import REPLICA_LAG
 from zmqraft.replicated.node.jobs import JobRecord
 from zmqraft.replicated.peer import PeerBase
 from zmqraft.replicated.store.collections import Table, awaited_queues, empty_error

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from zmqraft._logging import get_logger
 from zmqraft.errors import ReplicaFailedError
 from zmqraft.protocol import EntryBatch, EntryType
-from zmqraft.replicated.node.messages import Position
+from zmqraft.replicated.messages import Position
 from zmqraft.replicated.store import entries
 from zmqraft.replicated.store.records import Store
 

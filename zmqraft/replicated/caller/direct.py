@@ -32,9 +32,9 @@ from zmqraft.client.io.sockets import ZmqSocketBase
 from zmqraft.constants import CLIENT_MESSAGE_ID_MAX, DENIED, UNSUPPORTED
 from zmqraft.errors import RemoteProtocolError
 from zmqraft.protocol.frames import decode_uint, encode_uint
-from zmqraft.replicated.node.call_queue import COMMAND, QUERY, Call
-from zmqraft.replicated.node.member import Routing
-from zmqraft.replicated.node.messages import (
+from zmqraft.replicated.caller.call_queue import COMMAND, QUERY, Call
+from zmqraft.replicated.caller.session import CallSession, Routine, Routing, SessionState, Task, queries_for
+from zmqraft.replicated.messages import (
     POSTPONED,
     Commands,
     Position,
@@ -44,7 +44,6 @@ from zmqraft.replicated.node.messages import (
     decode_response,
     encode_request,
 )
-from zmqraft.replicated.node.requests import CallSession, Routine, SessionState, Task, queries_for
 
 #: Seconds for which a call on the path waits for its response, and then for the local replica.
 DIRECT_TIMEOUT: Final = 0.1

@@ -33,11 +33,14 @@ from zmqraft.constants import OBJECT_ANNOUNCE, OBJECT_CALL, OBJECT_QUERY
 from zmqraft.errors import AccessDeniedError, CommandError, DiskFullError
 from zmqraft.protocol.keys import ANONYMOUS, Caller, KeyRole
 from zmqraft.protocol.packing import pack
-from zmqraft.replicated.node import manifests
-from zmqraft.replicated.node.clock import LeaderClock
-from zmqraft.replicated.node.executor import Executor, PendingRequest, Proposal, Services, reject
-from zmqraft.replicated.node.invoker import Series
-from zmqraft.replicated.node.messages import (
+from zmqraft.replicated import manifests
+from zmqraft.replicated.leader.clock import LeaderClock
+from zmqraft.replicated.leader.executor import Executor, PendingRequest, Proposal, Services, reject
+from zmqraft.replicated.leader.invoker import Series
+from zmqraft.replicated.leader.waiters import Waiters
+from zmqraft.replicated.leader.watches import Watches, read_table
+from zmqraft.replicated.leader.worker import Steps, Worker
+from zmqraft.replicated.messages import (
     BATCH_SIZE,
     REFRESH,
     RETURNED,
@@ -62,10 +65,7 @@ from zmqraft.replicated.node.messages import (
     not_understood,
     refusal,
 )
-from zmqraft.replicated.node.replica import Replica, State
-from zmqraft.replicated.node.waiters import Waiters
-from zmqraft.replicated.node.watches import Watches, read_table
-from zmqraft.replicated.node.worker import Steps, Worker
+from zmqraft.replicated.replica import Replica, State
 from zmqraft.replicated.store.records import Store
 from zmqraft.replicated.store.view import QueryView
 from zmqraft.server.engine.clients.read_budget import FairQueue, ReadBudget, transfer_seconds

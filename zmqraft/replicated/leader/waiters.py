@@ -13,8 +13,8 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable
 from typing import Final, NamedTuple, TypeAlias
 
-from zmqraft.replicated.node.executor import PendingRequest
-from zmqraft.replicated.node.messages import WATCH_WAIT, Wait
+from zmqraft.replicated.leader.executor import PendingRequest
+from zmqraft.replicated.messages import WATCH_WAIT, Wait
 from zmqraft.replicated.store.records import QUEUE, TABLE, Store
 from zmqraft.replicated.store.schema import record_of
 

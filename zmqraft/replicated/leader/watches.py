@@ -26,8 +26,9 @@ from zmqraft.api import LogBase
 from zmqraft.errors import HistoryLostError, SchemaError
 from zmqraft.protocol import EntryBatch, EntryType
 from zmqraft.protocol.keys import Caller
-from zmqraft.replicated.node.executor import PendingRequest
-from zmqraft.replicated.node.messages import (
+from zmqraft.replicated.leader.executor import PendingRequest
+from zmqraft.replicated.leader.worker import Steps, Worker
+from zmqraft.replicated.messages import (
     PAGE_SIZE,
     WATCH_WAIT,
     Position,
@@ -38,8 +39,7 @@ from zmqraft.replicated.node.messages import (
     WatchTable,
     refusal,
 )
-from zmqraft.replicated.node.replica import State
-from zmqraft.replicated.node.worker import Steps, Worker
+from zmqraft.replicated.replica import State
 from zmqraft.replicated.store import entries, gaps, timers
 from zmqraft.replicated.store.codec import defaults_for
 from zmqraft.replicated.store.records import TABLE, Store, changed_at_in_snapshot

@@ -16,7 +16,7 @@ import msgpack
 
 from zmqraft.errors import DecodeError, IdempotencyKeyError
 from zmqraft.protocol.keys import Caller, KeyRole
-from zmqraft.replicated.node.messages import KEY_SIZE, returned, split_returned
+from zmqraft.replicated.messages import KEY_SIZE, returned, split_returned
 from zmqraft.replicated.store.codec import DIGEST_SIZE, defaults_for
 from zmqraft.replicated.store.kernel import pack_tuple, read_record
 from zmqraft.replicated.store.records import EMPTY, Space, WriteSet

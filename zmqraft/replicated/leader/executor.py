@@ -15,7 +15,7 @@ applications need not mark their deletes. Migrations run, too, because an object
 upgrade that is too large for the remaining disk space is put off.
 
 There are three clocks. Names that end in ``_at`` are monotonic seconds, ``time_us`` is the cluster time of timers, and
-``uptime_us`` is the time of leases; see `zmqraft.replicated.node.clock`.
+``uptime_us`` is the time of leases; see `zmqraft.replicated.leader.clock`.
 """
 
 from __future__ import annotations
@@ -43,10 +43,13 @@ from zmqraft.errors import (
     shown,
 )
 from zmqraft.protocol.keys import Caller, KeyRole
-from zmqraft.replicated.node import manifests, migration, sessions
-from zmqraft.replicated.node.clock import LEAP, LEAP_DELAY, UPTIME_STEP_MAX, LeaderClock
-from zmqraft.replicated.node.invoker import Invoker, Series
-from zmqraft.replicated.node.messages import (
+from zmqraft.replicated import manifests
+from zmqraft.replicated.leader import migration, sessions
+from zmqraft.replicated.leader.clock import LEAP, LEAP_DELAY, UPTIME_STEP_MAX, LeaderClock
+from zmqraft.replicated.leader.invoker import Invoker, Series
+from zmqraft.replicated.leader.scheduler import Scheduler, TimerQueue
+from zmqraft.replicated.leader.worker import Steps
+from zmqraft.replicated.messages import (
     BATCH_SIZE,
     DROP,
     POSTPONED,
@@ -62,8 +65,6 @@ from zmqraft.replicated.node.messages import (
     Undecodable,
     refusal,
 )
-from zmqraft.replicated.node.scheduler import Scheduler, TimerQueue
-from zmqraft.replicated.node.worker import Steps
 from zmqraft.replicated.store import entries, gaps, timers
 from zmqraft.replicated.store.catalog import Catalog, Target
 from zmqraft.replicated.store.codec import Versioning

@@ -25,8 +25,9 @@ from typing import Any, Final, NamedTuple, Protocol, Self
 from zmqraft.client.arguments import ClientOptions, as_seconds, deadline_after
 from zmqraft.client.io.driver import Signal
 from zmqraft.errors import ConfigurationError, RequestTimeoutError, shown
-from zmqraft.replicated.node.call_queue import COMMAND, QUERY, Call, CallKind
-from zmqraft.replicated.node.messages import (
+from zmqraft.replicated.caller.call_queue import COMMAND, QUERY, Call, CallKind
+from zmqraft.replicated.caller.session import CallSession, SessionDriver
+from zmqraft.replicated.messages import (
     CALLS_MAX,
     KEY_SIZE,
     QUERY_SIZE_MAX,
@@ -37,8 +38,6 @@ from zmqraft.replicated.node.messages import (
     decode_refusal,
     decode_result,
 )
-from zmqraft.replicated.node.node import SessionDriver
-from zmqraft.replicated.node.requests import CallSession
 from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.collections import awaited_queues
 from zmqraft.replicated.store.kernel import SIZE_MAX
@@ -198,7 +197,7 @@ class Channel:
     async def _apply_waiting(
         self, codec: Codec, invocation: Invocation, timeout: float, wait: float, is_stopped: Callable[[], bool]
     ) -> Any:
-        """Run a command, and again whenever the leader has an item for it. See `zmqraft.replicated.node.waiters`."""
+        """Run a command, and again whenever the leader has an item for it. See `zmqraft.replicated.leader.waiters`."""
         self.check()
         driver, waiter_id = self.driver, self.random.getrandbits(63)
         deadline, ticket, has_polled = driver.now() + wait, b"", False

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, Protocol
 
 from zmqraft.errors import OutcomeUnknownError, RequestTimeoutError
-from zmqraft.replicated.node.messages import BATCH_SIZE, CALLS_MAX, Operation
+from zmqraft.replicated.messages import BATCH_SIZE, CALLS_MAX, Operation
 
 #: The `RequestTimeoutError.problem` of a call that the leader has completed.
 REPLICA_LAG: Final = "the local replica did not catch up in time"

@@ -20,15 +20,14 @@ from collections import deque
 from collections.abc import Callable, Collection, Generator, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from zmqraft._logging import get_logger
 from zmqraft.client.session.requests import ClusterInfo, Liveness, Request, RequestContext
 from zmqraft.client.session.session import ClientSession
 from zmqraft.errors import ClosedError, LeaseLostError, RemoteProtocolError
-from zmqraft.replicated.node.call_queue import COMMAND, QUERY, REPLICA_LAG, Call, CallKind, CallQueue
-from zmqraft.replicated.node.member import Routing
-from zmqraft.replicated.node.messages import (
+from zmqraft.replicated.caller.call_queue import COMMAND, QUERY, REPLICA_LAG, Call, CallKind, CallQueue
+from zmqraft.replicated.messages import (
     POSTPONED,
     REFRESH,
     SKIPPED,
@@ -77,6 +76,32 @@ _MEMBERS_INTERVAL: Final = 10.0
 #: Background work in the session's thread. It yields a call and receives its outcome, or yields the time until which it
 #: sleeps, unless `Task.wake` is called earlier.
 Routine: TypeAlias = Generator[Call | float, Any, _T]
+
+
+class Routing(NamedTuple):
+    """Where a member's process must send its requests."""
+
+    leader_id: str | None
+    #: Why the leader has changed.
+    reason: str
+    #: The URLs at which this process reaches the other members, by id.
+    urls: dict[str, str]
+    cluster_id: str | None
+    #: Whether this peer is in the configuration.
+    is_voter: bool
+    #: Submits a request without a socket, if this peer is the leader. The callback gets the response in any thread.
+    submit: Callable[[Operation, Callable[[bytes], None]], None] | None
+
+
+class SessionDriver(Protocol):
+    """Runs a session in some thread; see `Driver`."""
+
+    def now(self) -> float: ...
+    def boot_time(self) -> float: ...
+    def check(self) -> None: ...
+    def call(self, command: Callable[[float], object]) -> None: ...
+    def post(self, command: Callable[[float], object]) -> None: ...
+    def close(self) -> None: ...
 
 
 class Task:

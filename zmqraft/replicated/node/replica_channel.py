@@ -12,9 +12,9 @@ from typing import Final
 from zmqraft.api.ready_emitter import Emitter
 from zmqraft.client.io.io_thread import check_process
 from zmqraft.errors import RequestTimeoutError
-from zmqraft.replicated.calls import Channel, ChannelDriver, check_not_in_command
-from zmqraft.replicated.node.member import Routing
-from zmqraft.replicated.node.messages import Position
+from zmqraft.replicated.caller.calls import Channel, ChannelDriver, check_not_in_command
+from zmqraft.replicated.caller.session import Routing
+from zmqraft.replicated.messages import Position
 from zmqraft.replicated.node.node import Node, Phase
 from zmqraft.replicated.store.records import Store
 from zmqraft.replicated.store.view import View

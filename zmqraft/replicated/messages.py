@@ -17,7 +17,7 @@ from zmqraft import errors
 from zmqraft._msgpack import unpack_untrusted
 from zmqraft.constants import OBJECT_ANNOUNCE, OBJECT_CALL, OBJECT_QUERY, VERSION
 from zmqraft.errors import NotSupportedError, RemoteProtocolError
-from zmqraft.replicated.node import manifests
+from zmqraft.replicated import manifests
 from zmqraft.replicated.store import formats
 from zmqraft.replicated.store.codec import DIGEST_SIZE, Codec, Defaults
 from zmqraft.replicated.store.schema import VersionMismatchError, decode_code

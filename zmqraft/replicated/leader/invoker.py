@@ -21,8 +21,8 @@ from typing import Any, Final
 
 from zmqraft._logging import get_logger
 from zmqraft.errors import CommandError, DecodeError, SchemaError, shown
-from zmqraft.replicated.node.messages import RAISED, RETURNED, refusal, returned
-from zmqraft.replicated.node.worker import Aborted, Steps, TimedCall
+from zmqraft.replicated.leader.worker import Aborted, Steps, TimedCall
+from zmqraft.replicated.messages import RAISED, RETURNED, refusal, returned
 from zmqraft.replicated.store.catalog import Target
 from zmqraft.replicated.store.codec import Scope
 from zmqraft.replicated.store.kernel import SIZE_MAX

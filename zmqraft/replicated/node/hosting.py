@@ -20,14 +20,14 @@ from zmqraft.monitor import web_monitor
 from zmqraft.monitor.source import NO_LEADER, PeerHealth, see_log
 from zmqraft.protocol import Protocols
 from zmqraft.protocol.url import urls_with_keys
-from zmqraft.replicated.calls import (
+from zmqraft.replicated.caller.calls import (
     value_types,
 )
+from zmqraft.replicated.caller.session import CallSession, SessionDriver
+from zmqraft.replicated.leader.worker import ThreadWorker
 from zmqraft.replicated.node.member import Member
-from zmqraft.replicated.node.node import Node, NodeConfig, Phase, SessionDriver
-from zmqraft.replicated.node.requests import CallSession
-from zmqraft.replicated.node.worker import ThreadWorker
-from zmqraft.replicated.owner import Candidate, code_digest
+from zmqraft.replicated.node.node import Node, NodeConfig, Phase
+from zmqraft.replicated.node.owner import Candidate, code_digest
 from zmqraft.replicated.store.catalog import Catalog, Objects, named
 from zmqraft.replicated.store.locks import LOCKS, Locks
 from zmqraft.server.builder import build_peer

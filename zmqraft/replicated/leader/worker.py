@@ -23,7 +23,7 @@ from zmqraft.server.engine.queues import Wakeup
 _T = TypeVar("_T")
 
 #: The modules whose frames precede those of the application in a call's stack.
-_OUTER_MODULES = ("threading.", "zmqraft.replicated.node.", "zmqraft.replicated.store.")
+_OUTER_MODULES = ("threading.", "zmqraft.replicated.leader.", "zmqraft.replicated.store.")
 
 
 @dataclass(slots=True)

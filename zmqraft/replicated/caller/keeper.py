@@ -27,10 +27,10 @@ from zmqraft.errors import (
     RequestTimeoutError,
     ZmqRaftError,
 )
-from zmqraft.replicated.calls import Channel
-from zmqraft.replicated.node.call_queue import Call, CallKind
-from zmqraft.replicated.node.messages import WATCH_WAIT, WatchTable, decode_result
-from zmqraft.replicated.node.requests import Routine, Task
+from zmqraft.replicated.caller.call_queue import Call, CallKind
+from zmqraft.replicated.caller.calls import Channel
+from zmqraft.replicated.caller.session import Routine, Task
+from zmqraft.replicated.messages import WATCH_WAIT, WatchTable, decode_result
 from zmqraft.replicated.store.catalog import codec_for
 from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.keys import encode_key

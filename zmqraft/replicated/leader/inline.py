@@ -6,12 +6,12 @@ from random import Random
 from typing import Any, Final, cast
 
 from zmqraft.protocol.keys import Caller, KeyRole
-from zmqraft.replicated.node import manifests
-from zmqraft.replicated.node.clock import LeaderClock
-from zmqraft.replicated.node.executor import Executor, PendingRequest, Proposal, Services
-from zmqraft.replicated.node.invoker import Invoker
-from zmqraft.replicated.node.messages import Commands, Invocation, OpenSession, Operation, Status
-from zmqraft.replicated.node.worker import TimedCall
+from zmqraft.replicated import manifests
+from zmqraft.replicated.leader.clock import LeaderClock
+from zmqraft.replicated.leader.executor import Executor, PendingRequest, Proposal, Services
+from zmqraft.replicated.leader.invoker import Invoker
+from zmqraft.replicated.leader.worker import TimedCall
+from zmqraft.replicated.messages import Commands, Invocation, OpenSession, Operation, Status
 from zmqraft.replicated.store import entries
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import Store

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
 from zmqraft.errors import DecodeError, SchemaError
-from zmqraft.replicated.node import manifests
+from zmqraft.replicated import manifests
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.codec import Census, Versioning

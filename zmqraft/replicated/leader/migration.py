@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from zmqraft.errors import SchemaError
-from zmqraft.replicated.node import compatibility
+from zmqraft.replicated import compatibility
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.codec.encoded import parse
