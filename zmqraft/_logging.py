@@ -45,7 +45,8 @@ def _escape_record(record: logging.LogRecord) -> None:
     with contextlib.suppress(Exception):
         message = record.getMessage()
         if (escaped := re.sub(r"\n(?=\S)", "\n  ", escape_controls(message))) != message:
-            record.msg, record.args = escaped, ()
+            record.msg = escaped
+            record.args = ()
         if record.exc_info and _CONTROLS.search(text := logging.Formatter().formatException(record.exc_info)):
             record.exc_text = escape_controls(text)
 
@@ -80,7 +81,8 @@ class LogQueue:
         if not all(isinstance(each, str | int | float | None) for each in record.args or ()):
             # The arguments may change meanwhile. If formatting fails, the handler reports that.
             with contextlib.suppress(Exception):
-                record.msg, record.args = record.getMessage(), ()
+                record.msg = record.getMessage()
+                record.args = ()
         self._submit(partial(contextvars.copy_context().run, target.handle, record))
         if self.is_synchronous:
             self.flush(EXIT_WAIT)

@@ -87,11 +87,13 @@ def decode(data: bytes) -> Any:
 
 def _decode_first(data: bytes) -> tuple[Any, int]:
     """Return the first value in ``data`` and the position after it."""
-    position, count_so_far = 0, 1
+    position = 0
+    count_so_far = 1
     # The current container: its items (alternating keys and values for a map), its expected length, and whether it is a
     # map. Enclosing containers are on the stack, and the outermost list receives the result.
     items: list[Any] = []
-    length_wanted, is_map = 1, False
+    length_wanted = 1
+    is_map = False
     stack: list[tuple[list[Any], int, bool]] = []
     while True:
         while len(items) == length_wanted:
@@ -123,7 +125,9 @@ def _decode_first(data: bytes) -> tuple[Any, int]:
             if len(stack) == DEPTH_MAX:
                 raise RemoteProtocolError(f"lists and maps can be nested at most {DEPTH_MAX} deep")
             stack.append((items, length_wanted, is_map))
-            items, length_wanted, is_map = [], length, kind == _MAP
+            items = []
+            length_wanted = length
+            is_map = kind == _MAP
 
 
 def _to_map(items: list[Any]) -> dict[str, Any]:

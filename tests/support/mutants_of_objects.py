@@ -145,7 +145,7 @@ OBJECTS = (
     RareMutant(
         "objects: the attempt on the direct path does not count",
         "",
-        changed(CallSession, "adopt", "rpc.is_local = 1, True", "rpc.is_local = 0, True"),
+        changed(CallSession, "adopt", "rpc.attempts = 1", "rpc.attempts = 0"),
         _ADOPTED_WITHOUT_RESPONSE,
     ),
     Mutant(

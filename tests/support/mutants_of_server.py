@@ -37,7 +37,7 @@ SERVER = (
     UnsimulatedMutant(
         "a persisted vote carries over to a later term",
         "W27",
-        changed(startup, "open_raft", "current_term, voted_for = log.last_term, None", "current_term = log.last_term"),
+        changed(startup, "open_raft", "voted_for = None", "pass"),
         f"{_ELECTIONS}::test_startup_raises_term_to_log_term_and_clears_vote",
     ),
     # The simulator does not swap state files.

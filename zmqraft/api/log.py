@@ -178,7 +178,8 @@ class LogBase(ABC):
             last: The last index to apply. It must be committed.
             term: Passed to `StateMachineBase.apply_entries`.
         """
-        applied, snapshot = machine.last_applied, self.snapshot
+        applied = machine.last_applied
+        snapshot = self.snapshot
         if applied < snapshot.index:
             machine.restore(snapshot)
             applied = snapshot.index

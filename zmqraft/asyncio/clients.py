@@ -373,7 +373,8 @@ class _AsyncSource(UpdateInput):
             self._task.add_done_callback(lambda _: wake())
         if not self._task.done():
             return NOT_READY
-        task, self._task = self._task, None
+        task = self._task
+        self._task = None
         item = task.result()
         if item is NOT_READY:
             raise StopIteration
@@ -381,7 +382,8 @@ class _AsyncSource(UpdateInput):
 
     async def close(self) -> None:
         await super().close()
-        task, self._task = self._task, None
+        task = self._task
+        self._task = None
         if task is not None:
             task.cancel()
             await asyncio.wait([task])

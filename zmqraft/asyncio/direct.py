@@ -38,7 +38,8 @@ class LoopPath(DirectPath):
         """Send a call that has a sink, or return False if it must go through the session."""
         if not self._admit(call, now := self._loop.time()):
             return False
-        self._call, self._sent_at = call, now
+        self._call = call
+        self._sent_at = now
         if self._timer is None:
             self._timer = self._loop.call_at(now + DIRECT_TIMEOUT, self._on_timer, call)
         if not self._send(call, now, partial(self._post_local_response, call)):

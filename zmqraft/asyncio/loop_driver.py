@@ -97,7 +97,8 @@ class LoopSignal:
                 self._waiter = None
                 if timer is not None:
                     timer.cancel()
-        was_set, self._is_set = self._is_set, False
+        was_set = self._is_set
+        self._is_set = False
         return was_set
 
     def _wake(self) -> None:
@@ -228,7 +229,8 @@ class LoopDriver(Driver):
             self._close_sockets()
 
     def _run_commands(self) -> None:
-        commands, self._commands = self._commands, []
+        commands = self._commands
+        self._commands = []
         for command in commands:
             command(self.loop.time())
 
@@ -290,7 +292,8 @@ class LoopDriver(Driver):
     def _set_timer(self, deadline: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer, self._timer_at = self.loop.call_at(deadline, self._on_timer), deadline
+        self._timer = self.loop.call_at(deadline, self._on_timer)
+        self._timer_at = deadline
 
     def _on_timer(self) -> None:
         self._timer, self._timer_at = None, math.inf

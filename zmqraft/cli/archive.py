@@ -84,7 +84,9 @@ def download(cluster: ClusterAddress, file: IO[bytes]) -> None:
         Progress(console=Console(stderr=True), transient=True, disable=not is_terminal) as progress,
     ):
         task = progress.add_task("Connecting", total=None)
-        base_index, index, last_index = 0, 0, log.read_index(timeout=cluster.timeout)
+        base_index = 0
+        index = 0
+        last_index = log.read_index(timeout=cluster.timeout)
         members = {peer_id: split_key(url)[0] for peer_id, url in log.request_config(timeout=cluster.timeout).peers}
         # The end of the usable data. The leader may compact its log, or change, at any point of the download.
         start = end = snapshot_end = file.write(_MAGIC + msgpack.packb(members))
@@ -100,7 +102,9 @@ def download(cluster: ClusterAddress, file: IO[bytes]) -> None:
                 progress.update(task, description="Snapshot", completed=item.offset + len(item.data), total=item.size)
                 if item.is_last:
                     _discard_between(file, start, end)
-                    base_index, index, end = item.index, item.index, file.tell()
+                    base_index = item.index
+                    index = item.index
+                    end = file.tell()
                     snapshot_end = end
                 continue
             for offset in range(len(item)):
@@ -109,7 +113,8 @@ def download(cluster: ClusterAddress, file: IO[bytes]) -> None:
                         formats.check(payload, "the log of the cluster")
                         raise click.ClickException(_NO_OBJECTS)
                     file.write(msgpack.packb((item.term(offset), payload)))
-            index, end = item.last_index, file.tell()
+            index = item.last_index
+            end = file.tell()
             progress.update(task, description="Entries", completed=index - base_index, total=last_index - base_index)
     if end == start:
         raise click.ClickException(_NO_OBJECTS)
@@ -199,7 +204,8 @@ def replay(file: IO[bytes], name: str) -> Iterator[ReplayedEntry]:
     Raises:
         CorruptionError: The file is damaged, or is not a backup.
     """
-    values, loader = _read_values(file, name), SnapshotLoader()
+    values = _read_values(file, name)
+    loader = SnapshotLoader()
     _next_members(values, name)
     with _decoding(name):
         value = next(values, None)
@@ -216,7 +222,8 @@ def replay(file: IO[bytes], name: str) -> Iterator[ReplayedEntry]:
             formats.check(payload, f"an entry in {name}")
             if (entry := entries.assemble(store.fragments, payload)[1]) is not None:
                 _check_complete(entry[len(entries.MAGIC) :])
-            before, store = store, _checked(entries.apply(store, term, payload))
+            before = store
+            store = _checked(entries.apply(store, term, payload))
             if entry is not None:
                 yield ReplayedEntry(before, [*entries.decode(entry)[1]], store)
             value = next(values, None)
@@ -266,7 +273,8 @@ def state_before(steps: Iterator[ReplayedEntry], revision: int | None) -> Store:
         if revision is not None and revision <= store.revision:
             if gaps.is_skipped(store, revision):
                 raise click.ClickException(f"revision {revision} was skipped by a restore or a recovery; is it a typo?")
-            spaces, last = before.spaces.copy(), before.revision
+            spaces = before.spaces.copy()
+            last = before.revision
             for each in transactions:
                 if each.revision >= revision:
                     break

@@ -35,7 +35,9 @@ def console(ctx: click.Context, cluster: ClusterAddress) -> int:
     if cluster.keys is not None:
         os.environ["ZMQRAFT_KEYS"] = cluster.keys
     os.environ["ZMQRAFT_TIMEOUT"] = str(cluster.timeout)
-    group, is_terminal, has_failed = ctx.find_root().command, sys.stdin.isatty(), False
+    group = ctx.find_root().command
+    is_terminal = sys.stdin.isatty()
+    has_failed = False
     names = group.list_commands(ctx) if isinstance(group, click.Group) else []
     for line in prompted_lines(names) if is_terminal else sys.stdin:
         try:

@@ -112,7 +112,8 @@ def _directory(keep: bool) -> Iterator[Path]:
 def _replicate(directory: Path, lines: list[bytes], reporter: Reporter, signals: SignalGuard) -> dict[str, Any]:
     """Run the demo, and return a JSON-serializable summary."""
     with _DemoCluster(directory, signals) as cluster:
-        urls, secret = list(cluster.urls.values()), cluster.secret
+        urls = list(cluster.urls.values())
+        secret = cluster.secret
         received: list[LogEntry] = []
         with (
             ZmqRaftClient(urls, secret=secret) as client,
@@ -200,7 +201,8 @@ def _append_with_failover(
 
 def _show_dashboard(directory: Path, signals: SignalGuard) -> NoReturn:
     """Serve the dashboard of a busy cluster whose leader keeps failing, until a signal arrives."""
-    cluster, store = _DemoCluster(directory, signals, ("kv", "run")), KeyValue()
+    cluster = _DemoCluster(directory, signals, ("kv", "run"))
+    store = KeyValue()
     www = WebMonitorSettings(enable=True, host=_HOST, port=cluster.spare_port)
     # An observer serves the dashboard, so that it survives the failure of any peer.
     observer = Observer(cluster.urls, store, secret=cluster.secret, timeout=_STEP_TIMEOUT_S)

@@ -56,7 +56,8 @@ def _diagnose(address: ClusterAddress) -> tuple[str, list[Finding]]:
     findings = run_checks(cluster)
     if any(finding.transient for finding in findings):
         time.sleep(_RECHECK_DELAY_S)
-        previous, cluster = findings, address.probe()
+        previous = findings
+        cluster = address.probe()
         findings = [finding for finding in run_checks(cluster) if not finding.transient or finding in previous]
     leader = "No leader responded" if cluster.leader is None else f"Leader: {cluster.leader[0].id}"
     summary = f"{leader}. {len(cluster.up)} of {len(cluster.members)} members are up."

@@ -53,7 +53,8 @@ def history(
     Lists the retained transactions, oldest first: the revision, the time, the name of the caller's key, the command,
     and the old (-) and new (+) values. Requires the reader role.
     """
-    output, is_empty = Output(), True
+    output = Output()
+    is_empty = True
     with open_history(cluster, backup) as steps:
         base = after = next(steps).after
         is_known = path is None or has_path(base, path)

@@ -63,7 +63,8 @@ def init(directory: Path, addresses: tuple[str, ...], spares: tuple[str, ...], d
             if values.count(value) > 1:
                 raise ConfigurationError(f"{value} is listed twice; each peer needs its own {kind}")
     create_directory(directory, 0o755)
-    config, keys = directory / INIT_FILE_NAME, directory / "keys"
+    config = directory / INIT_FILE_NAME
+    keys = directory / "keys"
     if config.exists():
         raise ConfigurationError(f"{config} already exists; choose another directory")
     # A JSON string is valid YAML.
@@ -71,7 +72,8 @@ def init(directory: Path, addresses: tuple[str, ...], spares: tuple[str, ...], d
         f"    - {{id: {json.dumps(name)}, url: {json.dumps(with_key(url, create_key(keys / name, 'peer')))}}}"
         for name, url in peers
     ]
-    listed, spare = "\n".join(lines[: len(addresses)]), "\n".join(lines[len(addresses) :])
+    listed = "\n".join(lines[: len(addresses)])
+    spare = "\n".join(lines[len(addresses) :])
     create_key(keys / CLIENT_KEY, CLIENT_KEY)
     data = json.dumps(str((data_dir or directory / "data").resolve()))
     create_file(config, _TEMPLATE.format(peers=listed, spares=spare and _SPARES.format(spare), data=data), 0o644)

@@ -98,7 +98,10 @@ def _select(
     """Yield the JSON fields of the matching jobs."""
     with open_history(cluster, backup) as steps:
         store = state_before(steps, None)
-        paths, offset_us, wanted, found = queue_paths(store), set_back_us(store.spaces), {*ids}, set()
+        paths = queue_paths(store)
+        offset_us = set_back_us(store.spaces)
+        wanted = {*ids}
+        found = set()
         if queue is not None and queue not in paths:
             raise click.ClickException(f"no job queue {queue!r}; the queues are: {', '.join(paths) or 'none'}")
         for path in paths if queue is None else [queue]:
@@ -127,7 +130,8 @@ def _select(
 
 def _describe(job: dict[str, Any]) -> str:
     times = {"delayed": "until {ready}", "running": "since {started} on {worker}"}
-    state, payload = f"{job['state']} {times.get(job['state'], 'since {ready}').format(**job)}", to_json(job["payload"])
+    state = f"{job['state']} {times.get(job['state'], 'since {ready}').format(**job)}"
+    payload = to_json(job["payload"])
     payload = payload[:_PAYLOAD_LENGTH] + "..." * (len(payload) > _PAYLOAD_LENGTH)
     line = f"{job['id']}  {job['queue']}  {state}  attempts {job['attempts']}/{job['attemptsMax']}  {payload}"
     return "\n    ".join([*line.splitlines(), *(job["traceback"] or job["error"] or "").splitlines()])

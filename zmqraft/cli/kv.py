@@ -148,7 +148,8 @@ def scan(cluster: ClusterAddress, path: str, prefix: str, as_json: bool) -> None
 
     Lines are sorted by key and tab-separated.
     """
-    output, limit = Output(), _PAGE_LENGTH
+    output = Output()
+    limit = _PAGE_LENGTH
     start: str | None = ""
     with _client(cluster, path) as client:
         while start is not None:

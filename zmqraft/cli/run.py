@@ -190,7 +190,8 @@ class _Supervisor:
         try:
             with contextlib.closing(owner):
                 owner.start()
-                self.source, self.peer = source, peer
+                self.source = source
+                self.peer = peer
                 if not self._announced:
                     click.echo(peer.url)
                     _notify_systemd(b"READY=1")
@@ -208,7 +209,8 @@ class _Supervisor:
             if peer.error is None:
                 raise
         finally:
-            self.source, self.peer = PeerHealth(), None
+            self.source = PeerHealth()
+            self.peer = None
         return peer.error
 
     def wait_for_space(self) -> bool:

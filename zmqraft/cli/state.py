@@ -40,7 +40,8 @@ def state(cluster: ClusterAddress, path: str | None, backup: str | None, before:
             paths = [path]
         else:
             raise unknown_path(store, path)
-        output, visited = Output(), set[str]()
+        output = Output()
+        visited = set[str]()
         for each in paths:
             for place, record in _walk(store, each, visited):
                 if as_json:
@@ -57,7 +58,8 @@ def has_path(store: Store, path: str) -> bool:
 
 def unknown_path(store: Store, path: str) -> click.ClickException:
     """Return an error that lists the attributes of the innermost object in ``path`` that exists, or the objects."""
-    parent, known = path, f"the objects are: {', '.join(_objects(store))}"
+    parent = path
+    known = f"the objects are: {', '.join(_objects(store))}"
     while parent := parent.rpartition(".")[0]:
         record = _attribute(store.spaces, parent)
         if has_path(store, parent) and record in (None, *MARKERS) and record not in (TABLE, QUEUE):
@@ -80,7 +82,8 @@ def _walk(store: Store, path: str, visited: set[str]) -> Iterator[tuple[dict[str
     if path in visited:
         raise ValueError(f"{path} is stored twice")
     visited.add(path)
-    record, space = _attribute(store.spaces, path), store.space(path)
+    record = _attribute(store.spaces, path)
+    space = store.space(path)
     if record is not None and not (record in MARKERS and space.length):
         yield {"path": path}, record
     for key in space.keys():  # noqa: SIM118

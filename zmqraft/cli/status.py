@@ -29,7 +29,8 @@ def status(address: ClusterAddress, as_json: bool) -> int:
     Also reports what blocks log compaction. Exits with 1 if a peer does not respond, if the
     peers belong to different clusters, or if a restore is unfinished.
     """
-    cluster, output = address.probe(), Output()
+    cluster = address.probe()
+    output = Output()
     if as_json:
         for peer in cluster.peers:
             output.json({"id": peer.id, "url": peer.url, **_record(peer, peer.id in cluster.members)})

@@ -144,7 +144,8 @@ class Connection:
                 else:
                     peer = Peer.local(objects, self.location.removeprefix("local:"))
                 peer.start()
-                state.peer, state.objects = peer, paths
+                state.peer = peer
+                state.objects = paths
             return state.peer
 
 
@@ -163,7 +164,8 @@ def stored_key(namespace: str, key: str, *, is_secret: bool = False) -> str:
 
 def delete_all(client: Client, prefix: str) -> int:
     """Delete any number of keys with a prefix, in batches, and return that number."""
-    total, count = 0, BATCH_COUNT
+    total = 0
+    count = BATCH_COUNT
     # Waiting for an empty batch could take forever while others keep writing.
     while count == BATCH_COUNT:
         count = client.apply(KeyValue.delete_prefix, prefix, limit=BATCH_COUNT)

@@ -45,7 +45,8 @@ def _is_valid(key: str, stored: object) -> bool:
     """Return whether a value is safe to decode. Unpickling others would let any client run code in the site."""
     if not isinstance(stored, bytes):
         return type(stored) is int
-    signature, data = stored[:_SIGNATURE_SIZE], stored[_SIGNATURE_SIZE:]
+    signature = stored[:_SIGNATURE_SIZE]
+    data = stored[_SIGNATURE_SIZE:]
     secrets = settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS
     return any(hmac.compare_digest(signature, _sign(key, data, secret)) for secret in secrets)
 
@@ -96,7 +97,8 @@ class RaftCache(BaseCache):
 
     def get_many(self, keys: Iterable[str], version: int | None = None) -> dict[str, Any]:
         originals = {self._key(key, version): key for key in keys}
-        names, found = [*originals], dict[str, Any]()
+        names = [*originals]
+        found = dict[str, Any]()
         for start in range(0, len(names), BATCH_COUNT):
             found |= self._client.query(KeyValue.get_many, names[start : start + BATCH_COUNT])
         return {
@@ -125,7 +127,8 @@ class RaftCache(BaseCache):
         if (ttl := self.get_backend_timeout(timeout)) == 0:
             return not self.has_key(key, version)
         name = self._key(key, version)
-        encoded, revision = _encode(name, value), 0
+        encoded = _encode(name, value)
+        revision = 0
         # A badly signed value counts as missing, and only one caller may replace it.
         while not self._client.apply(KeyValue.put, name, encoded, ttl=ttl, revision=revision):
             stored, revision = self._client.query(KeyValue.get_with_revision, name)

@@ -164,7 +164,8 @@ class ConfigurationHistory:
             if index <= self.current_index:
                 raise ValueError(f"configuration index {index} must be above {self.current_index}")
             self._stack.append((index, configuration))
-            self.current_index, self.current = index, configuration
+            self.current_index = index
+            self.current = configuration
         return bool(entries)
 
     def truncate_after(self, index: int) -> bool:

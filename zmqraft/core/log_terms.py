@@ -84,7 +84,8 @@ class LogTerms:
             raise InvariantError(f"cannot compact up to {index}, outside {self.snapshot_index} to {self.last_index}")
         run = bisect_right(self._run_starts, index)
         del self._run_starts[:run], self._terms[:run]
-        self.snapshot_index, self.snapshot_term = index, term
+        self.snapshot_index = index
+        self.snapshot_term = term
 
     def find_conflict(self, runs: Iterable[tuple[int, int]], last_index: int) -> int | None:
         """Return the first index at which both logs have entries with different terms (§5.3), or None.

@@ -626,7 +626,8 @@ class Raft:
             self._restart_election_timer(now)
         self._vote_retry_at[peer_id] = math.inf
         self._vote_sent_at[peer_id] = now
-        log, reason = self.log, self.leader_change_reason
+        log = self.log
+        reason = self.leader_change_reason
         return RequestVote(self.id, self.current_term, log.last_index, log.last_term, self.in_pre_vote, reason)
 
     def step_vote_reply(self, peer_id: str, reply: VoteReply, now: float) -> None:
@@ -758,13 +759,15 @@ class Raft:
 
         Does nothing on a member, or if the entries do not extend the committed prefix of the log.
         """
-        first, last = entries.first_index, entries.last_index
+        first = entries.first_index
+        last = entries.last_index
         if self.role is not Role.LEARNER or first > self.commit_index + 1 or last <= self.commit_index:
             return
         self.advance_learner_term(entries.term_runs()[-1][1], now)
         prev_index = first - 1
         if first <= self.log.snapshot_index:
-            entries, prev_index = entries.slice(self.log.first_index, last), self.log.snapshot_index
+            entries = entries.slice(self.log.first_index, last)
+            prev_index = self.log.snapshot_index
         self._append_missing(AppendEntries("", self.current_term, prev_index, 0, last, entries, configurations))
         self._commit_to(last)
 
@@ -974,7 +977,8 @@ class Raft:
 
     def _next_heartbeat(self, now: float) -> float:
         """Return the time of the next heartbeat to a follower that has just responded."""
-        due, earliest = self.heartbeat_deadline(now), now + self.timing.heartbeat / 2
+        due = self.heartbeat_deadline(now)
+        earliest = now + self.timing.heartbeat / 2
         # Coalesce with another follower's earlier heartbeat, so that all heartbeats converge on one wake-up.
         for progress in self.progress.values():
             if earliest < progress.heartbeat_at < due:
@@ -1139,5 +1143,6 @@ class Raft:
 
     def take_log_effects(self) -> list[LogEffect]:
         """Return and clear the pending changes to the log, in order."""
-        effects, self._effects = self._effects, []
+        effects = self._effects
+        self._effects = []
         return effects

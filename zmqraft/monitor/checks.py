@@ -34,7 +34,8 @@ _WRONG_SECRET_WINDOW_S: Final = 10.0
 _SYNC_SECONDS_MAX: Final = 0.1
 _LAG_MAX: Final = 10_000
 _DISK_FREE_MIN: Final = 10**9
-_LEADER_CHANGES_MAX, _LEADER_CHANGES_WINDOW_S = 3, 600.0
+_LEADER_CHANGES_MAX = 3
+_LEADER_CHANGES_WINDOW_S = 600.0
 _QUOTA_USAGE_MAX: Final = 0.8
 _JOB_AGE_MAX_S: Final = 300.0
 #: The beginnings of the reasons for leader changes that a slow host, disk or network causes.
@@ -194,7 +195,8 @@ def _quorum(cluster: Cluster) -> Iterator[Finding]:
         return  # The cluster may be healthy and only reject this client.
     if cluster.unadmitted and cluster.leader is None:
         return  # See `_admission`.
-    up, count = len(cluster.up) - len(cluster.unadmitted), len(cluster.members)
+    up = len(cluster.up) - len(cluster.unadmitted)
+    count = len(cluster.members)
     missing = [peer_id for peer_id in cluster.members if peer_id not in {peer.id for peer in cluster.up}]
     is_split = any(peer.id in missing and peer.config is not None for peer in cluster.peers)
     # A leader steps down without a quorum, so recent contact proves that the others are up.
@@ -414,7 +416,8 @@ def _links(cluster: Cluster) -> Iterator[Finding]:
 
 
 def _unresponsive(cluster: Cluster) -> Iterator[Finding]:
-    unresponsive, expected = [], cluster.members.keys() - _out_of_reach(cluster)
+    unresponsive = []
+    expected = cluster.members.keys() - _out_of_reach(cluster)
     for peer in cluster.peers:
         if peer.config is not None or peer.id not in expected:
             continue
@@ -549,7 +552,8 @@ def _settings(cluster: Cluster) -> Iterator[Finding]:
             peer.id: peer.status["settings"][name] for peer in cluster.zmqraft_peers if name in peer.status["settings"]
         }
         for ids, others in _outliers(values):
-            value, typical = values[ids[0]], values[others[0]]
+            value = values[ids[0]]
+            typical = values[others[0]]
             yield Finding(
                 "different settings",
                 ids,
@@ -632,7 +636,8 @@ def _disks(cluster: Cluster) -> Iterator[Finding]:
     low_on_space = [peer for peer in cluster.zmqraft_peers if peer.status["diskShortage"] is not None]
     with_space = [peer for peer in cluster.up if peer not in low_on_space]
     for peer in cluster.zmqraft_peers:
-        free, sync = peer.status["diskFree"], peer.status["recentSyncSeconds"]
+        free = peer.status["diskFree"]
+        sync = peer.status["recentSyncSeconds"]
         if peer in low_on_space or (free is not None and free < _DISK_FREE_MIN):
             yield Finding(
                 "disk full" if peer in low_on_space else "disk filling",
@@ -689,11 +694,13 @@ def _log_size(cluster: Cluster) -> Iterator[Finding]:
 def _lag(cluster: Cluster) -> Iterator[Finding]:
     if cluster.leader is None:
         return
-    leader, commit_index = cluster.leader[0], cluster.leader[1].commit_index
+    leader = cluster.leader[0]
+    commit_index = cluster.leader[1].commit_index
     lagging = leader.status.get("laggingReaders", {})
     for name, cause in lagging.items():
         if cause == "disk":
-            reason, remedy = f"{leader.id} lacks the disk space to retain the log", f"Free disk space on {leader.id}."
+            reason = f"{leader.id} lacks the disk space to retain the log"
+            remedy = f"Free disk space on {leader.id}."
         else:
             reason = "it copies the log less than twice as fast as the cluster writes"
             remedy = f"Check its CPU, its disk and its link to {leader.id}, or write less until it has caught up."
@@ -786,7 +793,8 @@ def _commands(cluster: Cluster) -> Iterator[Finding]:
     latest: dict[tuple[str, str], tuple[float, Finding]] = {}
     for peer_id, objects in cluster.objects.items():
         for incident in objects["incidents"]:
-            key, age = (incident["command"], incident["kind"]), incident["ageSeconds"]
+            key = (incident["command"], incident["kind"])
+            age = incident["ageSeconds"]
             if age < latest.get(key, (_INCIDENT_WINDOW_S,))[0] and (finding := _incident(cluster, peer_id, incident)):
                 latest[key] = (age, finding)
     yield from (latest[key][1] for key in sorted(latest))
@@ -794,8 +802,11 @@ def _commands(cluster: Cluster) -> Iterator[Finding]:
 
 def _incident(cluster: Cluster, peer_id: str, incident: Mapping[str, Any]) -> Finding | None:
     objects = cluster.objects[peer_id]
-    name, kind, detail = incident["command"], incident["kind"], incident["detail"]
-    count, calls = objects["commands"][name][kind], objects["commands"][name]["calls"]
+    name = incident["command"]
+    kind = incident["kind"]
+    detail = incident["detail"]
+    count = objects["commands"][name][kind]
+    calls = objects["commands"][name]["calls"]
     often = f"in {count:,} of {calls:,} calls on {peer_id}, last {incident['ageSeconds']:.0f} s ago"
     if kind == "bugs":
         remedy = (
@@ -817,10 +828,8 @@ def _timers(cluster: Cluster) -> Iterator[Finding]:
         return
     examples = {(timer["state"], timer["command"]): timer for timer in reversed(objects["timerErrors"])}
     for (state, name), timer in sorted(examples.items()):
-        error, total = (
-            cluster.quote(timer["error"]),
-            f"{state.capitalize()} timers in total: {objects[f'{state}Timers']:,}",
-        )
+        error = cluster.quote(timer["error"])
+        total = f"{state.capitalize()} timers in total: {objects[f'{state}Timers']:,}"
         if timer["error"] == NO_SPACE:
             message = f"A timer for {name} waits, because {NO_SPACE}. {total}."
             remedy = "It runs as soon as there is space."
@@ -882,7 +891,8 @@ def describe_queues(cluster: Cluster) -> dict[str, str]:
 
 def _jobs(cluster: Cluster) -> Iterator[Finding]:
     for path, queue in (cluster.leader_objects or {}).get("jobs", {}).items():
-        counts, listing = queue["counts"], f"zmqraft jobs list {cluster.option} --queue {path} --state"
+        counts = queue["counts"]
+        listing = f"zmqraft jobs list {cluster.option} --queue {path} --state"
         if (age := queue["oldestWithoutTimeoutSeconds"]) > _JOB_AGE_MAX_S:
             yield Finding(
                 "long job",

@@ -49,7 +49,8 @@ class Dashboard:
 
     def update(self, cluster: Cluster) -> None:
         """Take the result of the next probe."""
-        self._previous, self.cluster = self.cluster, cluster
+        self._previous = self.cluster
+        self.cluster = cluster
         self._leaders |= {peer.id: _leader_history(peer) for peer in cluster.zmqraft_peers}
 
     def previous(self, peer: PeerResponse) -> PeerResponse | None:
@@ -80,7 +81,8 @@ class Dashboard:
 
     def to_json(self) -> dict[str, Any]:
         """Return the event for the page. Call this once after each `update`."""
-        findings, earlier = run_checks(replace(self.cluster, is_public=True)), self._recent_findings[0]
+        findings = run_checks(replace(self.cluster, is_public=True))
+        earlier = self._recent_findings[0]
         self._recent_findings.append(findings)
         return {
             "members": [_member(peer) for peer in self.cluster.peers],
@@ -96,11 +98,13 @@ class Dashboard:
 
     def _sample(self) -> dict[str, float | None]:
         """Return the throughput and latency since the previous probe. Each member counts its own time as leader."""
-        rates, commits = [], [0] * (len(SECONDS) + 1)
+        rates = []
+        commits = [0] * (len(SECONDS) + 1)
         for new in self.cluster.reachable:
             if (old := self.previous(new)) is None:
                 continue
-            before, after = _count(old), _count(new)
+            before = _count(old)
+            after = _count(new)
             if before is not None and after is not None and (rate := self.rate(before, after)) is not None:
                 rates.append(rate)
             with suppress(*STATUS_ERRORS):

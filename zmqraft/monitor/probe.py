@@ -114,7 +114,8 @@ def probe_cluster(seeds: Iterable[str], known: Mapping[str, str], query: Callabl
     Returns:
         The cluster that most of the seeds belong to.
     """
-    started_at, urls = time.monotonic(), [*dict.fromkeys(seeds)]
+    started_at = time.monotonic()
+    urls = [*dict.fromkeys(seeds)]
     responses = query_all(urls, query)
     cluster_id, members = _find_members(responses)
     ids = {url: peer_id for peer_id, url in (*known.items(), *members.items())}

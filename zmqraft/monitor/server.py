@@ -114,7 +114,8 @@ def serving(settings: WebMonitorSettings, get_source: Callable[[], PeerHealth]) 
         ConfigurationError: The address cannot be bound, or the TLS settings are invalid.
     """
     bind = settings.bind
-    host, port = bind.host or settings.host, bind.port or settings.port
+    host = bind.host or settings.host
+    port = bind.port or settings.port
     has_tls = (bind.proto or settings.proto) == "https"
     if has_tls and not (bind.cert and bind.key):
         reason = "is missing; set it, and webmonitor.bind.key, or set webmonitor.bind.proto to http behind a proxy"

@@ -58,7 +58,8 @@ class EntryBatch:
 
     def __init__(self, first_index: int, data: Frame, ends: Sequence[int]) -> None:
         self._first_index = _checked_index(first_index)
-        data, ends = _frozen(data), [*ends]
+        data = _frozen(data)
+        ends = [*ends]
         check_entries(data, ends)
         # A view of its own stays valid if the caller releases the original one.
         self._buffer = data if isinstance(data, bytes) else memoryview(data)
@@ -115,7 +116,8 @@ class EntryBatch:
         _checked_index(first_index)
         if not isinstance(table, array) or table.typecode != "I":  # type: ignore[redundant-expr]
             raise LocalProtocolError(f"the table of offsets must be an array of type I, not {shown(table)}")
-        low, high = to_index(low), to_index(high)
+        low = to_index(low)
+        high = to_index(high)
         if not 0 <= low <= high <= len(table):
             raise LocalProtocolError(f"positions {low} to {high} are not in a table of {len(table)} entries")
         base = table[low - 1] if low else 0
@@ -166,7 +168,8 @@ class EntryBatch:
     @property
     def ends(self) -> tuple[int, ...]:
         """The end offset of each entry in `data`."""
-        low, offsets = self._low, self._offsets
+        low = self._low
+        offsets = self._offsets
         base = offsets[low]
         return tuple([end - base for end in offsets[low + 1 : low + self._count + 1]])
 
@@ -191,7 +194,9 @@ class EntryBatch:
 
     def frames(self) -> list[bytes]:
         """Return one frame per entry, as in an AppendEntries request or a RequestEntries response."""
-        buffer, offsets, low = self._buffer, self._offsets, self._low
+        buffer = self._buffer
+        offsets = self._offsets
+        low = self._low
         return [bytes(buffer[offsets[at] : offsets[at + 1]]) for at in range(low, low + self._count)]
 
     def entry(self, position: int) -> LogEntry:
@@ -244,7 +249,8 @@ class EntryBatch:
 
     def slice(self, first: int, last: int) -> EntryBatch:
         """Return the entries with indexes ``first`` to ``last`` inclusive, clamped to the batch, without copying."""
-        first, last = to_index(first), to_index(last)
+        first = to_index(first)
+        last = to_index(last)
         low = max(first - self._first_index, 0)
         high = min(last - self._first_index + 1, self._count)
         if low >= high:
@@ -255,7 +261,8 @@ class EntryBatch:
 
     def count_within(self, size_max: int) -> int:
         """Return how many of the first entries fit in ``size_max`` bytes, possibly 0."""
-        size_max, low = to_index(size_max), self._low
+        size_max = to_index(size_max)
+        low = self._low
         stop = bisect_right(self._offsets, self._offsets[low] + size_max, low, self._low + self._count + 1)
         return max(stop - 1 - low, 0)
 

@@ -33,7 +33,8 @@ _PROBE_TTL_S = 5.0
 _GREETING = b"\xff" + bytes(8) + b"\x7f\3\0"
 #: The mechanism field in the server's greeting.
 _MECHANISM = slice(12, 32)
-PLAIN, ENCRYPTED = "NULL", "CURVE"
+PLAIN = "NULL"
+ENCRYPTED = "CURVE"
 
 _threads = threading.Semaphore(_THREADS_MAX)
 
@@ -76,10 +77,12 @@ class Endpoint:
         try:
             results = socket.getaddrinfo(self.host, self.port, type=socket.SOCK_STREAM)
             # IPv4 first: zmq-raft peers, and peers bound to 0.0.0.0, do not listen on IPv6.
-            found, error = sorted((str(info[4][0]) for info in results), key=lambda address: ":" in address), None
+            found = sorted((str(info[4][0]) for info in results), key=lambda address: ":" in address)
+            error = None
         except OSError as failure:
             # The old address of a deleted name may belong to another machine by now.
-            found, error = [] if failure.errno == socket.EAI_NONAME else None, failure.strerror or str(failure)
+            found = [] if failure.errno == socket.EAI_NONAME else None
+            error = failure.strerror or str(failure)
         with self._lock:
             if found is not None:
                 self.addresses = tuple(dict.fromkeys([*(old for old in self.addresses if old in found), *found]))

@@ -230,7 +230,8 @@ class OutgoingConnection:
         if not is_open or (info := _tcp_info(self._tcp_fd)) is None:
             return -math.inf
         retransmits, sent_ms, arrived_ms, unsent_size = info
-        sent_at, arrived_at = now - sent_ms / 1000, now - arrived_ms / 1000
+        sent_at = now - sent_ms / 1000
+        arrived_at = now - arrived_ms / 1000
         if self.state is ConnectionState.CONNECTED:
             received_at = max(received_at, self._started_at + self.setup_s)
         is_receiving = arrived_at > received_at + _TCP_INFO_RESOLUTION_S and not self._has_input()
@@ -273,7 +274,8 @@ class OutgoingConnection:
             self._attempt(self.endpoint.host, now)
         else:
             self.endpoint.refresh()
-            self.state, self._started_at = ConnectionState.RESOLVING, now
+            self.state = ConnectionState.RESOLVING
+            self._started_at = now
 
     def _await_lookup(self, now: float) -> None:
         if self.endpoint.is_resolving and now < self._started_at + _CONNECT_TIMEOUT_S:
@@ -286,7 +288,9 @@ class OutgoingConnection:
             self._back_off(Failure.UNRESOLVED, now)
 
     def _attempt(self, address: str, now: float) -> None:
-        self.state, self.address, self._started_at = ConnectionState.CONNECTING, address, now
+        self.state = ConnectionState.CONNECTING
+        self.address = address
+        self._started_at = now
         self.deadline = now + (_NEXT_ADDRESS_TIMEOUT_S if self._untried else _CONNECT_TIMEOUT_S)
         try:
             self._open_socket(address)
@@ -324,7 +328,9 @@ class OutgoingConnection:
         if self._monitor is not None:
             self._monitor.close(0)
         self.socket.close(0)
-        self.socket, self._monitor, self.monitor_fd = None, None, -1
+        self.socket = None
+        self._monitor = None
+        self.monitor_fd = -1
 
     def _read_events(self, now: float) -> None:
         while self._monitor is not None and (messages := receive_messages(self._monitor, 1)):
@@ -385,7 +391,8 @@ class OutgoingConnection:
         limit_s = self._disconnect_backoff_max_s if failure in (Failure.HUNG_UP, Failure.LOST) else _BACKOFF_MAX_S
         if failure.is_key_error:
             limit_s = _KEY_ERROR_BACKOFF_MAX_S
-        self.state, self.failure = ConnectionState.WAITING, failure
+        self.state = ConnectionState.WAITING
+        self.failure = failure
         self.deadline = now + min(self._backoff_min_s * 2 ** min(self.failures, 10), limit_s)
         self.failures += 1
 

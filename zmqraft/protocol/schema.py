@@ -130,7 +130,8 @@ def _codec(name: str, schema: str, first: bytes | None) -> tuple[MessageCodec, t
         field, _, kind = item.partition(":")
         if repeated:
             raise ValueError(f"{name}: {field} follows a repeated field")
-        optional, repeated = kind.endswith("?"), kind.endswith("*")
+        optional = kind.endswith("?")
+        repeated = kind.endswith("*")
         if optional or repeated:
             kind = kind[:-1]
             required = len(fields) if required is None else required

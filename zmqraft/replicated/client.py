@@ -112,7 +112,8 @@ class ClientBase(CallerBase):
         # By `_object`, `_nesting`, the class of the method, and the method.
         self._methods: dict[tuple[str | None, object, type, Method], Callee] = {}
         # The channel must not refer to the client, or only the cyclic garbage collector could free them.
-        urls, driver_type = parse_urls(peers, options), self._driver_type
+        urls = parse_urls(peers, options)
+        driver_type = self._driver_type
 
         def connect() -> tuple[CallSession, ChannelDriver]:
             session = CallSession(urls, options.secret_bytes)

@@ -54,10 +54,8 @@ class Report(NamedTuple):
 def check(catalog: Catalog, store: Store, *, expects_all_objects: bool) -> Report:
     """Compare code with the data."""
     spaces, names = store.spaces, [key.decode() for key in store.space(SCHEMAS).keys()]  # noqa: SIM118
-    lacking, added = (
-        [name for name in names if name not in catalog.definitions],
-        sorted(catalog.definitions.keys() - names),
-    )
+    lacking = [name for name in names if name not in catalog.definitions]
+    added = sorted(catalog.definitions.keys() - names)
     report = Report([], [], [f"object {name}" for name in lacking if expects_all_objects])
     if added and (lost := [name for name in lacking if any(manifests.codes_of(spaces, name))]):
         report.errors.append(
@@ -100,7 +98,8 @@ def leftovers(definition: Definition, schema: Schema, spaces: Mapping[str, Space
     for path, old, new in _changed_kinds(definition, spaces):
         if new in MARKERS:
             yield f"{_describe_change(path, old, new)}; convert it"
-    lacking, census = definition.lacking_fields(schema), Census(schema.fields, schema.defaults, codec.fields)
+    lacking = definition.lacking_fields(schema)
+    census = Census(schema.fields, schema.defaults, codec.fields)
     for label, data in _samples(definition, spaces, census):
         try:
             decode_at(codec.scope(Versioning(schema.defaults)).decode, data, label)
@@ -131,7 +130,8 @@ def _samples(definition: Definition, spaces: Mapping[str, Space], census: Census
 def _changed_kinds(definition: Definition, spaces: Mapping[str, Space]) -> Iterator[tuple[str, bytes, bytes | None]]:
     """Yield the path, the stored record and the initial record of each attribute that is stored as another kind."""
     for path in definition.attributes:
-        old, new = record_of(spaces, path), record_of(definition.initial, path)
+        old = record_of(spaces, path)
+        new = record_of(definition.initial, path)
         if old is not None and _KINDS.get(old) != _KINDS.get(new):
             yield path, old, new
 
@@ -156,7 +156,8 @@ def _renamed_classes(definition: Definition, schema: Schema, spaces: Mapping[str
 
 def undecodable(definition: Definition, spaces: Mapping[str, Space]) -> Iterator[str]:
     """Decode every record, and yield the errors. This also finds what the schema cannot show, such as a time zone."""
-    versioning, schema = definition.versioning(spaces), read_schema(spaces, definition.name) or NO_SCHEMA
+    versioning = definition.versioning(spaces)
+    schema = read_schema(spaces, definition.name) or NO_SCHEMA
     for name, space in _reachable(definition, schema, spaces).items():
         for key, data in space.items():
             try:

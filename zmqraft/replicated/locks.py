@@ -61,7 +61,8 @@ class LeaseBase:
     """Base class of the blocking and asyncio `Lease`."""
 
     def __init__(self, channel: Channel, terms: Terms) -> None:
-        self._channel, self._terms = channel, terms
+        self._channel = channel
+        self._terms = terms
         self._is_used = False
         self._keeper: LeaseKeeper | None = None
         self._exit_method: Callable[[], object] = lambda: None
@@ -92,7 +93,8 @@ class LeaseBase:
         return self._keeper
 
     async def _enter(self, timeout: float | timedelta | None = None, *, is_manual: bool = False) -> None:
-        was_used, self._is_used = self._is_used, True
+        was_used = self._is_used
+        self._is_used = True
         if was_used:
             name = type(self).__name__
             raise RuntimeError(f"a {name} can only be used once; call {name.lower()}() again for each use")

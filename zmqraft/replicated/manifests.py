@@ -98,13 +98,16 @@ def update_schemas(writes: WriteSet, members: Collection[str]) -> None:
         schema = read_schema(writes.spaces, name)
         assert schema is not None
         codes = {member_id: code_of(writes.spaces, member_id, name) for member_id in sorted(members)}
-        updated, running, is_settled = schema, NO_SCHEMA, True
+        updated = schema
+        running = NO_SCHEMA
+        is_settled = True
         for code in (code for code in codes.values() if code is not None and code.version == schema.version):
             if any(conflicts(code, updated)):
                 # Refused code must not displace what its member ran before, or its second start would pass.
                 is_settled = False
             else:
-                updated, running = with_code(updated, code), with_code(running, code)
+                updated = with_code(updated, code)
+                running = with_code(running, code)
         deployed = updated.deployed | running.deployed if is_settled else updated.deployed
         versions = {member_id: code and code.version for member_id, code in codes.items()}
         failure = schema.failure if versions == schema.members else None

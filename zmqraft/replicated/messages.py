@@ -217,7 +217,8 @@ def encode_request(operation: Operation) -> tuple[bytes, list[bytes]]:
     match operation:
         case Commands() | Queries():
             codes: dict[bytes, int] = {}
-            calls, body = [], []
+            calls = []
+            body = []
             for method, key, arguments, code in operation.calls:
                 calls.append((method, key, len(arguments), codes.setdefault(code, len(codes))))
                 body.append(arguments)
@@ -319,7 +320,9 @@ def _decode_calls(calls: object, codes: Any, body: bytes, size_max: int) -> list
         raise RemoteProtocolError(f"invalid calls: {errors.shown(calls)}")
     for code in codes:
         _checked_code(code)
-    decoded, end, indexes = [], 0, range(len(codes))
+    decoded = []
+    end = 0
+    indexes = range(len(codes))
     for call in calls:
         # A match statement would take three times as long.
         name, key, size, index = call if type(call) is tuple and len(call) == 4 else (None, None, None, None)

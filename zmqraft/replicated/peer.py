@@ -294,7 +294,8 @@ class PeerBase(CallerBase):
             )
         if (view := next((each for each in self._channel.views if each.owns(table)), None)) is None:
             raise TypeError("this Table was not read from one of the objects that were passed to this peer")
-        items, keys = items_of(table), key_bounds(prefix, start, stop)
+        items = items_of(table)
+        keys = key_bounds(prefix, start, stop)
         if not isinstance(cast(object, items), Unreadable):
             checked_range(items, keys)
         definition = view.definition(items.path)
@@ -345,7 +346,8 @@ class RevisionIterator:
     async def __anext__(self) -> int:
         channel = self._channel
         channel.check()
-        signal, deadline = channel.driver.new_signal(), channel.driver.now() + self._timeout
+        signal = channel.driver.new_signal()
+        deadline = channel.driver.now() + self._timeout
         channel.watchers[signal.set] = None
         try:
             while True:

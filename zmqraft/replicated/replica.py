@@ -57,7 +57,8 @@ class Replica:
                     if batch.type(offset) == EntryType.STATE:
                         computed = known.get((entry_term, index + 1))
                         store = computed or entries.apply(store, entry_term, batch.payload(offset))
-                    term, index = entry_term, index + 1
+                    term = entry_term
+                    index = index + 1
             except ReplicaFailedError as error:
                 self._record_failure(f"cannot apply entry {index + 1}: {error}")
             self.state = State(Position(store.origin, term, index), store)
@@ -68,7 +69,8 @@ class Replica:
         with self._lock:
             if not force and state.position.log_index < self.state.position.log_index:
                 return
-            self.state, self.failure = state, None
+            self.state = state
+            self.failure = None
         self._on_change()
 
     def fail(self, reason: str) -> None:

@@ -102,13 +102,15 @@ class _SharedPoll:
         #: What to send after a failover. A stream continues from its latest response.
         self.operation = operation
         self.reply = _Reply()
-        self._shared, self._key = shared, key
+        self._shared = shared
+        self._key = key
 
     def done(self) -> bool:
         return self.reply.outcome is not None
 
     def set_result(self, response: Response, /) -> None:
-        reply, operation = self.reply, self.operation
+        reply = self.reply
+        operation = self.operation
         if isinstance(operation, messages.WatchTable):
             match response.value:
                 case (operation.revision, int(revision), _, _):
@@ -163,12 +165,15 @@ class _ChangeFeed:
         self._process_id = os.getpid()
 
     async def read(self, *, is_blocking: bool) -> Change[Any, Any]:
-        channel, (space, codec, keys, *_) = self._channel, self._selection
+        channel = self._channel
+        (space, codec, keys, *_) = self._selection
         channel.check()
         channel.check_statement("for", is_blocking=is_blocking)
         if self._process_id != channel.process_id:
             # The response to a request from before a fork only reaches the parent.
-            self._process_id, self._reply, self._is_reading = channel.process_id, None, False
+            self._process_id = channel.process_id
+            self._reply = None
+            self._is_reading = False
         if self._is_reading:
             raise RuntimeError(f"only one task or thread at a time can read a watch of {space}")
         self._is_reading = True

@@ -86,7 +86,8 @@ def checksum_bytes(batch: EntryBatch, base: int, mark: int) -> bytes:
     start = 0
     for index, end in enumerate(batch.ends, batch.first_index):
         checksums.append(_entry_checksum(_update_crc(0xFFFFFFFF, data[start:end]), index, base + end, mark))
-        start, mark = end, 0
+        start = end
+        mark = 0
     return struct.pack(f"<{len(checksums)}I", *checksums)
 
 
@@ -114,13 +115,16 @@ def count_matching(
     for table in (ends, slots):
         if not isinstance(table, array) or table.typecode != "I":
             raise TypeError(f"a table must be an array of type I, not {shown(table)}")
-    first_index, low, high = to_index(first_index), to_index(low), to_index(high)
+    first_index = to_index(first_index)
+    low = to_index(low)
+    high = to_index(high)
     if not (0 <= low <= high <= len(ends) and high - low <= len(slots) and 0 <= first_index < _INDEX_LIMIT):
         raise ValueError(f"positions {shown(low)} to {shown(high)} are not in tables of {len(ends)} and {len(slots)}")
     view = memoryview(data).cast("B")
     base = start = ends[low - 1] if low else 0
     for position in range(low, high):
-        end, slot = ends[position], slots[position - low]
+        end = ends[position]
+        slot = slots[position - low]
         if not start <= end <= base + len(view):
             return position - low
         crc = _update_crc(0xFFFFFFFF, view[start - base : end - base])
@@ -150,12 +154,17 @@ def find_end(
     Raises:
         ValueError: An argument is out of range.
     """
-    index, start, step = to_index(index), to_index(start), to_index(step)
-    low, high, slot = to_index(low), to_index(high), to_index(slot)
+    index = to_index(index)
+    start = to_index(start)
+    step = to_index(step)
+    low = to_index(low)
+    high = to_index(high)
+    slot = to_index(slot)
     if not (0 <= index < _INDEX_LIMIT and 0 <= start <= low <= _UINT32_MAX and step >= 1 and 0 <= slot <= _UINT32_MAX):
         raise ValueError(f"entry {shown(index)} cannot begin at {shown(start)} and end at {shown(low)} or later")
     view = memoryview(data).cast("B")
-    crc, done = 0xFFFFFFFF, start
+    crc = 0xFFFFFFFF
+    done = start
     for end in range(low, min(high, start + len(view) + 1, _UINT32_MAX), step) if slot and slot & 3 != 3 else ():
         crc = _update_crc(crc, view[done - start : end - start])
         done = end

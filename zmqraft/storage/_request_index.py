@@ -164,7 +164,9 @@ class RequestIndex:
         Returns:
             20-byte records in log order: the id, then its log index as 8 little-endian bytes.
         """
-        last_index, after_seconds, first_index = to_index(last_index), to_index(after_seconds), to_index(first_index)
+        last_index = to_index(last_index)
+        after_seconds = to_index(after_seconds)
+        first_index = to_index(first_index)
         parts = [] if self._ahead is None else [self._ahead.packed(last_index, after_seconds, first_index)]
         for request_id in self._order:
             index = self._indexes[request_id]
@@ -221,7 +223,8 @@ class RequestIndex:
     def truncate_after(self, index: int) -> None:
         """Remove the ids of the entries after ``index``."""
         index = to_index(index)
-        indexes, order = self._indexes, self._order
+        indexes = self._indexes
+        order = self._order
         while order and indexes[order[-1]] > index:
             del indexes[order.pop()]
         if self._ahead is not None:

@@ -53,7 +53,9 @@ class _MemoryReceiver(SnapshotReceiver):
     offset = 0
 
     def __init__(self, index: int, term: int, size: int, context: SnapshotContext) -> None:
-        self.index, self.term, self.size = index, term, size
+        self.index = index
+        self.term = term
+        self.size = size
         self._context = context
         self._data: bytearray | None = bytearray()
 
@@ -255,11 +257,14 @@ class MemoryPersistence(FailStop, PersistenceBase):
     def update_vote(self, current_term: int, voted_for: str | None) -> None:
         self.check_writable()
         check_vote((self.current_term, self.voted_for), current_term, voted_for)
-        self.current_term, self.voted_for = current_term, voted_for
+        self.current_term = current_term
+        self.voted_for = voted_for
 
     def update_peers(self, peers: PeersValue, request_id: bytes | None, index: int | None) -> None:
         self.check_writable()
-        self._peers, self.peers_update_request, self.peers_index = copy.deepcopy(peers), request_id, index
+        self._peers = copy.deepcopy(peers)
+        self.peers_update_request = request_id
+        self.peers_index = index
 
     def update_cluster_id(self, cluster_id: str) -> None:
         self.check_writable()

@@ -98,7 +98,8 @@ class _MemoryPeerBase(PeerBase):
         return catalog_of(by_name, self._types if types is None else types)
 
     def _client_arguments(self, types: Iterable[type] | None) -> dict[str, Any]:
-        config, timeout = self._node.config, None if self._timeout == math.inf else self._timeout
+        config = self._node.config
+        timeout = None if self._timeout == math.inf else self._timeout
         types = self._types if types is None else types
         return {"peers": config.peers, "secret": config.secret, "types": types, "timeout": timeout}
 
@@ -160,13 +161,16 @@ class _MemoryPeerBase(PeerBase):
     async def _deploy(self, objects: Objects, types: Iterable[type] | None, stacklevel: int) -> None:
         previous = await self._settle()
         classes = self._types if types is None else value_types(types)
-        node, catalog, store = self._node, self._catalog_of(objects, classes), self._node.replica.state.store
+        node = self._node
+        catalog = self._catalog_of(objects, classes)
+        store = self._node.replica.state.store
         # A trial on a copy, so that the old code and data remain if one of several migrations fails.
         compatibility.check(catalog, store, expects_all_objects=False).verify()
         (trial := InlineLeader(_PEER_ID, catalog, node.config.limits, store, self._platform.wall_us)).run()
         _check_migrations(trial.executor)
         assert node.member is not None
-        node.catalog, self._types = catalog, classes
+        node.catalog = catalog
+        self._types = classes
         node.member.replace_code(catalog)
         self._channel.adopt_objects()
         self._commands.clear()

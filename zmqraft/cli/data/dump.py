@@ -121,7 +121,8 @@ class _Dumper:
             for first, last in ranges:
                 found = False
                 for file in index_files:
-                    low, high = max(first, file.first_index), min(last, file.last_index)
+                    low = max(first, file.first_index)
+                    high = min(last, file.last_index)
                     if low <= high:
                         found = True
                         self._dump_file(file, low, high)

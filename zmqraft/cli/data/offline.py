@@ -150,7 +150,8 @@ def _confirm(plan: RecoveryPlan, yes: bool) -> bool:
 
 
 def _warning(plan: RecoveryPlan) -> str:
-    old, before = plan.old.old, describe_peers(plan.old.peers)
+    old = plan.old.old
+    before = describe_peers(plan.old.peers)
     lines = [
         "This is a last resort. Use it only if a majority of the cluster is permanently lost.",
         f"The members are {before}."

@@ -198,7 +198,8 @@ def _resolve_ids(change: MemberChange, cluster: ClusterAddress) -> MemberChange:
     responses = query_peers([url for _, url in change.added], timeout=timeout, **cluster.credentials)
     ids = {}
     for peer_id, url in change.added:
-        address, response = split_key(url)[0], responses[url]
+        address = split_key(url)[0]
+        response = responses[url]
         # zmq-raft peers report no status. Their ID defaults to their URL.
         ids[url] = response.status.get("id", peer_id)
         if url in unnamed and response.config is None:

@@ -83,7 +83,8 @@ class MemberChange:
 def quorum_error(ids: Sequence[str], problems: Mapping[str, str]) -> str:
     """Return a message if no quorum of these members is available, or ""."""
     unavailable = [f"{peer_id} ({problems[peer_id]})" for peer_id in ids if problems[peer_id]]
-    quorum, available = len(ids) // 2 + 1, len(ids) - len(unavailable)
+    quorum = len(ids) // 2 + 1
+    available = len(ids) - len(unavailable)
     if available >= quorum:
         return ""
     return f"{available} of {len(ids)} members available, {quorum} required; unavailable: {', '.join(unavailable)}"
@@ -156,7 +157,8 @@ def _find_member(members: Peers, text: str) -> tuple[str, str]:
     try:
         url, peer_id = _parse_peer(text)
     except ConfigurationError:
-        url, peer_id = "", None
+        url = ""
+        peer_id = None
     for peer in members:
         if split_key(peer[1])[0] == split_key(url)[0] and peer_id in (None, peer[0]):
             return peer

@@ -100,7 +100,9 @@ class RequestFutureBase:
 
     def detach(self) -> None:
         """Detach from the finished request and release its capacity. Runs in the driver's thread."""
-        client, self._client, self._request = self._client, None, None
+        client = self._client
+        self._client = None
+        self._request = None
         if client is not None and self._size:
             client._limit.release(self._size)
 
@@ -130,7 +132,8 @@ class Futures:
         pending = []
         for future, request in zip(self._futures, requests, strict=True):
             if future._client is not None:
-                future._request, request.sink = request, future
+                future._request = request
+                request.sink = future
                 pending.append(request)
         return pending
 
@@ -364,7 +367,8 @@ class LogClientBase:
         if not self._limit.take(size):
             await self._limit.acquire(size, deadline)
         future = self._driver.new_future()
-        future._client, future._size = self, size
+        future._client = self
+        future._size = size
         queue.put((request_id, content, deadline, future))
         return future
 
@@ -472,16 +476,20 @@ class _Subscriber(LogClientBase):
     def _attach(self, queue: ItemQueue[_T], feed: Feed, size_of: Callable[[_T], int]) -> None:
         """Start a feed, and tell it how much is read, so that it stays within ``buffer_size_max`` bytes."""
         # Report every quarter of the limit: early enough not to stall the feed, but not once per item.
-        driver, report_size, size = self._driver, max(self._options.buffer_size_max // 4, 1), 0
+        driver = self._driver
+        report_size = max(self._options.buffer_size_max // 4, 1)
+        size = 0
 
         def on_consume(item: _T) -> None:
             nonlocal size
             size += size_of(item)
             if size >= report_size:
-                report, size = partial(feed.consumed, size), 0
+                report = partial(feed.consumed, size)
+                size = 0
                 driver.call_if_open(report)
 
-        self._feed, queue.on_consume = feed, on_consume
+        self._feed = feed
+        queue.on_consume = on_consume
         driver.attach(feed)
 
     async def _read_or_stop(self, awaitable: Awaitable[_T]) -> _T:

@@ -144,7 +144,8 @@ class Driver(ABC):
 
     def take_dealer(self, watcher: SocketPoller) -> ZmqSocketBase | None:
         """Give away the connection to the leader if it is idle, and open another. Call this in the driver's thread."""
-        session, dealer = self._session, self.dealer
+        session = self._session
+        dealer = self.dealer
         if dealer is None or not (dealer.connected and session.ready and self._link == session.link):
             return None
         if session.request_count:
@@ -249,7 +250,8 @@ class Driver(ABC):
 
     def receive_published(self, now: float) -> int:
         """Handle a bounded number of published messages, and return that number."""
-        feed, count = self._feed, 0
+        feed = self._feed
+        count = 0
         if feed is None or self.subscriber is None:
             return 0
         while count < _ITERATION_MESSAGES_MAX and not feed.paused:
@@ -279,13 +281,17 @@ class Driver(ABC):
         for connection in (self.dealer, self.subscriber, *self.poll_connections):
             if connection is not None:
                 connection.close()
-        self.dealer, self.subscriber, self.poll_connections = None, None, []
+        self.dealer = None
+        self.subscriber = None
+        self.poll_connections = []
 
     def _sync_connections(self) -> None:
         """Replace connections whose target has changed in the session or the feed."""
-        session, feed = self._session, self._feed
+        session = self._session
+        feed = self._feed
         if self._link != session.link:
-            self._link, self.blocked = session.link, False
+            self._link = session.link
+            self.blocked = False
             self._abandon(self.dealer)
             self.dealer = self._connect(session.url)
         if self._poll_urls != session.poll_urls:
@@ -324,7 +330,8 @@ class Driver(ABC):
     def _advance(self, now: float) -> None:
         """Process connection events, and report those of the DEALER to the session."""
         self._sync_connections()
-        session, dealer = self._session, self.dealer
+        session = self._session
+        dealer = self.dealer
         active = [*filter(None, (self.subscriber, *self.poll_connections))]
         for connection in active:
             established = connection.established
@@ -374,7 +381,8 @@ class Driver(ABC):
         return problem
 
     def _flush(self) -> None:
-        dealer, session = self.dealer, self._session
+        dealer = self.dealer
+        session = self._session
         target = (
             next((peer for peer in self.poll_connections if peer.connected), None) if self.poll_connections else None
         )

@@ -102,7 +102,8 @@ def complete(future: Future[Any], result: Any = None, error: BaseException | Non
 
 def check_native_threads() -> None:
     """Raise ConfigurationError if threads are green threads, all of which a ZeroMQ poll would block forever."""
-    gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
+    gevent = sys.modules.get("gevent.monkey")
+    eventlet = sys.modules.get("eventlet.patcher")
     if gevent is not None and gevent.is_module_patched("threading"):
         library = "gevent"
     elif eventlet is not None and eventlet.is_monkey_patched("thread"):
@@ -147,7 +148,8 @@ class RequestFuture(RequestFutureBase, Future[_T]):
         if self.guard is not None and not self._is_done:
             self._check_guard(timeout)
         # Wait on a plain lock. KeyboardInterrupt can leave a future's own lock held, which would block the I/O thread.
-        started_at, limit = time.monotonic(), math.inf if timeout is None else timeout
+        started_at = time.monotonic()
+        limit = math.inf if timeout is None else timeout
         while not self._is_done and (waited := time.monotonic() - started_at) < limit:
             if waited > _HANDLER_WAIT_S and _in_signal_handler():
                 raise RuntimeError(
@@ -200,7 +202,8 @@ class _PollInterrupt:
         self.reader.setblocking(False)
         self.writer.setblocking(False)
         # One byte is enough between two calls of `clear`. A plain flag could be set just after it was cleared.
-        self._clear_count, self._set_at_count = 0, -1
+        self._clear_count = 0
+        self._set_at_count = -1
 
     def set(self) -> None:
         """Make `reader` readable. Thread-safe."""
@@ -334,7 +337,8 @@ class IoThread(Driver):
             self._finish(error)
 
     def _finish(self, error: ClosedError) -> None:
-        self._closing, commands = True, []
+        self._closing = True
+        commands = []
         self._wakeup = None
         # From now on, a caller may take its command back at any time.
         with contextlib.suppress(IndexError):
@@ -361,7 +365,8 @@ class IoThread(Driver):
             self._await_released()
         if self._closing:
             return False
-        now, commands = time.monotonic(), self._commands
+        now = time.monotonic()
+        commands = self._commands
         for _ in range(len(commands)):
             commands.popleft()(now)
         deadline = self.step(now)

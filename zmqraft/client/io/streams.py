@@ -104,7 +104,8 @@ class EntryReader:
             if item.is_last:
                 self.last_index = item.index
             return item
-        self._batch, self._position = item, 0
+        self._batch = item
+        self._position = 0
         return None
 
 
@@ -384,7 +385,8 @@ class UpdatesStream(Stream[int]):
 
     async def _fill(self) -> None:
         """Send available updates until ``in_flight`` updates are pending."""
-        pipeline, source = self._pipeline, self._source
+        pipeline = self._pipeline
+        source = self._source
         while self._count < self._in_flight and not pipeline.is_stopped and not self._closed:
             try:
                 item = source.next(pipeline.signal.set)

@@ -37,7 +37,8 @@ class UpdateQueue(ABC):
         self._updates: deque[Update] = deque()
         # One `_send` is scheduled while these are equal. A flag would have to be set before scheduling, and a signal
         # handler that ran in between would wait for an update that nobody sends.
-        self._send_count, self._scheduled_at_count = 0, -1
+        self._send_count = 0
+        self._scheduled_at_count = -1
 
     @abstractmethod
     def sink_for(self, updates: Sequence[Update]) -> BatchSink | None:
@@ -71,10 +72,12 @@ class UpdateQueue(ABC):
 
     def _take(self) -> list[Update]:
         """Remove and return the next batch."""
-        waiting, batch = self._updates, []
+        waiting = self._updates
+        batch = []
         with contextlib.suppress(IndexError):  # once the client is closed, `put` removes updates as well
             batch.append(waiting.popleft())
-            size, deadline = len(batch[0][1]), batch[0][2]
+            size = len(batch[0][1])
+            deadline = batch[0][2]
             while waiting and len(batch) < self._count_max:
                 _, data, next_deadline, _ = waiting[0]
                 size += len(data)

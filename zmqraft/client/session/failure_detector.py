@@ -105,7 +105,8 @@ class FailureDetector:
         """Begin to watch the peer at ``url``."""
         self._probe_at = now + self._probe_interval_s
         if url != self._url:
-            self._url, self._backoff = url, 1
+            self._url = url
+            self._backoff = 1
 
     @property
     def timeout_s(self) -> float:
@@ -116,7 +117,8 @@ class FailureDetector:
 
     def await_reply(self, request: Request, now: float) -> None:
         """Start or restart the RPC timeout of a request."""
-        waiting, poll_at = self._waiting, now + self._poll_delay_s
+        waiting = self._waiting
+        poll_at = now + self._poll_delay_s
         if poll_at < self._poll_at or not waiting:
             self._poll_at = poll_at
         request.touched_at = now
@@ -162,7 +164,8 @@ class FailureDetector:
         """Record a reply before it is decoded. Allow twice its latency, so that probes do not load a busy leader."""
         delay_s = min(2 * latency_s, self.timeout_s * _POLL_DELAY_RATIO_MAX)
         self._poll_delay_s = max(delay_s, self._poll_interval_s, self._queue_delay_s)
-        self._poll_at, self._refused_at = now + self._poll_delay_s, None
+        self._poll_at = now + self._poll_delay_s
+        self._refused_at = None
 
     def on_reply(self, request: Request | None, latency_s: float, now: float) -> None:
         """Record that this reply was valid. ``request`` is None for a probe, which says nothing about real work."""
@@ -235,7 +238,8 @@ class FailureDetector:
 
     def _judge_overdue(self, request: Request, now: float, is_probing: bool) -> Action | None:
         if request.liveness is Liveness.COMMITS:
-            alive_at, is_lost = self._committed_at, request.sequence < self._committed_sequence
+            alive_at = self._committed_at
+            is_lost = request.sequence < self._committed_sequence
         else:
             # The leader may be sending a large request on to its followers. A copy would compete for the link.
             alive_at = self._responded_at

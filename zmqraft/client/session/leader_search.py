@@ -82,7 +82,8 @@ class LeaderSearch:
         # Every probe repeats the members, and parsing their URLs would cost more than several calls.
         if reported == self._reported:
             return
-        self._reported, current = reported, {}
+        self._reported = reported
+        current = {}
         for peer_id, text in reported:
             with contextlib.suppress(ConfigurationError):
                 url = parse_url(text)
@@ -122,7 +123,8 @@ class LeaderSearch:
             if url not in self._probed and url not in self._skipped:
                 return self._take(url)
         # A seed with an outdated configuration may have replaced the members since.
-        deferred, self._deferred_url = self._deferred_url, None
+        deferred = self._deferred_url
+        self._deferred_url = None
         if deferred is not None and deferred not in self._probed and deferred not in self._order:
             self._probed.add(deferred)
             return deferred

@@ -249,7 +249,8 @@ class ClientSession:
 
     def set_seeds(self, peers: Sequence[tuple[str | None, str]], now: float) -> None:
         """Replace all known peers, and disconnect from the current peer if it is not among the new seeds."""
-        self._peers, self._seed_cluster_id = LeaderSearch(peers), None
+        self._peers = LeaderSearch(peers)
+        self._seed_cluster_id = None
         if self._phase is not _LinkPhase.IDLE and self.url not in self._peers.urls:
             self._search(None, None, now)
 
@@ -286,7 +287,9 @@ class ClientSession:
             else:
                 self.fail(request, _REFUSALS[frames[1]](reason))
             return
-        self.problem, self.has_response, self.poll_urls = None, True, ()
+        self.problem = None
+        self.has_response = True
+        self.poll_urls = ()
         latency_s = now - request.touched_at
         self.detector.on_message(latency_s, now)
         try:
@@ -348,7 +351,8 @@ class ClientSession:
 
     def take_poll(self) -> list[bytes] | None:
         """Remove and return the poll to send to one of ``poll_urls``, if any."""
-        poll, self._poll = self._poll, None
+        poll = self._poll
+        self._poll = None
         return poll
 
     def next_frames(self) -> list[bytes] | None:
@@ -496,7 +500,8 @@ class ClientSession:
 
     def _send_request(self, request: Request, now: float) -> None:
         if request.prepare(self, now):
-            request.sequence, request.sent_at = UNSENT, now
+            request.sequence = UNSENT
+            request.sent_at = now
             self._outbox.append((request, request.frames))
             self.detector.await_reply(request, now)
 

@@ -369,10 +369,12 @@ class _StoringSink:
         self.error: BaseException | None = None
 
     def set_result(self, result: Any, /) -> None:
-        self.done, self.result = True, result
+        self.done = True
+        self.result = result
 
     def set_exception(self, exception: BaseException, /) -> None:
-        self.done, self.error = True, exception
+        self.done = True
+        self.error = exception
 
 
 class _LengthCheck:

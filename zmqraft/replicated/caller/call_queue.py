@@ -130,7 +130,9 @@ class CallQueue:
         time out in flight, with an unknown outcome.
         """
         batch: list[Call] = []
-        queue, late, size = self.calls, [], 0
+        queue = self.calls
+        late = []
+        size = 0
         cutoff = now + 2 * self.round_trip if len(queue) > CALLS_MAX else -math.inf
         while queue:
             if (call := queue.popleft()).sink.done():

@@ -199,8 +199,11 @@ class Channel:
     ) -> Any:
         """Run a command, and again whenever the leader has an item for it. See `zmqraft.replicated.leader.waiters`."""
         self.check()
-        driver, waiter_id = self.driver, self.random.getrandbits(63)
-        deadline, ticket, has_polled = driver.now() + wait, b"", False
+        driver = self.driver
+        waiter_id = self.random.getrandbits(63)
+        deadline = driver.now() + wait
+        ticket = b""
+        has_polled = False
 
         def poll(queues: tuple[str, ...], until: float) -> Call:
             return Call.of(partial(Wait, queues, waiter_id, ticket), until)
@@ -211,14 +214,17 @@ class Channel:
                     # With the full timeout, so that the end of the wait never causes an unknown outcome.
                     return decode_result(codec, await self.request(COMMAND, invocation, timeout))
                 except IndexError as error:
-                    empty, queues, is_woken = error, awaited_queues(error), False
+                    empty = error
+                    queues = awaited_queues(error)
+                    is_woken = False
                 if len(queues) > CALLS_MAX:
                     raise ValueError(f"a call can wait for {CALLS_MAX} queues, not {len(queues)}") from empty
                 while not is_woken:
                     if not queues or driver.now() >= deadline:
                         raise empty
                     # This also waits until the local replica shows the item, so a stalled caller leaves it to others.
-                    call, has_polled = poll(queues, min(deadline, driver.now() + 2 * WATCH_WAIT)), True
+                    call = poll(queues, min(deadline, driver.now() + 2 * WATCH_WAIT))
+                    has_polled = True
                     with contextlib.suppress(RequestTimeoutError):
                         is_woken, ticket = (await driver.send(call)).value
                     if is_stopped():

@@ -78,7 +78,8 @@ class DirectPath(ABC):
         # The session's link and routing when the path was opened.
         self._link = 0
         self._routing: Routing | None = None
-        self._message_number, self._message_id = 0, b""
+        self._message_number = 0
+        self._message_id = b""
         self._streak, self._called_at = 0, -math.inf
         self._idle_timer: Task | None = None
         # By name: when each query has last timed out.
@@ -107,7 +108,8 @@ class DirectPath(ABC):
         if not self._session.is_sequential(call.kind):
             self._streak = 0
             return False
-        called_at, self._called_at = self._called_at, now
+        called_at = self._called_at
+        self._called_at = now
         if not self.is_open:
             self._streak = self._streak + 1 if now < called_at + _STREAK_INTERVAL else 1
             if self._streak >= _STREAK_LENGTH:
@@ -141,7 +143,9 @@ class DirectPath(ABC):
             del self._claims[None]
 
     def _free(self) -> None:
-        state, self._state, self._submit = self._state, None, None
+        state = self._state
+        self._state = None
+        self._submit = None
         if state is not None:
             self._driver.post(partial(self._session.return_session, state))
         if self._connection is not None:
@@ -162,7 +166,8 @@ class DirectPath(ABC):
         if self._submit is None:
             self._connection = self._driver.take_dealer(self)
         if self._submit is not None or self._connection is not None:
-            self._link, self.is_open = session.link, True
+            self._link = session.link
+            self.is_open = True
             session.on_close[self.close] = None
             if self._idle_timer is None or self._idle_timer.done():
                 self._idle_timer = session.spawn(self._close_when_idle())
@@ -204,9 +209,11 @@ class DirectPath(ABC):
 
     def _hand_over(self, call: Call, response: Response | None) -> Command:
         """Close the path, and return the command with which the session continues a call that has no result."""
-        state, self.is_open = None, False
+        state = None
+        self.is_open = False
         if call.kind is COMMAND:
-            state, self._state = self._state, None
+            state = self._state
+            self._state = None
         elif response is None and call.name:
             self._timed_out_at[call.name] = self._driver.now()
         return partial(self._session.adopt, call, state, self._batch, response)
@@ -303,7 +310,8 @@ class _BlockingSink:
         return self.is_done
 
     def set_result(self, result: Any, /) -> None:
-        self.result, self.is_done = result, True
+        self.result = result
+        self.is_done = True
         self.driver.on_release(self)
         self.lock.release()
 

@@ -246,7 +246,8 @@ class LeaseKeeper:
             self._session.spawn(self._release(), is_urgent=True)
 
     def _call(self, method: str, timeout: float, **arguments: Any) -> Routine[Any]:
-        codec, deadline = locks_codec(), self._driver.now() + timeout
+        codec = locks_codec()
+        deadline = self._driver.now() + timeout
         data = codec.encode({"lease": self.id, **arguments})
         call = Call(CallKind.COMMAND, f"{LOCKS}.{method}", data, None, deadline)
         # Local reads must include the handoff. After that, a lagging replica must not make the renewals late.
@@ -259,7 +260,8 @@ class LeaseKeeper:
                 yield from self._request_lease()
                 break
             except (RequestTimeoutError, DiskFullError) as error:
-                self._last_failure, self._may_exist = error, True
+                self._last_failure = error
+                self._may_exist = True
                 if self.terms.timeout:
                     yield self._driver.now() + _RETRY_DELAY
                 else:
@@ -276,7 +278,9 @@ class LeaseKeeper:
 
     def _request_lease(self) -> Routine[None]:
         ttl, call_timeout, name, label, timeout = self.terms
-        sent_at, revision, request = self._driver.boot_time(), 0, None
+        sent_at = self._driver.boot_time()
+        revision = 0
+        request = None
         if name is None:
             yield from self._call("grant", call_timeout, ttl=ttl)
         else:
@@ -289,7 +293,9 @@ class LeaseKeeper:
 
     def _on_renewed(self, sent_at: float, revision: int, request: LockRequest | None) -> None:
         if self.loss() is None and sent_at >= self._renewed_at:
-            self._renewed_at, self._revision, self._last_failure = sent_at, revision, None
+            self._renewed_at = sent_at
+            self._revision = revision
+            self._last_failure = None
             self._on_request(request)
 
     def _on_request(self, request: LockRequest | None) -> None:
@@ -308,7 +314,8 @@ class LeaseKeeper:
 
     def _renew(self, *, is_queued: bool) -> Routine[None]:
         """Renew the lease, either while it waits for the lock, or while it is held."""
-        driver, ttl = self._driver, self.terms.ttl
+        driver = self._driver
+        ttl = self.terms.ttl
         interval = min(_RENEW_AT * ttl, math.inf if self.terms.name is None else _LOCK_RENEWAL_INTERVAL_MAX)
         while True:
             yield driver.now() + max(self.expires_in - (ttl - interval), 0)
@@ -332,8 +339,11 @@ class LeaseKeeper:
 
     def _await_turn(self) -> Routine[None]:
         """Watch the request. Renewals report it too, so this only has to be fast, and can leave errors to them."""
-        key, codec, renewer = encode_key(self.id), locks_codec(), self._tasks[0]
-        revision, position = self._revision, None
+        key = encode_key(self.id)
+        codec = locks_codec()
+        renewer = self._tasks[0]
+        revision = self._revision
+        position = None
         while self._error is None and self._is_queued:
             watch = partial(WatchTable, f"{LOCKS}.requests", key, key + b"\0", revision, position)
             try:
@@ -343,7 +353,8 @@ class LeaseKeeper:
             except ZmqRaftError:
                 renewer.wake()
                 yield self._driver.now() + _RENEW_AT * self.terms.ttl
-                revision, position = self._revision, None
+                revision = self._revision
+                position = None
                 continue
             if changes and (record := changes[-1][2]) is not None:
                 self._on_request(codec.decode(record))

@@ -217,7 +217,8 @@ class _Rpc(Request):
         self.frames = [self.id, message_type, session.secret, *frames]
         self.attempts += 1
         if self._link != self._session.link:
-            self._link, self.link_sent_at = self._session.link, now
+            self._link = self._session.link
+            self.link_sent_at = now
         return True
 
     def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
@@ -274,7 +275,8 @@ class CallSession(ClientSession):
         self._has_work = False
         # When the latency that the timeouts allow for was measured.
         self._measured_at = -math.inf
-        self._sweep_at, self._sweep_count = math.inf, _SWEEP_COUNT_MIN
+        self._sweep_at = math.inf
+        self._sweep_count = _SWEEP_COUNT_MIN
         #: The error of the calls after `close`.
         self.close_error: Exception = ClosedError("the client is closed")
 
@@ -312,7 +314,8 @@ class CallSession(ClientSession):
         """Follow the local member's view of the cluster."""
         if routing is self.routing or routing is None or self.closed:
             return
-        is_first, self.routing = self.routing is None, routing
+        is_first = self.routing is None
+        self.routing = routing
         if is_first:
             self.set_seeds([(peer_id, url) for peer_id, url in self._seeds if peer_id != self._member_id], now)
         self.cluster_id = routing.cluster_id
@@ -326,7 +329,8 @@ class CallSession(ClientSession):
     def on_applied(self) -> None:
         """Complete the calls that local reads now include."""
         if self._unapplied and self.applied is not None:
-            applied, waiting = self.applied(), self._unapplied
+            applied = self.applied()
+            waiting = self._unapplied
             self._unapplied = deque((at, calls, results) for at, calls, results in waiting if not applied.covers(at))
             for position, calls, results in waiting:
                 if applied.covers(position):
@@ -360,7 +364,8 @@ class CallSession(ClientSession):
             return
         self.closed, self.close_error = True, error or self.close_error
         pending = self._remove_overdue(math.inf)
-        self._has_work, self.sleeping = False, {}
+        self._has_work = False
+        self.sleeping = {}
         super().close(error)
         for call, _ in pending:
             call.fail(self.close_error)
@@ -397,7 +402,9 @@ class CallSession(ClientSession):
 
     def _flush(self, now: float) -> None:
         """Send the queued calls, as far as the limit of batches in flight allows."""
-        commands, queries, singles = self._queues[COMMAND], self._queues[QUERY], self._queues[CallKind.OPERATION]
+        commands = self._queues[COMMAND]
+        queries = self._queues[QUERY]
+        singles = self._queues[CallKind.OPERATION]
         while commands.calls and commands.batch_count < _BATCHES_MAX and self._idle_sessions:
             if now >= self._idle_sessions[-1].used_at + _SESSION_IDLE_MAX:
                 self._idle_sessions.pop()
@@ -485,7 +492,8 @@ class CallSession(ClientSession):
         self._sweep_at = min(self._sweep_at, call.deadline)
         rpc = self._new_rpc(batch, [call], now, state)
         # Like a local response, this one says nothing about the session's own connection.
-        rpc.attempts, rpc.is_local = 1, True
+        rpc.attempts = 1
+        rpc.is_local = True
         if response is not None:
             try:
                 self.on_response(rpc, response, now)
@@ -571,7 +579,9 @@ class CallSession(ClientSession):
 
     def _resubmit(self, rpc: _Rpc, results: Sequence[bytes], now: float) -> tuple[list[Call], list[bytes]]:
         """Queue the calls that were not run again. Return the others, and their results."""
-        finished, outcomes, skipped = [], [], []
+        finished = []
+        outcomes = []
+        skipped = []
         for call, result in zip(rpc.calls, results, strict=True):
             if result == SKIPPED:
                 skipped.append(call)
@@ -588,7 +598,8 @@ class CallSession(ClientSession):
         self._has_work = True
 
     def _complete(self, position: Position, calls: Sequence[Call], results: Sequence[Any]) -> None:
-        outcomes, self.postponement = zip(calls, results, strict=True), None
+        outcomes = zip(calls, results, strict=True)
+        self.postponement = None
         if self.applied is None or (not self._unapplied and self.applied().covers(position)):
             _resolve(outcomes)
         else:
@@ -614,7 +625,8 @@ class CallSession(ClientSession):
         """Retire a message, and return the calls that were waiting for it."""
         calls = rpc.calls
         if rpc is self._opening:
-            calls, self._queues[COMMAND].calls = [*self._queues[COMMAND].calls], deque()
+            calls = [*self._queues[COMMAND].calls]
+            self._queues[COMMAND].calls = deque()
         self._retire(rpc)
         return calls
 
@@ -624,7 +636,8 @@ class CallSession(ClientSession):
         del self._rpcs[rpc], rpc.sink
         rpc.queue.batch_count -= 1
         if rpc is self._opening:
-            self._opening, self._has_work = None, True
+            self._opening = None
+            self._has_work = True
         elif rpc.queue.calls:
             self._has_work = True
         if rpc.session_state is not None:

@@ -127,17 +127,21 @@ class LeaderClock:
             )
         if self._time_us <= time_us + _TOLERANCE * 1e6:
             raise CommandError("the cluster time is not ahead of the members' clocks")
-        self._time_us, self._read_at = time_us, now
+        self._time_us = time_us
+        self._read_at = now
         return time_us
 
     def read(self, members: Collection[str], now: float, wall_seconds: float) -> tuple[int, int] | None:
         """Return the cluster time and the uptime in microseconds, or None while the time is unknown."""
-        wall_us, majority = int(wall_seconds * 1e6), len(members) // 2 + 1
+        wall_us = int(wall_seconds * 1e6)
+        majority = len(members) // 2 + 1
         clocks = sorted([wall_us, *self.reachable(members, now).values()])
         elapsed_us = max(int((now - self._read_at) * 1e6), 0)
         time_us = self._time_us + elapsed_us
-        previous_leap_us, self.pending_leap_us = self.pending_leap_us, 0
-        seen_us, self._leap_seen_us = self._leap_seen_us, 0
+        previous_leap_us = self.pending_leap_us
+        self.pending_leap_us = 0
+        seen_us = self._leap_seen_us
+        self._leap_seen_us = 0
         if self._is_frozen:
             time_us = wall_us
         elif majority == 1 and self._time_us and wall_us - time_us > self._leap_min * 1e6:
@@ -157,7 +161,9 @@ class LeaderClock:
                 time_us = max(self._time_us, wall_us)
             elif now < self.started_at + _WAIT_MAX or not self._time_us:
                 return None
-        self._is_set, self._read_at, self._time_us = True, now, time_us
+        self._is_set = True
+        self._read_at = now
+        self._time_us = time_us
         uptime_us = self._uptime_us + min(elapsed_us, int(UPTIME_STEP_MAX * 1e6))
         self._uptime_us = min(uptime_us, self.committed_uptime_us + int(_UPTIME_LEAD_MAX * 1e6))
         return self._time_us, self._uptime_us

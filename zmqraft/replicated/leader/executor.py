@@ -201,7 +201,8 @@ def reject(
     It is postponed if an upgrade or another leader may help, and refused otherwise. ``code`` is that of the caller, or
     None if it need not pass the gate, as for a timer.
     """
-    root, leader = name.partition(".")[0], f"the leader, {services.peer_id},"
+    root = name.partition(".")[0]
+    leader = f"the leader, {services.peer_id},"
     schema = read_schema(spaces, root)
     try:
         if code is not None:
@@ -215,11 +216,14 @@ def reject(
         if target is None:
             raise SchemaError(f"the code of {leader} has no {_describe_missing(services.catalog, name)}")
         check_code(schema, root, target.definition.code, leader)
-        reason, is_temporary = f"the leader has not stored {root} yet", True
+        reason = f"the leader has not stored {root} yet"
+        is_temporary = True
     except SchemaError as error:
-        reason, is_temporary = str(error), isinstance(error, UpgradePendingError)
+        reason = str(error)
+        is_temporary = isinstance(error, UpgradePendingError)
         error_class = type(error)
-    find_successor, now = partial(manifests.successor, spaces, name, services.peer_id), services.now()
+    find_successor = partial(manifests.successor, spaces, name, services.peer_id)
+    now = services.now()
     successor = find_successor(clock.candidates(members, now))
     if is_temporary or successor is not None or find_successor(clock.awaited(members, now)) is not None:
         return CallRejection(POSTPONED + reason.encode(), successor)
@@ -432,7 +436,8 @@ class Executor:
                     leap_us // 86_400_000_000,
                     LEAP_DELAY,
                 )
-            writes, limits = WriteSet(self._spaces), self._services.limits
+            writes = WriteSet(self._spaces)
+            limits = self._services.limits
             if bool(leap_us) != bool(self._space(LEAP).length):
                 writes.put(LEAP, b"", (self._time_us + leap_us).to_bytes(8) if leap_us else None)
             if sessions.expire(writes, self._time_us, limits, _CHUNK):
@@ -485,7 +490,8 @@ class Executor:
         is_exempt = not transaction.writes or self._services.catalog.commands[name].ignores_shortage
         if is_exempt or transaction.context.usage < usage_max:
             return None
-        growth, quota = state_size(transaction.spaces) - state_size(self._spaces), self._services.limits.state_size
+        growth = state_size(transaction.spaces) - state_size(self._spaces)
+        quota = self._services.limits.state_size
         # On disk, even an overwrite takes space.
         if growth >= 0 and (shortage := self.shortage()) is not None:
             return DiskFullError(
@@ -512,7 +518,11 @@ class Executor:
         payloads = entries.encode(self._term, previous.entry_id, store, self._records, self._services.entry_size_max)
         cost = max(sum(map(len, payloads)), _ENTRY_SIZE_MIN)
         proposal = Proposal(payloads, store, self._responses, self._successor, self, cost)
-        self._store, self._records, self._round_size, self._responses, self._successor = store, [], 0, [], None
+        self._store = store
+        self._records = []
+        self._round_size = 0
+        self._responses = []
+        self._successor = None
         self._proposed_cost += cost
         self._propose(proposal)
         self._state_size = state_size(store.spaces)
@@ -521,7 +531,8 @@ class Executor:
 
     def _handle(self, request: PendingRequest, now: float) -> Steps[tuple[Status, Any]]:
         """Run a request, and return the status and the value of its response."""
-        operation, owner = request.operation, request.caller.key
+        operation = request.operation
+        owner = request.caller.key
         if isinstance(operation, Announce):
             self._announce(operation.member_id, operation.manifest)
             # The member reports ready after the response, and its application may then expect the upgraded data.
@@ -554,7 +565,9 @@ class Executor:
     def _run_batch(self, batch: list[Invocation], caller: Caller, deadline: float) -> Steps[list[bytes]]:
         """Return a result for each call. Those beyond the deadline or the size limit are `SKIPPED`, and sent again."""
         results: list[bytes] = []
-        services, size_before, results_size = self._services, self._round_size, 0
+        services = self._services
+        size_before = self._round_size
+        results_size = 0
         for (name, sent_key, code), group in groupby(batch, _all_but_arguments):
             key = sent_key and sessions.scoped(sent_key, caller)
             calls = [*map(_arguments, group)]
@@ -650,7 +663,8 @@ class Executor:
             time_us = self._clock.set_back(self.members, now, services.wall_seconds(), caller_seconds)
         except CommandError as error:
             return refusal(error)
-        step_us, self._time_us = self._time_us - time_us, time_us
+        step_us = self._time_us - time_us
+        self._time_us = time_us
         writes = WriteSet(self._spaces, self._revision + 1)
         timers.shift(writes, step_us)
         for name in (sessions.SESSIONS, sessions.KEYS, manifests.MEMBERS):
@@ -663,7 +677,8 @@ class Executor:
 
     def _expire_leases(self) -> None:
         now = self._services.now
-        deadline, capacity = now() + _SLICE_SECONDS, self._round_size + BATCH_SIZE
+        deadline = now() + _SLICE_SECONDS
+        capacity = self._round_size + BATCH_SIZE
         while timers.next_expiry_us(self._space(timers.EXPIRY)) <= self._uptime_us:
             writes = WriteSet(self._spaces)
             timers.expire_leases(writes, self._uptime_us, _CHUNK)
@@ -679,14 +694,18 @@ class Executor:
 
     def _run_timer_queue(self, queue: TimerQueue, share: float) -> Steps[None]:
         """Run the due timers of a queue, for a fraction of the round."""
-        scheduler, now = self._scheduler, self._services.now
-        deadline, capacity, count = now() + share * _SLICE_SECONDS, self._round_size + share * BATCH_SIZE, 0
+        scheduler = self._scheduler
+        now = self._services.now
+        deadline = now() + share * _SLICE_SECONDS
+        capacity = self._round_size + share * BATCH_SIZE
+        count = 0
         # The commands that no member has. Their timers are set aside.
         missing: set[str] = set()
         while (item := scheduler.peek(queue, self._spaces, self._time_us)) is not None:
             timer = timers.read_timer(self._space(timers.TIMERS), item.timer_id)
             assert timer is not None
-            name, target = timer.name, self._services.catalog.commands.get(timer.name)
+            name = timer.name
+            target = self._services.catalog.commands.get(timer.name)
             if name not in self._runnable and name not in missing:
                 is_postponed = self._reject_or_hand_over(name, target, None).startswith(POSTPONED)
                 # After a handover or a deploy, it can run. Until then, the object's timers wait in their order.
@@ -707,8 +726,10 @@ class Executor:
 
     def _run_timer(self, timer_id: int, timer: timers.TimerRecord) -> Steps[bool]:
         """Try a timer, and return whether it has failed. Either way, it leaves its queue, unless it keeps waiting."""
-        services, name = self._services, timer.name
-        target, is_suspect = services.catalog.commands[name], services.now() < self._suspect_until.get(name, -math.inf)
+        services = self._services
+        name = timer.name
+        target = services.catalog.commands[name]
+        is_suspect = services.now() < self._suspect_until.get(name, -math.inf)
         if timer.object_name in self._awaiting_space and not target.ignores_shortage:
             self._keep_waiting(timer_id, name, NO_SPACE, NO_SPACE)
             return False
@@ -761,7 +782,8 @@ class Executor:
 
     def _migrate(self) -> Steps[None]:
         """Run the next step of each migration. Plan them again if the members, their code or their liveness changes."""
-        services, definitions = self._services, self._services.catalog.definitions
+        services = self._services
+        definitions = self._services.catalog.definitions
         if self._planned_members != (members := self.members):
             self._planned_members = members
             self._update_schemas()
@@ -779,7 +801,8 @@ class Executor:
 
     def _run_steps(self, names: list[str]) -> Steps[bool]:
         """Run the next steps of some migrations, all or nothing, and return whether they have succeeded."""
-        services, definitions = self._services, self._services.catalog.definitions
+        services = self._services
+        definitions = self._services.catalog.definitions
         before = self._spaces, self._revision, [*self._records], self._round_size
         size = 0
         for name in names:
@@ -799,12 +822,14 @@ class Executor:
             self._update_schemas()
             return True
         self._spaces, self._revision, self._records, self._round_size = before
-        writes, text = WriteSet(self._spaces), f"{step.name} failed, and changed nothing"
+        writes = WriteSet(self._spaces)
+        text = f"{step.name} failed, and changed nothing"
         logger.error("%s: %s: %s", services.peer_id, text, outcome.error)
         for name in names:
             self.failures[name], self.failure_summaries[name] = f"{text}: {outcome.error}", f"{text}: {outcome.summary}"
             if step.is_upgrade and (stored := read_schema(self._spaces, name)) is not None:
-                definition, error = definitions[name], self.failures[name][:_ERROR_LENGTH_MAX]
+                definition = definitions[name]
+                error = self.failures[name][:_ERROR_LENGTH_MAX]
                 write_schema(
                     writes, name, stored._replace(failure=FailedUpgrade(definition.version, definition.digest, error))
                 )
@@ -841,7 +866,8 @@ class Executor:
 
     def _plan(self, names: list[str], members: Sequence[str]) -> None:
         """Start the migrations that some objects need, if any."""
-        services, now = self._services, self._services.now()
+        services = self._services
+        now = self._services.now()
         alive = {*self._clock.alive(members, now), services.peer_id} & {*members}
         for name in names:
             self.failures.pop(name, None)

@@ -31,9 +31,11 @@ class InlineLeader:
         #: The virtual Unix time, in microseconds.
         self.wall_us = self._started_us = wall_us
         self._responses: dict[PendingRequest, tuple[Status, Any]] = {}
-        self._session_id, self._batch_number = b"", 0
+        self._session_id = b""
+        self._batch_number = 0
         invoker = Invoker(peer_id, limits, self.now)
-        manifest, clocks = manifests.encode(catalog), (self.now, self.wall_seconds)
+        manifest = manifests.encode(catalog)
+        clocks = (self.now, self.wall_seconds)
         self.services = Services(peer_id, catalog, manifest, limits, invoker, Random(), *clocks, _ENTRY_SIZE_MAX)
         self.clock = LeaderClock(store, self.now())
         self.executor = Executor(self.services, _TERM, store, self.clock, self.commit)

@@ -122,13 +122,15 @@ class Series:
         count, _, source, _ = self.progress
         while True:
             outcome = call(source, self.target, self.calls[count])
-            count, size_max = count + 1, size_max - len(outcome.result) - len(outcome.record)
+            count = count + 1
+            size_max = size_max - len(outcome.result) - len(outcome.record)
             if outcome.error is not None or count == len(self.calls) or size_max <= 0 or (at := now()) >= deadline:
                 return outcome
             self.results.append(outcome.result)
             self.records.append(outcome.record)
             following = source.successor()
-            self.progress, source = (count, source, following, at), following
+            self.progress = (count, source, following, at)
+            source = following
 
 
 class Invoker:
@@ -168,11 +170,13 @@ class Invoker:
         ``is_bulk`` selects the limits for upgrades, and ``is_suspect`` a short timeout, for a timer whose command has
         recently timed out.
         """
-        limits, now = self._limits, self._now
+        limits = self._limits
+        now = self._now
         timeout = limits.upgrade_timeout if is_bulk else limits.command_timeout
         if is_suspect:
             timeout = min(timeout, _SUSPECT_TIMEOUT)
-        started_at, run = now(), partial(self._run_transaction, name, is_bulk, function, transaction, *args)
+        started_at = now()
+        run = partial(self._run_transaction, name, is_bulk, function, transaction, *args)
         if transaction.context.versioning.is_upgrade:
             run = partial(_without_collector, transaction, run, 2 * timeout)
         ending = yield TimedCall(run, timeout)
@@ -190,18 +194,21 @@ class Invoker:
         Returns:
             The results of the calls that were run, their records, and the last transaction that has succeeded.
         """
-        name, started_at = series.name, self._now()
+        name = series.name
+        started_at = self._now()
         call = partial(self._run_transaction, name, False, Transaction.invoke)
         ending = yield self._start(series, call, first, started_at, deadline, size_max)
         count, previous, last, last_started_at = series.progress
         self._close_transaction(name, last, seconds := self._now() - last_started_at, False)
         outcome = self._account(name, ending, seconds, "command_timeout", count, last_started_at - started_at)
-        results, record = [*series.results[:count], outcome.result], b"".join([*series.records[:count], outcome.record])
+        results = [*series.results[:count], outcome.result]
+        record = b"".join([*series.records[:count], outcome.record])
         return results, record, last if outcome.error is None else previous
 
     def query_series(self, series: Series, view: QueryView, deadline: float, size_max: int) -> Steps[list[bytes]]:
         """Run calls of a query like `transact_series`, and return their results."""
-        name, started_at = series.name, self._now()
+        name = series.name
+        started_at = self._now()
         ending = yield self._start(series, partial(self._run_query, name), view, started_at, deadline, size_max)
         count, _, _, last_started_at = series.progress
         seconds = self._now() - last_started_at

@@ -160,7 +160,8 @@ class _PendingTable:
         if request.route is not None:
             if request.route in self.requests:
                 return "retransmitted call"
-            count, size = max(self._counts[key], len(self.requests) // 2), max(self._sizes[key], self._size // 2)
+            count = max(self._counts[key], len(self.requests) // 2)
+            size = max(self._sizes[key], self._size // 2)
             if count >= _PENDING_COUNT_MAX or size >= _PENDING_SIZE_MAX:
                 return "too many pending calls"
         self.requests[request.route or request] = request
@@ -263,7 +264,9 @@ class Leader:
 
     def close(self) -> list[PendingRequest]:
         """Stop, and return the requests without a response."""
-        self._is_closed, self._engine.commands, self._engine.reads = True, None, None
+        self._is_closed = True
+        self._engine.commands = None
+        self._engine.reads = None
         self._commands.refuse()
         self._stop_executor()
         self._watches.close()
@@ -347,7 +350,8 @@ class Leader:
 
         This runs in any thread, and takes no lock, because a signal may interrupt it anywhere.
         """
-        operation, now = request.operation, self._services.now()
+        operation = request.operation
+        now = self._services.now()
         self._local[message_id := next(self._local_ids)] = request
         self._peer.hurry()
         if isinstance(operation, Queries):
@@ -389,7 +393,8 @@ class Leader:
         if state.position.term != self.term:
             return True  # Entries of another term may have replaced those of this leader.
         self._clock.committed_uptime_us = max(self._clock.committed_uptime_us, state.store.uptime_us)
-        responses, executor = [], self.executor
+        responses = []
+        executor = self.executor
         with self._lock:
             while self._appended and (index := next(iter(self._appended))) <= state.position.log_index:
                 proposal = self._appended.pop(index)
@@ -428,7 +433,8 @@ class Leader:
             serve()
         self._waiters.serve(state.store, self._services.now())
         if self._polls:
-            polls, self._polls = self._polls, deque()
+            polls = self._polls
+            self._polls = deque()
             self._serve_polls(polls)
 
     def tick(self, now: float) -> float:
@@ -452,7 +458,8 @@ class Leader:
         if request not in (table := self._table_of(request)):
             return
         if self._is_revoked(request):
-            response, is_last = _REVOKED, True
+            response = _REVOKED
+            is_last = True
         if is_last:
             table.remove(request)
         frame = response if isinstance(response, bytes) else response.encode()
@@ -515,7 +522,8 @@ class Leader:
 
     def _decode_write(self, number: int, key: bytes, header: bytes, body: bytes) -> PendingRequest | None:
         """Return a remote request, or drop it."""
-        caller, is_announce = self._peer.identify(key.decode()), header.startswith(_ANNOUNCE_START)
+        caller = self._peer.identify(key.decode())
+        is_announce = header.startswith(_ANNOUNCE_START)
         if caller is None or caller.role < (KeyRole.PEER if is_announce else KeyRole.WRITER):
             self._commands.discard(number)
             self._count_dropped("not allowed")
@@ -533,7 +541,9 @@ class Leader:
 
     def _propose(self, generation: int, proposal: Proposal) -> None:
         """Queue a proposal for the log. Runs in the executor's thread."""
-        replies, member_ids, origin = [], [], proposal.store.origin
+        replies = []
+        member_ids = []
+        origin = proposal.store.origin
         for request, status, value in proposal.responses:
             assert request.number is not None
             reply = b"" if request.route is None else encode_without_index(status, value, origin, self.term)
@@ -617,7 +627,8 @@ class Leader:
             self._respond(request, Response(Status.REFUSED, refusal(error)))
         else:
             # An older state could still have the item that the caller has just taken or missed.
-            index, now = self._engine.raft.commit_index, self._services.now
+            index = self._engine.raft.commit_index
+            now = self._services.now
             self._when_applied(index, lambda: self._waiters.add(request, wait, self._state.store, now()))
 
     def _in_background(self, request: PendingRequest, build: Callable[[], Response]) -> None:
@@ -647,7 +658,9 @@ class Leader:
 
     def _run_read_jobs(self) -> Steps[None]:
         """The main loop of the read worker."""
-        jobs, budget, now = self._jobs, self._budget, self._services.now
+        jobs = self._jobs
+        budget = self._budget
+        now = self._services.now
         while True:
             self._take_queries()
             while self._new_jobs:
@@ -697,11 +710,15 @@ class Leader:
         return frame if caller is _SELF or self._peer.identify(caller.key) is not None else _REVOKED.encode()
 
     def _run_queries(self, queries: Queries, state: State, expires_at: float) -> Steps[Response]:
-        services, size, now = self._services, 0, self._services.now()
+        services = self._services
+        size = 0
+        now = self._services.now()
         if now > expires_at:
             return Response(Status.OK, [SKIPPED] * len(queries.calls), state.position)
         results: list[bytes] = []
-        deadline, time, spaces = now + _SLICE_SECONDS, self._read_time(), state.store.spaces
+        deadline = now + _SLICE_SECONDS
+        time = self._read_time()
+        spaces = state.store.spaces
         for (name, code), group in groupby(queries.calls, _name_and_code):
             calls = [arguments for _, _, arguments, _ in group]
             target = services.catalog.queries.get(name)
@@ -729,10 +746,12 @@ class Leader:
 
     def _send_state(self, request: PendingRequest, operation: ReadState) -> None:
         """Send the next part of a state to a replica that is copying it. A request without a cursor begins a copy."""
-        index, transfers = operation.log_index, self._transfers
+        index = operation.log_index
+        transfers = self._transfers
         if operation.cursor is None:
             # Each state that is kept pins old records, so replicas share the newest one when there are many.
-            index, oldest_usable = max(transfers, default=0), max(operation.log_index, self._engine.log.snapshot.index)
+            index = max(transfers, default=0)
+            oldest_usable = max(operation.log_index, self._engine.log.snapshot.index)
             if len(transfers) < _TRANSFERS_MAX or index < oldest_usable:
                 if len(transfers) >= _TRANSFERS_MAX:
                     del transfers[min(transfers)]
@@ -756,7 +775,8 @@ class Leader:
 
     def _retain_log(self, request: PendingRequest, index: int) -> None:
         if request.route is not None:
-            now, is_copying = self._services.now(), isinstance(request.operation, ReadState)
+            now = self._services.now()
+            is_copying = isinstance(request.operation, ReadState)
             self._engine.clients.log_readers.record(request.route[0], "an observer", index, now, is_copying=is_copying)
 
     def _serve_polls(self, polls: deque[PendingRequest]) -> None:

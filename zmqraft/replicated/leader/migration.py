@@ -54,7 +54,8 @@ def migrate(
 
     An upgrade adds to ``unconverted_timers``, by command, the number of timers whose arguments it has not looked at.
     """
-    definition, schema = catalog.definitions[name], read_schema(spaces(), name)
+    definition = catalog.definitions[name]
+    schema = read_schema(spaces(), name)
     if schema is not None and definition.version > schema.version:
         upgrade = Step(f"{name}.upgrade", partial(_upgrade, catalog, definition, unconverted_timers), is_upgrade=True)
         is_ok = not lagging_members(schema, definition.version, alive) and (yield upgrade)
@@ -117,7 +118,8 @@ def _introduce(definition: Definition, transaction: Transaction) -> None:
 def _upgrade(
     catalog: Catalog, definition: Definition, unconverted_timers: dict[str, int], transaction: Transaction
 ) -> None:
-    name, transaction.migrated_timers = definition.name, {}
+    name = definition.name
+    transaction.migrated_timers = {}
     _introduce(definition, transaction)
     schema = read_schema(transaction.spaces, name)
     assert schema is not None
@@ -149,7 +151,8 @@ def _store_timer_arguments(catalog: Catalog, transaction: Transaction) -> Counte
     unconverted: Counter[str] = Counter()
     older = {timer_id for timer_id, _ in timers.timers_of(transaction.spaces_before, transaction.definition.name)}
     for timer_id, timer in timers.timers_of(transaction.spaces, transaction.definition.name):
-        target, arguments = catalog.commands.get(timer.name), transaction.migrated_timers.get(timer_id)
+        target = catalog.commands.get(timer.name)
+        arguments = transaction.migrated_timers.get(timer_id)
         if target is not None and arguments is not None:
             try:
                 signature_of(target.function).bind(None, **arguments)
@@ -163,7 +166,8 @@ def _store_timer_arguments(catalog: Catalog, transaction: Transaction) -> Counte
 
 def _convert(definition: Definition, path: str, key: bytes, marker: bytes) -> Migration:
     """Copy a plain container to a `Table` or `Queue`. It replaces the attribute only in the last step."""
-    name, scope = f"{path}.{key.decode()}", definition.codec.scope()
+    name = f"{path}.{key.decode()}"
+    scope = definition.codec.scope()
     pending: deque[tuple[Any, Any]] = deque()
 
     def begin(transaction: Transaction) -> None:

@@ -53,7 +53,8 @@ class Waiters:
 
     def add(self, request: PendingRequest, wait: Wait, store: Store, now: float) -> None:
         """Replace whatever is known about a caller. ``store`` must include the caller's last command."""
-        waiter, ticket = (request.caller.key, wait.waiter_id), wait.ticket or next(self._tickets)
+        waiter = (request.caller.key, wait.waiter_id)
+        ticket = wait.ticket or next(self._tickets)
         self._end_poll(waiter, is_woken=False)
         self._end_wakeup(waiter)
         self._polls[waiter] = _Poll(request, wait.queues, ticket, now + WATCH_WAIT)

@@ -154,7 +154,9 @@ class _LogPage:
             return {}, {}
         keys = self._sorted.get(space) or self._sorted.setdefault(space, sorted(changes))
         (lowest, _), (highest, _) = keys[0], keys[-1]
-        selected, rest, room = {}, {}, _OUTBOX_SIZE
+        selected = {}
+        rest = {}
+        room = _OUTBOX_SIZE
         for start, stop in [*ranges]:
             if start > highest or (stop is not None and stop <= lowest):
                 continue
@@ -237,7 +239,8 @@ class Watches:
 
     def add(self, request: PendingRequest, watch: WatchTable) -> None:
         """Serve a watch. If it `is_ahead`, confirm the leadership first, because it is then refused."""
-        seen, snapshot_index = watch.position, self._log.snapshot.index
+        seen = watch.position
+        snapshot_index = self._log.snapshot.index
         if self._recent is not None and self._recent.first_index <= snapshot_index:
             self._recent = None
         if self.is_ahead(watch) or gaps.is_skipped(self._state.store, watch.revision):
@@ -248,7 +251,8 @@ class Watches:
             self._respond(request, _history_lost(watch.space, watch.revision, reason), True)
         else:
             watcher = _Watcher(request, watch.revision, PAGE_SIZE if watch.is_stream else 0)
-            deadline, watchers = self._now() + WATCH_WAIT * watch.wait, {(watch.start, watch.stop): [watcher]}
+            deadline = self._now() + WATCH_WAIT * watch.wait
+            watchers = {(watch.start, watch.stop): [watcher]}
             self._inbox.append(
                 _Group(request.caller, watch.code, watch.space, watch.wait, deadline, watch.revision, seen, watchers)
             )
@@ -257,11 +261,15 @@ class Watches:
 
     def on_applied(self, state: State) -> None:
         """Wake the worker if a watched space has changed."""
-        before, self._state = self._state, state
-        watched, old, new = self._spaces, before.store.spaces, state.store.spaces
+        before = self._state
+        self._state = state
+        watched = self._spaces
+        old = before.store.spaces
+        new = state.store.spaces
         if watched and self._worker and any(name in watched and new[name] is not old.get(name) for name in new):
             self._recent = self._read_log(before.position.log_index + 1, state.position.log_index)
-            self._state_before, self._has_changes = before, True
+            self._state_before = before
+            self._has_changes = True
             self._worker.wake()
         elif before.store.revision > self._state_before.store.revision + _STATE_AGE_MAX:
             self._state_before = before
@@ -279,7 +287,8 @@ class Watches:
         while True:
             self._admit()
             # Publish the spaces before reading the state. A concurrent change is then in that state, or sets the flag.
-            self._spaces, self._has_changes = {each.space for each in self._groups}, False
+            self._spaces = {each.space for each in self._groups}
+            self._has_changes = False
             before = self._state_before
             state = self._state
             yield from self._serve(before, state)
@@ -306,7 +315,9 @@ class Watches:
             self._budget.charge(caller, count * _GROUP_SECONDS, now)
 
     def _flush(self) -> Steps[None]:
-        responses, self._outbox, self._outbox_size = self._outbox, [], 0
+        responses = self._outbox
+        self._outbox = []
+        self._outbox_size = 0
         for start in range(0, len(responses), _RESPONSES_MAX):
             # Wait, so that a busy peer sends fewer and larger responses instead of falling behind.
             yield from self._in_peer_thread(partial(self._respond_all, responses[start : start + _RESPONSES_MAX]))
@@ -395,7 +406,8 @@ class Watches:
             frames: dict[tuple[int, bool], bytes] = {}
             for watcher in group.watchers.pop(keys):
                 watcher.credit -= size
-                after, is_last = watcher.revision, watcher.credit <= 0 or not may_continue
+                after = watcher.revision
+                is_last = watcher.credit <= 0 or not may_continue
                 if (after, is_last) not in frames:
                     status = Status.OK if is_last else Status.PARTIAL
                     value = (after, group.revision, selected, defaults)
@@ -436,7 +448,9 @@ class Watches:
 
     def _locate(self, revision: int, head: State) -> Steps[Position | None]:
         """Find the last position whose revision is not above ``revision`` by binary search, or return None."""
-        low, high, found = 0, head.position.log_index, None
+        low = 0
+        high = head.position.log_index
+        found = None
         while low < high:
             middle = (low + high + 1) // 2
             if (probe := (yield from self._probe(middle, head))) is None:
@@ -444,7 +458,8 @@ class Watches:
                 continue
             position, probed_revision = probe
             if probed_revision <= revision:
-                low, found = position.log_index, position
+                low = position.log_index
+                found = position
             else:
                 high = middle - 1
         return found
@@ -467,7 +482,8 @@ class Watches:
         # A large transaction spans several entries, so go back to its first fragment.
         while (batch := (yield from self._read(index, head.log_index))) is not None and _is_later_fragment(batch):
             index -= 1
-        page, size = _LogPage(after), 0
+        page = _LogPage(after)
+        size = 0
         fragments: tuple[bytes, ...] = ()
         while batch is not None:
             for offset in range(len(batch)):
@@ -510,7 +526,8 @@ def read_table(state: State, operation: ReadTable, time: float) -> Response:
     if store.space(path).get(name.encode()) != TABLE:
         return Response(Status.OK, None, state.position)
     items: list[tuple[bytes, bytes]] = []
-    size, rest = 0, None
+    size = 0
+    rest = None
     for key, record in store.space(operation.space).items(operation.start, operation.stop):
         if size >= PAGE_SIZE:
             rest = key

@@ -116,7 +116,8 @@ class ThreadWorker:
         self.wakeup.set()
 
     def check(self, now: float) -> float | None:
-        claim, thread = self._claim, self._thread
+        claim = self._claim
+        thread = self._thread
         deadline = min(claim[:], default=math.inf)
         if deadline <= now and _take(claim):
             frame = sys._current_frames().get(thread.ident or 0)

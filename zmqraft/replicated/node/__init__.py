@@ -1,7 +1,7 @@
 """Connects replicated objects to a Raft cluster. docs/design.md, "Transactions", follows a call through these modules.
 
-Every process that calls objects has a `CallSession` (`caller.session`), which sends `messages` to the leader. A process that
-also holds a copy of the state has a `Node`, which owns these parts::
+Every process that calls objects has a `CallSession` (`caller.session`), which sends `messages` to the leader. A process
+that also holds a copy of the state has a `Node`, which owns these parts::
 
     Node                the lifecycle: start, catch up, repair, close
       Replica           the committed state

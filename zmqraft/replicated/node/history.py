@@ -32,7 +32,8 @@ class History:
 
     def wants_snapshot(self, state: State, wall_seconds: float) -> bool:
         """Return whether to take a snapshot of ``state``."""
-        first, last = self._log.first_index, state.position.log_index
+        first = self._log.first_index
+        last = state.position.log_index
         if last < first:
             return False
         size_max = self._size_factor * max(self._limits.history_size, state.store.size / _STATE_RATIO)

@@ -119,7 +119,8 @@ class NodeHealth(PeerHealth):
         return None
 
     def readiness_error(self) -> str | None:
-        node, raft = self._node, self._get_raft()
+        node = self._node
+        raft = self._get_raft()
         if node.phase is Phase.NEW:
             return "the peer is starting"
         if (reason := self.liveness_error()) is not None:

@@ -52,16 +52,19 @@ def queue_paths(store: Store) -> list[str]:
 
 def list_jobs(store: Store, path: str) -> Iterator[tuple[int, JobRecord, bytes, str | None]]:
     """Iterate over the ids, records, encoded payloads and tracebacks of the jobs in a queue, by id."""
-    pending, dead = store.space(f"{path}._jobs"), store.space(f"{path}._dead")
+    pending = store.space(f"{path}._jobs")
+    dead = store.space(f"{path}._dead")
     for key, payload in store.space(f"{path}._payloads").items():
-        job, traceback = pending.get(key) or dead.get(key) or b"", store.space(f"{path}._tracebacks").get(key)
+        job = pending.get(key) or dead.get(key) or b""
+        traceback = store.space(f"{path}._tracebacks").get(key)
         yield decode_key(key), _CODEC.decode(job), payload, _CODEC.decode(traceback) if traceback else None
 
 
 def summarize(store: Store, path: str, wall_seconds: float) -> dict[str, Any]:
     """Return the status of a queue, in constant time. It has no application data."""
     now_us = max(wall_seconds * 1e6, store.time_us) + timers.set_back_us(store.spaces)
-    pending, tables = store.space(f"{path}._jobs"), {state: store.space(f"{path}._{state}") for state in STATES}
+    pending = store.space(f"{path}._jobs")
+    tables = {state: store.space(f"{path}._{state}") for state in STATES}
     counts = {state: table.length for state, table in tables.items()}
     ready_us = started_us = unlimited_us = now_us
     if counts["ready"]:

@@ -92,7 +92,8 @@ def _prepare(path: Path) -> bool:
         _write(path)
         return True
     settings = load_settings(path)
-    has_moved, (_, port) = Path(settings.data.path) != path.parent, host_and_port(settings.url)
+    has_moved = Path(settings.data.path) != path.parent
+    (_, port) = host_and_port(settings.url)
     if (lock := _try_lock(path.parent / _PEER_ID)) is None:
         if has_moved:
             raise ConfigurationError(

@@ -170,7 +170,8 @@ class Member(HostedMachine):
 
     def submit(self, operation: Operation, reply: Callable[[bytes], None]) -> None:
         """Handle a request from this process. Thread-safe."""
-        request, leader = PendingRequest(operation, self._own_caller, None, reply, 0), self._leader
+        request = PendingRequest(operation, self._own_caller, None, reply, 0)
+        leader = self._leader
         if leader is None or not isinstance(operation, (Commands, Queries)) or not leader.submit(request):
             self._peer.call_soon(partial(self._dispatch, request))
 
@@ -186,7 +187,9 @@ class Member(HostedMachine):
 
     def _apply_missed(self) -> None:
         """Apply the entries that were delivered during a repair. The leader may be gone, or be this peer by now."""
-        log, index, last = self._peer.engine.log, self.replica.state.position.log_index, self._delivered_index
+        log = self._peer.engine.log
+        index = self.replica.state.position.log_index
+        last = self._delivered_index
         if self.has_failed or index >= last:
             return
         if index < log.snapshot.index:
@@ -261,7 +264,8 @@ class Member(HostedMachine):
     # --- the peer's thread --------------------------------------------------------------------------------------------
 
     def start(self, peer: Host) -> None:
-        settings, random = peer.settings, self._threads.random
+        settings = peer.settings
+        random = self._threads.random
         self._own_caller = Caller("" if settings.keys is None else settings.keys.public, self._id, KeyRole.PEER)
         self._invoker = Invoker(self._id, self._limits, peer.now)
         self._history = History(peer.engine.log, self._limits, random.random())
@@ -288,7 +292,9 @@ class Member(HostedMachine):
         def switch() -> None:
             self._catalog, self.manifest = catalog, manifests.encode(catalog)
             self._services = replace(self._services, catalog=catalog, manifest=self.manifest)
-            raft, now, reason = self._peer.engine.raft, self._peer.now(), "the code was replaced"
+            raft = self._peer.engine.raft
+            now = self._peer.now()
+            reason = "the code was replaced"
             raft.step_down(now, reason)
             raft.become_candidate(now, reason)
 
@@ -329,10 +335,12 @@ class Member(HostedMachine):
         self._update_routing()
 
     def _update_routing(self) -> None:
-        engine, raft = self._peer.engine, self._peer.engine.raft
+        engine = self._peer.engine
+        raft = self._peer.engine.raft
         urls = {key: url for key, url in self._peer.settings.link_urls(engine.known_urls).items() if key != self._id}
         self._log_new_cluster()
-        submit, is_voter = self.submit if raft.is_leader else None, self._id in raft.configuration
+        submit = self.submit if raft.is_leader else None
+        is_voter = self._id in raft.configuration
         self.routing = Routing(
             raft.known_leader_id, raft.leader_change_reason, urls, engine.cluster_id, is_voter, submit
         )
@@ -363,11 +371,13 @@ class Member(HostedMachine):
 
     def _update(self) -> None:
         """Start or stop the leader, and pass on the state."""
-        raft, state = self._peer.engine.raft, self.replica.state
+        raft = self._peer.engine.raft
+        state = self.replica.state
         # Once an entry of this term is applied, the state includes everything that any earlier leader has committed.
         may_lead = raft.is_leader and self.replica.failure is None and state.position.term == raft.current_term
         if self._leader is not None and not (may_lead and self._leader.term == raft.current_term):
-            leader, self._leader = self._leader, None
+            leader = self._leader
+            self._leader = None
             for request in leader.close():
                 self._hold(request, Status.LEADERSHIP_LOST)
         # After a restore, a majority must have left the old cluster before this one serves.
@@ -421,7 +431,8 @@ class Member(HostedMachine):
                 self._reject(request, status)
 
     def _reject(self, request: PendingRequest, status: Status) -> None:
-        raft, failure = self._peer.engine.raft, self.replica.failure
+        raft = self._peer.engine.raft
+        failure = self.replica.failure
         if status is Status.NOT_LEADER and raft.is_leader and failure is not None and len(raft.configuration.urls) == 1:
             error = ReplicaFailedError(
                 f"the only member has failed: {failure}. Restart it. If it fails again, restore a backup"
@@ -435,7 +446,8 @@ class Member(HostedMachine):
             request.reply(Response(status, raft.known_leader_id).encode())
 
     def tick(self, now: float) -> float | None:
-        engine, deadline = self._peer.engine, math.inf
+        engine = self._peer.engine
+        deadline = math.inf
         if self.restore_wait is not None:
             self._update()
             deadline = now + _RESTORE_INTERVAL
@@ -463,7 +475,8 @@ class Member(HostedMachine):
 
     def status(self) -> dict[str, Any]:
         """Return the fields in docs/monitoring.md, "Status". They must not contain application data."""
-        store, definitions = self.replica.state.store, self._catalog.definitions
+        store = self.replica.state.store
+        definitions = self._catalog.definitions
         schemas = {name: read_schema(store.spaces, name) for name in definitions}
         stored = [(definitions[name], schema) for name, schema in schemas.items() if schema is not None]
         return {
@@ -554,7 +567,8 @@ def _first_payload(log: LogBase, indexes: Iterable[int]) -> bytes:
 
 def _load(snapshot: SnapshotBase) -> State:
     """Return the state in a snapshot. Raises CorruptionError, or NotSupportedError for another format."""
-    loader, chunks = SnapshotLoader(), iter(snapshot.chunks())
+    loader = SnapshotLoader()
+    chunks = iter(snapshot.chunks())
     if not (first := next(chunks, b"")).startswith(SNAPSHOT_MAGIC):
         formats.check(first, f"the snapshot up to entry {snapshot.index}")
         raise CorruptionError("it does not contain replicated objects")

@@ -264,7 +264,8 @@ class Node:
         with self._lock:
             if self.phase is Phase.CLOSED:
                 return
-            self._error, self.phase = self._error or error, phase
+            self._error = self._error or error
+            self.phase = phase
             if not self.started.done():
                 self.started.set_exception(self.error)
         self._on_change()
@@ -382,7 +383,8 @@ class Node:
                 self._take_over()
             except Exception as error:
                 if str(error) != logged and self.phase is Phase.RUNNING:
-                    logged, cause = str(error), None if isinstance(error, ZmqRaftError) else error
+                    logged = str(error)
+                    cause = None if isinstance(error, ZmqRaftError) else error
                     logger.error("%s: cannot take over: %s", self.id, logged, exc_info=cause)
         logger.warning("%s: this process has taken over the peer", self.id)
 

@@ -95,7 +95,9 @@ class Candidate:
                 with contextlib.suppress(BlockingIOError):
                     fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
                     return None  # Its writer is dead.
-            pid, is_older, digests = owner["pid"], owner["created"] < self._created_at, dict(owner["code"])
+            pid = owner["pid"]
+            is_older = owner["created"] < self._created_at
+            digests = dict(owner["code"])
         except (OSError, ValueError, KeyError, TypeError):
             return None
         if not (paths := [path for path, digest in self._digests.items() if digests.get(path) != digest]):
@@ -112,7 +114,9 @@ def code_digest(cls: type) -> str:
 
     It covers the loaded bytecode, because the source files may have been replaced since the import.
     """
-    digest, pending, seen = hashlib.sha256(), list[object]([cls]), dict[int, object]()
+    digest = hashlib.sha256()
+    pending = list[object]([cls])
+    seen = dict[int, object]()
     packages = {base.__module__.partition(".")[0] for base in cls.__mro__}
     while pending:
         if type(value := pending.pop()) in _SCALARS:
@@ -141,7 +145,8 @@ def _parts(value: Any, packages: set[str]) -> Iterator[object]:
         for cell in value.__closure__ or ():
             with contextlib.suppress(ValueError):  # The variable is unassigned.
                 yield cell.cell_contents
-        names, scope = [*_names(value.__code__)], value.__globals__
+        names = [*_names(value.__code__)]
+        scope = value.__globals__
         modules = [vars(scope[name]) for name in names if type(scope.get(name)) is ModuleType]
         for each in (scope, *(each for each in modules if _is_application(each.get("__name__"), packages))):
             yield from (each[name] for name in names if name in each and (name.isupper() or callable(each[name])))

@@ -37,7 +37,8 @@ class ReplicaChannel(Channel):
         self.events = Emitter()
         #: Called in the driver's thread after the objects have changed, or the node has stopped.
         self.watchers: dict[Callable[[], None], None] = {}
-        self._is_stepwise, self._timeout = is_stepwise, timeout
+        self._is_stepwise = is_stepwise
+        self._timeout = timeout
         # The id of the process that has passed `_check_readable`.
         self._reader_id = 0
         # The "leader" events that wait for the first catch-up, because their callbacks may read the objects.
@@ -57,7 +58,8 @@ class ReplicaChannel(Channel):
 
     def adopt_objects(self) -> None:
         """Let the objects in the node's catalog show its state."""
-        node, latest = self.node, self._stepwise_store if self._is_stepwise else self._store
+        node = self.node
+        latest = self._stepwise_store if self._is_stepwise else self._store
         self.view = view = View(node.catalog, latest, node.platform.wall_seconds)
         view.is_starting = not self._reader_id
         view.is_in_use = lambda: node.phase is _RUNNING and self.view is view
@@ -109,7 +111,8 @@ class ReplicaChannel(Channel):
             futures.wait([node.started], min(self._timeout, threading.TIMEOUT_MAX))
         if not self.has_caught_up:
             raise node.error or self._not_caught_up(may_wait)
-        self._reader_id, self.view.is_starting = os.getpid(), False
+        self._reader_id = os.getpid()
+        self.view.is_starting = False
 
     def _problem(self) -> str:
         return self.node.problem or "no leader has responded, or the data is still loading"

@@ -16,7 +16,8 @@ RESTORED: Final = b"restored"
 
 def explain_wait(engine: Engine, now: float) -> str | None:
     """Return why the leader of a restored state must not serve requests yet, or None if it may."""
-    raft, listed = engine.raft, {peer.id for peer in engine.settings.peers}
+    raft = engine.raft
+    listed = {peer.id for peer in engine.settings.peers}
     # An operator can add a member that has its old data, but that one never acknowledges an entry.
     missing = listed - {raft.id, *(peer_id for peer_id, progress in raft.progress.items() if progress.match)}
     if not missing or 2 * len(missing) < len(listed):

@@ -301,7 +301,9 @@ class JobQueue(Replicated, Generic[_T]):
     @query
     def counts(self) -> dict[str, int]:
         """Return the numbers of ``"delayed"``, ``"ready"``, ``"running"`` and ``"dead"`` jobs."""
-        ready, running, dead = len(self._ready) + len(self._undecodable), len(self._running), len(self._dead)
+        ready = len(self._ready) + len(self._undecodable)
+        running = len(self._running)
+        dead = len(self._dead)
         return {"delayed": len(self._delayed), "ready": ready, "running": running, "dead": dead}
 
     @query
@@ -376,7 +378,10 @@ class JobQueue(Replicated, Generic[_T]):
             on_lease_end.cancel()
             if job.timer is not None:
                 job.timer.cancel()
-            job.started_us, job.lease, job.worker, job.timer = 0, 0, "", None
+            job.started_us = 0
+            job.lease = 0
+            job.worker = ""
+            job.timer = None
         elif job.state == "delayed":
             del self._delayed[job.ready_us, job_id]
             self._reset_timer()
@@ -428,7 +433,8 @@ class JobQueue(Replicated, Generic[_T]):
         self, lease: int, job_id: int, error: str | None, traceback: str | None, label: str
     ) -> tuple[bool, Job[_T] | None]:
         """Return the result of `done`, and take the next job in the same transaction, if it is safe to take early."""
-        next_id, was_held = _first_id(self._ready), self.done(lease, job_id, error, traceback)
+        next_id = _first_id(self._ready)
+        was_held = self.done(lease, job_id, error, traceback)
         if was_held and next_id is not None and next_id == _first_id(self._undecodable, self._ready):
             # A worker that exits between two jobs may fail to give this one back, which must not make it a dead letter.
             # Nor must a timeout start before its job.
@@ -451,16 +457,20 @@ class JobQueue(Replicated, Generic[_T]):
                 job.state, job.ready_us = "undecodable", max(steady_time_us(self), last_us + 1)
                 self._undecodable[job.ready_us, job_id] = None
             else:
-                job.state, self._ready[job.ready_us, job_id] = "ready", None
+                job.state = "ready"
+                self._ready[job.ready_us, job_id] = None
 
     def _schedule(self, job_id: int, delay: float) -> None:
-        job, delay_us = self._jobs[job_id], microseconds("delay", delay)
+        job = self._jobs[job_id]
+        delay_us = microseconds("delay", delay)
         job.ready_us = steady_time_us(self) + delay_us
         if delay_us:
-            job.state, self._delayed[job.ready_us, job_id] = "delayed", None
+            job.state = "delayed"
+            self._delayed[job.ready_us, job_id] = None
             self._reset_timer()
         else:
-            job.state, self._ready[job.ready_us, job_id] = "ready", None
+            job.state = "ready"
+            self._ready[job.ready_us, job_id] = None
 
     def _reset_timer(self) -> None:
         if self._timer is not None:
@@ -475,7 +485,8 @@ class JobQueue(Replicated, Generic[_T]):
         """Move the jobs that are due from `_delayed` to `_ready`."""
         for (ready_us, job_id), _ in islice(self._delayed.range(None, (steady_time_us(self) + 1,)), _ENQUEUE_COUNT_MAX):
             del self._delayed[ready_us, job_id]
-            self._jobs[job_id].state, self._ready[ready_us, job_id] = "ready", None
+            self._jobs[job_id].state = "ready"
+            self._ready[ready_us, job_id] = None
         self._reset_timer()
 
 
@@ -499,7 +510,8 @@ class Delivery(Generic[_T]):
 
     def __init__(self, worker: Consumer[_T], job: Job[_T]) -> None:
         self.id, self.payload, self.attempts = job.id, job.payload, job.attempts
-        self._worker, self._job = worker, job
+        self._worker = worker
+        self._job = job
 
     def __repr__(self) -> str:
         return f"job {self.id} (attempt {self.attempts})"
@@ -650,7 +662,8 @@ class Consumer(Generic[_T]):
                 if not self._held_lease():
                     self._prefetched = None
                     self._lease = await acquire(self._channel, Terms(self._ttl, self._timeout), weakref.ref(self))
-                job, self._prefetched = self._prefetched or await self._take(deadline), None
+                job = self._prefetched or await self._take(deadline)
+                self._prefetched = None
                 if job is not None and self._held_lease():
                     # After `break`, an event loop closes the generator too late for it to give a job back.
                     self._prefetches = is_busy and running_loop() is None
@@ -774,7 +787,9 @@ class Consumer(Generic[_T]):
     async def _call(self, method: object, *args: Any, timeout: float = 0, wait: float = 0, **kwargs: Any) -> Any:
         """Run a command of the queue, with the lease as its first argument."""
         assert self._lease is not None
-        callee, args, timeout = callee_of(self._caller, method), (self._lease.id, *args), timeout or self._timeout
+        callee = callee_of(self._caller, method)
+        args = (self._lease.id, *args)
+        timeout = timeout or self._timeout
         return await self._channel.apply(callee, args, kwargs, timeout, wait=wait, is_stopped=self._is_stopped)
 
     async def _call_through_outages(self, method: object, *args: Any, **kwargs: Any) -> Any:

@@ -302,7 +302,8 @@ class Queue(MutableSequence[_V]):
         return length
 
     def _key(self, index: int) -> bytes:
-        index, length = operator.index(index), len(self._items)
+        index = operator.index(index)
+        length = len(self._items)
         if not length:
             raise empty_error(self)
         if not -length <= index < length:
@@ -426,7 +427,9 @@ class Unreadable:
     """Takes the place of the `Items` of a collection whose every use must raise ``error``."""
 
     def __init__(self, path: str, owner: object, error: Exception) -> None:
-        self.path, self.owner, self._error = path, owner, error
+        self.path = path
+        self.owner = owner
+        self._error = error
 
     def __getattr__(self, _: object = None) -> NoReturn:
         raise self._error.with_traceback(None)

@@ -21,7 +21,8 @@ MAGIC: Final = formats.PREFIX + b"e"
 #: Followed by one byte that says whether this is the first and whether it is the last fragment.
 FRAGMENT_MAGIC: Final = formats.PREFIX + b"f"
 
-_FIRST, _LAST = 1, 2
+_FIRST = 1
+_LAST = 2
 _FRAGMENT_HEADER_SIZE: Final = len(FRAGMENT_MAGIC) + 1
 _HEADER_SIZE_MAX: Final = 128
 

@@ -192,7 +192,8 @@ def _incomparable(bound: object, data: bytes, *, is_prefix: bool = False) -> Ite
     """Yield the keys that equal an encoded bound up to one of its tags, and have another tag there."""
     offset = count = 0
     while offset < len(data):
-        head, tag = data[:offset], data[offset : offset + 1]
+        head = data[:offset]
+        tag = data[offset : offset + 1]
         if (count := count + (tag != _END)) > 1 + _BOUND_ELEMENTS_MAX:
             raise ValueError(f"a bound or prefix has more than {_BOUND_ELEMENTS_MAX} elements: shorten it")
         # The elements of a prefix are only tested for equality, so an index may have an optional one.

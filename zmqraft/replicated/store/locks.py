@@ -26,7 +26,8 @@ LEASE_ID_LIMIT: Final = 2**53
 #: The longest ttl of a lock, in seconds. Nobody can safely take a lock from an unreachable holder before it expires.
 LOCK_TTL_MAX: Final = 600
 
-_TTL_MIN, _TTL_MAX = 0.1, 365 * 86400
+_TTL_MIN = 0.1
+_TTL_MAX = 365 * 86400
 #: The number of waiters that a forced break examines, so that a long queue cannot make it time out.
 _FORCED_WAITERS_MAX: Final = 1000
 _TEXT_LENGTH_MAX: Final = 1024
@@ -139,7 +140,8 @@ class Locks(Replicated):
     @command
     def renew(self, lease: int) -> tuple[int, LockRequest | None]:
         """Restart a lease of the caller, and return the revision and its request. Raises LeaseLostError."""
-        record, request = self._own_lease(lease), self.requests.get(lease)
+        record = self._own_lease(lease)
+        request = self.requests.get(lease)
         if record is None:
             raise LeaseLostError("the cluster has expired the lease, or an admin has ended it")
         if request is not None and request.is_broken:
@@ -233,7 +235,8 @@ class Locks(Replicated):
         self.dequeue(lease)
 
     def _own_lease(self, lease: int) -> timers.LeaseRecord | None:
-        transaction, record = self._transaction(), self._lease(lease)
+        transaction = self._transaction()
+        record = self._lease(lease)
         if record is not None and record.owner != transaction.context.caller_key:
             raise AccessDeniedError(f"lease {lease} belongs to another key than {transaction.context.caller_name}")
         return record

@@ -98,7 +98,8 @@ def apply_writes(spaces: dict[str, Space], writes: Iterable[Write], revision: in
             continue
         space = spaces.get(name, EMPTY)
         if type(data) is tuple:
-            old, (head, front, middle, back) = space.get(key) or b"", data
+            old = space.get(key) or b""
+            (head, front, middle, back) = data
             # Overlapping parts would let a few bytes double the record.
             if front < 0 or back < 0 or _HEAD_SIZE + front + back > len(old):
                 raise ValueError(f"a splice does not fit its record of {len(old)} bytes")
@@ -110,7 +111,8 @@ def splice(old: bytes | None, new: bytes) -> bytes | Splice:
     """Return ``new``, or a `Splice` if the records are large, so that a small change makes a small entry."""
     if old is None or (limit := min(len(old), len(new))) < SPLICE_SIZE_MIN:
         return new
-    view, sizes = memoryview(new), range(1, limit - _HEAD_SIZE + 1)
+    view = memoryview(new)
+    sizes = range(1, limit - _HEAD_SIZE + 1)
     front = bisect_left(sizes, True, key=lambda size: not old.startswith(view[_HEAD_SIZE:][:size], _HEAD_SIZE))
     back = bisect_left(sizes[: len(sizes) - front], True, key=lambda size: not old.endswith(view[-size:]))
     return new[:_HEAD_SIZE], front, new[_HEAD_SIZE + front : len(new) - back], back
@@ -210,7 +212,8 @@ class Store(NamedTuple):
 
 
 def _take_part(leaves: Iterator[bytes]) -> bytes:
-    taken, size = [], 0
+    taken = []
+    size = 0
     for leaf in leaves:
         taken.append(leaf)
         if (size := size + len(leaf)) >= _PART_SIZE:
@@ -293,7 +296,8 @@ class SnapshotLoader:
             while skip_value(self._scanner):
                 part = self._unpacker.unpack()
                 if self.cursor is None:
-                    self._header, self.cursor = part, ("", b"")
+                    self._header = part
+                    self.cursor = ("", b"")
                     continue
                 name, data, checksum = part
                 if crc32(data) != checksum:
@@ -315,7 +319,8 @@ class SnapshotLoader:
     def _build(self, name: str, is_ordered: bool, *fields: int) -> Space:
         if [*map(type, (name, *fields))] != [str, int, int, int, int, int] or not 0 <= fields[0] < 256**NUMBER_SIZE:
             raise ValueError("invalid header of a space")
-        records, order = self._trees[name], self._trees[_ORDER + name]
+        records = self._trees[name]
+        order = self._trees[_ORDER + name]
         space = Space(records.build(), order.build() if is_ordered else None, *fields)
         if (records.length, records.checksum & _MASK) != (space.length, space.checksum):
             raise CorruptionError(f"the records of {name} in the snapshot do not match their checksum")

@@ -145,7 +145,8 @@ def _queue_item(key: bytes) -> QueueItem:
 def queue_heads(index: Space, prefix: str = "") -> Iterator[QueueItem]:
     """Iterate over the first item of each queue whose name starts with a prefix."""
     # No name in UTF-8 contains the byte 0xff.
-    start, stop = prefix.encode(), prefix.encode() + b"\xff"
+    start = prefix.encode()
+    stop = prefix.encode() + b"\xff"
     while (key := _first_key(index, start, stop)) is not None:
         yield (item := _queue_item(key))
         start = _key_range(item.name)[1]

@@ -492,7 +492,8 @@ class Settings(Section):
         return constants.ROTATED_FILES_MAX if self.request_id_ttl is None else 0
 
     def _check_less(self, name: str, limit: str, *, or_equal: bool = False) -> None:
-        value, limit_value = getattr(self, name), getattr(self, limit)
+        value = getattr(self, name)
+        limit_value = getattr(self, limit)
         if value > limit_value or (value == limit_value and not or_equal):
             relation = "at most" if or_equal else "less than"
             reason = f"must be {relation} {camel_case(limit)} ({self.file_value(limit)} ms)"
@@ -678,7 +679,8 @@ class Settings(Section):
         kwargs["router_bind"] = router.bind if bind is None else bind
         own = next((peer for peer in kwargs["peers"] + kwargs["spares"] if peer.id == kwargs["id"]), None)
         if own is not None:
-            pub, www = own.pub if pub is None else pub, own.www if www is None else www
+            pub = own.pub if pub is None else pub
+            www = own.www if www is None else www
         if pub is not None:
             kwargs["broadcast"] = replace(kwargs.get("broadcast", BroadcastSettings()), url=pub)
         if www is not None:

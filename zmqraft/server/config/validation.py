@@ -62,7 +62,8 @@ class Section:
 
     def __post_init__(self) -> None:
         for item in fields(cast(Any, self)):
-            value, kind = getattr(self, item.name), _section_of(item)
+            value = getattr(self, item.name)
+            kind = _section_of(item)
             if kind is not None and not isinstance(value, kind):
                 raise self.error(item.name, f"must be {kind.__name__}, not {type(value).__name__}")
             if "check" in item.metadata and not (value is None and item.metadata.get("optional")):
@@ -76,7 +77,8 @@ class Section:
 
     def file_value(self, name: str) -> Any:
         """Return the value of the field ``name`` in the unit of configuration files."""
-        value, item = getattr(self, name), next(item for item in fields(cast(Any, self)) if item.name == name)
+        value = getattr(self, name)
+        item = next(item for item in fields(cast(Any, self)) if item.name == name)
         return round(value * 1000) if value is not None and "duration" in item.metadata else value
 
     def _set(self, name: str, value: object) -> None:

@@ -93,7 +93,8 @@ class Wakeup:
     def close(self) -> None:
         """Close the descriptor. `set` may still be called."""
         with self._lock:
-            pipe, self._pipe = self._pipe, None
+            pipe = self._pipe
+            self._pipe = None
         for descriptor in pipe or ():
             os.close(descriptor)
 
@@ -112,7 +113,8 @@ class ApplyQueue:
         self.applied_index = applied_index
         #: The approximate bytes of the unfinished jobs.
         self.size = 0
-        self._applier, self._peer = applier, peer
+        self._applier = applier
+        self._peer = peer
         self._lock = threading.Lock()
         self._jobs: deque[EntryBatch | Callable[[], object]] = deque()
         self._taken_size = 0
@@ -132,7 +134,8 @@ class ApplyQueue:
         if not isinstance(first := jobs.popleft(), EntryBatch):
             self._taken_size += _JOB_SIZE
             return first
-        batches, size = [first], first.size
+        batches = [first]
+        size = first.size
         while jobs and isinstance(batch := jobs[0], EntryBatch) and size + batch.size <= size_max:
             batches.append(batch)
             size += batch.size
@@ -144,7 +147,8 @@ class ApplyQueue:
         """Report that the jobs from `take` are done, and that the state machine is at ``applied_index``."""
         with self._lock:
             self.size -= self._taken_size
-            self.applied_index, self._taken_size = applied_index, 0
+            self.applied_index = applied_index
+            self._taken_size = 0
         self._peer.set()
 
 
@@ -200,7 +204,8 @@ class CommandQueue:
         #: Set when there is a new request. Only the peer's thread may assign it.
         self.executor: Wakeup | None = None
         self._peer = peer
-        self._count_max, self._size_max = count_max, size_max
+        self._count_max = count_max
+        self._size_max = size_max
         self._lock = threading.Lock()
         # By number, in ascending order. The executor has taken those below `_taken`.
         self._calls: dict[int, _QueuedCall] = {}
@@ -216,7 +221,8 @@ class CommandQueue:
 
     def add(self, identity: bytes, message_id: bytes, key: bytes, header: bytes, body: bytes, now: float) -> str | None:
         """Add a request from a connection with this ``key``, or return why it must be dropped."""
-        route, size = (identity, message_id), _weight_of(message_id, header, body)
+        route = (identity, message_id)
+        size = _weight_of(message_id, header, body)
         with self._lock:
             self._number_local()
             if route in self._routes:
@@ -304,7 +310,8 @@ class CommandQueue:
             if generation != self.generation:
                 return []
             self._number_local()
-            numbers, self._taken = range(self._taken, self._next_number), self._next_number
+            numbers = range(self._taken, self._next_number)
+            self._taken = self._next_number
             return [(number, *self._calls[number].request) for number in numbers if number in self._calls]
 
     def discard(self, number: int) -> None:
@@ -337,7 +344,8 @@ class CommandQueue:
     def take_indexes(self) -> list[int]:
         """Return the last index of each proposal that was accepted since the previous call."""
         with self._lock:
-            indexes, self._indexes = self._indexes, []
+            indexes = self._indexes
+            self._indexes = []
         return indexes
 
 
@@ -433,15 +441,18 @@ class ReadQueue:
         """Give the new local reads their read number and index."""
         with self._lock:
             self._number_local()
-            reads, self._has_unstamped = [read for read in self._reads.values() if not read.number], False
+            reads = [read for read in self._reads.values() if not read.number]
+            self._has_unstamped = False
             for read in reads:
-                read.number, read.index = number, index
+                read.number = number
+                read.index = index
         if not all(read.is_refresh for read in reads) and self.worker is not None:
             self.worker.set()
 
     def release(self, confirmed: int) -> list[list[bytes]]:
         """Remove the answered reads up to a read number that a quorum has confirmed, and return their replies."""
-        replies, was_full = [], self.is_full
+        replies = []
+        was_full = self.is_full
         with self._lock:
             for serial, read in [*self._reads.items()] if self._unsent_size else ():
                 if read.reply is not None and 0 < read.number <= confirmed:
@@ -457,7 +468,9 @@ class ReadQueue:
         """Remove all reads without replying, and return their identities and message ids."""
         with self._lock:
             self._number_local()
-            reads, self._reads, self._unsent_size = self._reads, {}, 0
+            reads = self._reads
+            self._reads = {}
+            self._unsent_size = 0
         return [read.route for read in reads.values()]
 
     # --- the worker ---------------------------------------------------------------------------------------------------

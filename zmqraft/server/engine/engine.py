@@ -362,7 +362,9 @@ class Engine:
     @property
     def is_steady(self) -> bool:
         """Whether iterations do nothing but replicate, until `expires_at` or an unusual message. Call between them."""
-        raft, clients, identities = self.raft, self.clients, self._identities
+        raft = self.raft
+        clients = self.clients
+        identities = self._identities
         if raft.is_leader:
             is_settled = raft.has_committed_in_term and not (raft.departing_peers or self._poller.reports)
         else:
@@ -394,13 +396,15 @@ class Engine:
     @property
     def open_commands(self) -> CommandQueue | None:
         """`commands`, unless it belongs to a leadership that has ended."""
-        commands, raft = self.commands, self.raft
+        commands = self.commands
+        raft = self.raft
         return commands if commands is not None and raft.is_leader and commands.term == raft.current_term else None
 
     @property
     def open_reads(self) -> ReadQueue | None:
         """`reads`, unless it belongs to a leadership that has ended. A quorum of a later term must not confirm them."""
-        reads, raft = self.reads, self.raft
+        reads = self.reads
+        raft = self.raft
         return reads if reads is not None and raft.is_leader and reads.term == raft.current_term else None
 
     # --- inputs -----------------------------------------------------------------------------------------------------
@@ -569,7 +573,8 @@ class Engine:
     def queue_read(self, route: Route, _type: bytes, frames: Sequence[bytes], caller: Caller, now: float) -> None:
         """Add a request with a header and a body to `reads`, or drop it."""
         assert self.reads is not None
-        request, raft = (*route, caller.key.encode(), *frames), self.raft
+        request = (*route, caller.key.encode(), *frames)
+        raft = self.raft
         if (reason := self.reads.add(request, raft.begin_read(), raft.commit_index, now)) is not None:
             self._drop(reason, None)
 
@@ -671,7 +676,8 @@ class Engine:
     def _after_step(self) -> None:
         """Handle a change of role or term before the next input, because it invalidates the requests in flight."""
         raft = self.raft
-        role, term = raft.role, raft.current_term
+        role = raft.role
+        term = raft.current_term
         stage = (role, term, raft.in_pre_vote)
         if stage == self._stage:
             return
@@ -759,7 +765,8 @@ class Engine:
         While every link is busy, updates accumulate instead, so that they share one sync. They must precede any other
         new entry, because their indexes are already assigned.
         """
-        change, is_transferring = self._next_change(now), self.transfer.attempt is not None
+        change = self._next_change(now)
+        is_transferring = self.transfer.attempt is not None
         if change is None and not (is_transferring or self._needs_checkpoint or self.outbound.can_send(now)):
             return
         self.writer.proposals = proposals = self.clients.take_proposals(now)
@@ -792,7 +799,8 @@ class Engine:
     def _append_change(self, change: ConfigChange, now: float) -> None:
         """Append a configuration entry. It takes effect immediately (§6), and `finish_iteration` syncs it."""
         self.writer.write_proposals()
-        index, value = self.raft.log.last_index + 1, change.configuration.to_value()
+        index = self.raft.log.last_index + 1
+        value = change.configuration.to_value()
         entry = LogEntry(index, self.raft.current_term, EntryType.CONFIG, change.request_id, encode_json(value))
         logger.info("%s: proposing a configuration at index %d: %s", self.settings.id, index, value)
         self.raft.propose(EntryBatch.from_entries([entry]), [(index, change.configuration)], now)
@@ -812,7 +820,8 @@ class Engine:
 
         A leader may leave the sync to the host instead; see `LogWriter.take_sync`.
         """
-        raft, writer = self.raft, self.writer
+        raft = self.raft
+        writer = self.writer
         writer.write_proposals()
         if writer.syncs_in_background:
             writer.begin_sync(now)
@@ -874,7 +883,8 @@ class Engine:
         sources = (raft.configuration, len(raft.departing_peers), learned, polled)
         if sources == self._link_sources:
             return
-        self._link_sources, self._polled = sources, polled
+        self._link_sources = sources
+        self._polled = polled
         urls = {id: url for id, url in learned.items() if id != raft.id} | raft.peer_urls
         self.outbound.set_peers(urls)
         self.link_urls = urls | polled
@@ -953,7 +963,8 @@ class Engine:
         The host restores it after the entries that `take_committed` has already returned, and before any later entries.
         It then calls `on_apply` with the snapshot's index.
         """
-        snapshot, self._restore = self._restore, None
+        snapshot = self._restore
+        self._restore = None
         return snapshot
 
     def on_apply(self, index: int) -> None:

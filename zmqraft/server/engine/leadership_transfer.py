@@ -147,7 +147,8 @@ class LeadershipTransfer:
 
         Returns False if no peer is eligible. One whose state machine is behind is not, because it would hand back.
         """
-        raft, members = self._raft, dict(self._raft.configuration.peers)
+        raft = self._raft
+        members = dict(self._raft.configuration.peers)
         eligible = [
             (raft.progress[peer_id].match, peer_id)
             for peer_id in peer_ids
@@ -205,13 +206,15 @@ class LeadershipTransfer:
 
         Transfer notices are sent to ``peer_ids``.
         """
-        raft, attempt = self._raft, self.attempt
+        raft = self._raft
+        attempt = self.attempt
         if attempt is None:
             self._leave_cluster(now)
         elif now >= self._deadline or not raft.is_leader or raft.current_term != attempt.term:
             if raft.current_term == attempt.term and (attempt.force or self.notice_sent):
                 raft.step_down(now, attempt.reason)
-            self.attempt, self.notice_sent = None, False
+            self.attempt = None
+            self.notice_sent = False
             self._deadline = now + self._timeout
         elif not self.notice_sent and (ready := [*filter(self._is_ready, attempt.targets)]):
             self._announce(actions, peer_ids, max(ready), attempt.reason)
@@ -241,7 +244,8 @@ class LeadershipTransfer:
         )
 
     def _announce(self, actions: list[LinkAction], peer_ids: Collection[str], target_id: str, reason: str) -> None:
-        own_id, term = self._raft.id, self._raft.current_term
+        own_id = self._raft.id
+        term = self._raft.current_term
         logger.info("%s: transferring leadership to %s in term %d: %s", own_id, target_id, term, reason)
         frames = Protocols.TRANSFER_NOTICE.encode_request(
             constants.TRANSFER_NOTICE, self._secret, own_id, term, target_id, reason

@@ -74,7 +74,8 @@ class LogWriter:
 
     def store_vote(self, record: AdmissionRecord) -> None:
         """Persist the admission record, the term and the vote, if they have changed."""
-        raft, stored = self._raft, self._persistence
+        raft = self._raft
+        stored = self._persistence
         if stored.is_from_zmq_raft and raft.current_term:
             # Otherwise, the next start would take this peer's torn writes for entries of zmq-raft.
             stored.update_vote(raft.current_term, raft.voted_for)
@@ -91,8 +92,10 @@ class LogWriter:
         The log must be synced. The initial configuration is stored too, so that from then on membership changes only
         through the log, and not by editing the configuration file.
         """
-        configuration, index = self._raft.configuration, self._raft.configurations.current_index
-        peers, stored = configuration.to_value(), self._persistence
+        configuration = self._raft.configuration
+        index = self._raft.configurations.current_index
+        peers = configuration.to_value()
+        stored = self._persistence
         if index < self._log.first_index:
             if stored.peers != peers:
                 stored.update_peers(peers, None, None)
@@ -167,7 +170,8 @@ class LogWriter:
 
     def take_sync(self) -> BackgroundSync | None:
         """Return the sync that the host must start, if any. The host calls `finish_sync` when it completes."""
-        sync, self._unstarted_sync = self._unstarted_sync, None
+        sync = self._unstarted_sync
+        self._unstarted_sync = None
         return sync
 
     def finish_sync(self, sync: BackgroundSync, now: float) -> None:

@@ -94,7 +94,8 @@ class Promotion:
             ChangeRejectedError: A quorum would need peers that are not admitted and are making no progress, or a new
                 peer has the other kind of state machine.
         """
-        raft, reports = self._raft, self._poller.recent(now)
+        raft = self._raft
+        reports = self._poller.recent(now)
         admitted = {peer_id for peer_id, report in reports.items() if report.record.is_admitted}
         missing = self._awaited_peers(change, now).keys() - admitted
         if not missing:
@@ -104,7 +105,9 @@ class Promotion:
         # Keeping up with new writes is not progress: such a peer is blocked by something else, possibly this change.
         copied = {id: report.copied_size for id, report in reports.items() if id in missing and not report.is_caught_up}
         if change is not self._change or copied != self._copied:
-            self._change, self._copied, self._progress_at = change, copied, now
+            self._change = change
+            self._copied = copied
+            self._progress_at = now
         responsive = {
             peer_id for peer_id, progress in raft.progress.items() if now < progress.last_contact + REPORT_TTL / 2
         }

@@ -39,12 +39,14 @@ def open_raft(
             f"the state machine has applied entries up to {last_applied}, but the log ends at {log.last_index}; "
             "use the state machine's data that belongs to this log"
         )
-    current_term, voted_for = persistence.current_term, persistence.voted_for
+    current_term = persistence.current_term
+    voted_for = persistence.voted_for
     if current_term < log.last_term:
         if not persistence.is_from_zmq_raft:
             raise lost_term_error(str(settings.data.raft_path), current_term, log.last_term)
         # A vote is valid only in the term in which it was cast.
-        current_term, voted_for = log.last_term, None
+        current_term = log.last_term
+        voted_for = None
     return Raft(
         settings.id,
         configurations=recover_configurations(settings, log, persistence),

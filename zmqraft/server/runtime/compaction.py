@@ -327,7 +327,9 @@ class Compactor:
         return self._readers.retention_reason(index, size, has_space=has_space)
 
     def _is_due(self, now: float) -> bool:
-        compact, log, applied = self._compact, self._log, self._engine.last_applied
+        compact = self._compact
+        log = self._log
+        applied = self._engine.last_applied
         if self._is_unsupported or now < self._retry_at or applied <= log.snapshot.index:
             return False
         if applied > log.last_index:
@@ -380,9 +382,12 @@ class Compactor:
 
     def _pack_requests(self, index: int) -> Generator[Callable[[], Any] | None, Any, bytes]:
         """Return the request ids up to ``index``. There may be millions, so the copy spans several iterations."""
-        requests, parts, last = self._log.request_index, [], -1
+        requests = self._log.request_index
+        parts = []
+        last = -1
         while last < index:
-            first, last = last + 1, min(max(last, requests.prune_index(index)) + _IDS_PER_ITERATION, index)
+            first = last + 1
+            last = min(max(last, requests.prune_index(index)) + _IDS_PER_ITERATION, index)
             parts.append(requests.packed(last, -1, first))
             yield lambda: None
         packed: bytes = yield lambda: b"".join(parts)
@@ -427,7 +432,8 @@ class Compactor:
 
     def _make_throttle(self) -> Callable[[], None]:
         """Return a pause function for `rechunk` that yields the disk and the GIL, and aborts if the peer closes."""
-        started_at, pause_max = time.monotonic(), self._engine.limits.snapshot_pause_max
+        started_at = time.monotonic()
+        pause_max = self._engine.limits.snapshot_pause_max
 
         def throttle() -> None:
             nonlocal started_at
@@ -449,7 +455,8 @@ class Compactor:
         peers: PeersValue | None = configuration.to_value()
         if configuration is self._base[0] and not self._engine.raft.is_configuration_known:
             # The previous snapshot had no configuration, so the new snapshot must omit it too.
-            peers, config_index = None, 0
+            peers = None
+            config_index = 0
         request_ids = yield from self._pack_requests(index)
         # Read this last, to account for ids that were evicted during the copy.
         expired_until = self._log.requests_expired_until
@@ -483,7 +490,8 @@ class Compactor:
 
     def _check_external(self, index: int, term: int, *, force: bool) -> str | None:
         """Return why the external snapshot must wait, or None. Raise ValueError if it can never be installed."""
-        log, label = self._log, f"{self._external_path} (index {index})"
+        log = self._log
+        label = f"{self._external_path} (index {index})"
         if index <= log.snapshot.index:
             raise ValueError(f"{label} is not newer than the log's snapshot (index {log.snapshot.index})")
         if index > self._engine.last_applied:

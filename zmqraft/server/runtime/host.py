@@ -342,8 +342,11 @@ class Host:
         """Leave the iterations of a steady cluster to the compiled loop, with this `LoopIo`, if the log is a file."""
         from zmqraft._speedups.commit_loop import CommitLoop
 
-        settings, limits, timing = self.settings, self.engine.limits, self.engine.raft.timing
-        ttl, margin = settings.request_id_ttl, settings.request_id_ttl_accept_margin
+        settings = self.settings
+        limits = self.engine.limits
+        timing = self.engine.raft.timing
+        ttl = settings.request_id_ttl
+        margin = settings.request_id_ttl_accept_margin
         config = {
             "election_min": timing.election_min,
             "election_max": timing.election_max,
@@ -387,7 +390,8 @@ class Host:
 
     def may_stop(self) -> bool:
         """Return whether the loop may end. A leader first transfers leadership, to avoid an election timeout."""
-        engine, now = self.engine, self.now()
+        engine = self.engine
+        now = self.now()
         if self._stop_deadline is None:
             self._stop_deadline = now + _TRANSFER_TIMEOUT
             if len(engine.raft.configuration.peers) > 1:
@@ -409,7 +413,8 @@ class Host:
 
     def begin(self) -> None:
         """Receive messages, and begin an iteration."""
-        engine, platform = self.engine, self._platform
+        engine = self.engine
+        platform = self._platform
         if self.loop is not None and self.loop.begin():
             return
         platform.receive(self.deadline)
@@ -431,10 +436,13 @@ class Host:
 
     def finish(self) -> None:
         """Write and sync, then reply, apply committed entries, and send messages to other peers."""
-        engine, platform, raft = self.engine, self._platform, self.engine.raft
+        engine = self.engine
+        platform = self._platform
+        raft = self.engine.raft
         if self.loop is not None and self.loop.finish():
             return
-        synced_index, sync_start = raft.synced_index, platform.now()
+        synced_index = raft.synced_index
+        sync_start = platform.now()
         if sync_start > self.started_at + _STALL_THRESHOLD and not raft.is_leader:
             # The delay probably came from persisting the vote. Allow for it before a candidate requests votes.
             raft.record_write(sync_start - self.started_at, sync_start)
@@ -471,8 +479,12 @@ class Host:
 
     def _on_changes(self, changes: Changes, now: float) -> None:
         """Propagate changes to the platform, the state machine and the application."""
-        engine, platform, raft = self.engine, self._platform, self.engine.raft
-        leader_id, term, reason = raft.known_leader_id, raft.current_term, raft.leader_change_reason
+        engine = self.engine
+        platform = self._platform
+        raft = self.engine.raft
+        leader_id = raft.known_leader_id
+        term = raft.current_term
+        reason = raft.leader_change_reason
         self._maintain_at = -math.inf
         self.hurry()
         # A learner's leader hint has no term.
@@ -494,7 +506,8 @@ class Host:
 
     def _tick(self, now: float) -> None:
         """Run the work that ends an iteration."""
-        engine, log = self.engine, self.engine.log
+        engine = self.engine
+        log = self.engine.log
         if log.needs_preallocation and not self.is_preallocating:
             self.is_preallocating = True
             # An error can be ignored here, because the next append raises it too.
@@ -580,7 +593,8 @@ class Host:
 
     def reply_to_read(self, frames: list[bytes]) -> None:
         """Deliver a reply from `Engine.reads`. The commit loop calls this for those that are large or local."""
-        engine, (identity, message_id, reply) = self.engine, frames
+        engine = self.engine
+        (identity, message_id, reply) = frames
         if not identity:
             assert engine.reads is not None
             assert engine.reads.on_local_reply is not None
@@ -630,7 +644,8 @@ class Host:
 
     def _apply_committed(self) -> bool:
         """Pass an installed snapshot and committed entries to the state machine. Return whether there were any."""
-        engine, has_applied = self.engine, False
+        engine = self.engine
+        has_applied = False
         if (snapshot := engine.take_restore()) is not None:
             self.submit(partial(self._restore, snapshot))
             self.compactor.on_snapshot_installed()
@@ -688,7 +703,8 @@ class Host:
         """Stop the peer after an exception in the applier thread."""
         self._has_applier_failed = True
         if not isinstance(error, (PeerFailedError, StorageError)):
-            cause, error = error, PeerFailedError(f"the state machine failed: {error!r}")
+            cause = error
+            error = PeerFailedError(f"the state machine failed: {error!r}")
             error.__cause__ = cause
         self.fail(error)
 

@@ -342,7 +342,8 @@ class LocalUpdates:
     def close(self, reason: BaseException | None = None) -> None:
         """Fail all pending futures with ClosedError. ``reason`` is the error that stopped the peer, if any."""
         with self._lock:
-            self._closed, self._reason = True, reason
+            self._closed = True
+            self._reason = reason
             clients = [*self._clients.values()]
             futures = [future for _, _, future in self._waiters]
             self._waiters.clear()

@@ -404,7 +404,8 @@ def _execute_recovery(settings: Settings, plan: RecoveryPlan, fs: FileSystem, ra
 
 def _back_up(settings: Settings, path: str, fs: FileSystem) -> str:
     """Back up a file. Backups of log files go beside the log directory, which must contain nothing else."""
-    directory, log_path = PurePath(path).parent, settings.data.log_path
+    directory = PurePath(path).parent
+    log_path = settings.data.log_path
     with wrap_os_errors(f"back up {path} (no data was modified)"):
         return backup_file(fs, path, str(log_path.parent if log_path in PurePath(path).parents else directory))
 
@@ -490,7 +491,8 @@ def restore_offline(settings: Settings, load: Callable[[], tuple[int, Iterable[b
 @contextlib.contextmanager
 def _restoring(data: DataSettings, load: Callable[[], _T]) -> Iterator[_T]:
     """Yield ``load()``, and keep the peer from starting, even as an empty one, until the block has succeeded."""
-    marker, paths = data.directory / RESTORING, (data.raft_path, data.log_path, data.snapshot_path, data.state_path)
+    marker = data.directory / RESTORING
+    paths = (data.raft_path, data.log_path, data.snapshot_path, data.state_path)
     is_retry = marker.exists()
     for path in filter(Path.exists, paths):
         if not is_retry:

@@ -296,8 +296,10 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
         In a signal handler, it waits for at most 3 seconds.
         """
         with self._lifecycle:
-            is_first, self._is_closing = not self._is_closing, True
-            thread, platform = self._thread, self._platform
+            is_first = not self._is_closing
+            self._is_closing = True
+            thread = self._thread
+            platform = self._platform
         if platform is not None:
             platform.wake()
         if thread is None and is_first:
@@ -621,7 +623,8 @@ class _RealPlatform:
 
     def run(self, is_closing: Callable[[], bool]) -> None:
         """Run the host in the calling thread until it is closing."""
-        host, self._thread = self.host, threading.current_thread()
+        host = self.host
+        self._thread = threading.current_thread()
         with contextlib.ExitStack() as stack:
             self._sockets.open(stack, is_closing)
             stack.callback(self._stop_applier)
@@ -672,7 +675,8 @@ class _RealPlatform:
             logger.error("%s: closing although the %s thread is still busy after %g s", self.host.id, name, timeout)
 
     def _run_applier(self) -> None:
-        host, is_stopping = self.host, False
+        host = self.host
+        is_stopping = False
         while not is_stopping:
             self.applier_wakeup.wait(math.inf)
             is_stopping = self._is_stopping

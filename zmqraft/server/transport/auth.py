@@ -129,14 +129,16 @@ class Access:
             ConfigurationError: The file is unusable. The previous keys remain in effect.
         """
         path = self.keys.authorized_path
-        previous, self._observed_version = self._observed_version, file_version(path)
+        previous = self._observed_version
+        self._observed_version = file_version(path)
         try:
             if self._authorized is None or previous == self._observed_version != self._loaded_version:
                 # Read without the lock, so that a hung disk cannot block the peer.
                 authorized = read_authorized_keys(path) if path.exists() else {}
                 if self._authorized is not None:
                     logger.info("the keys in %s have changed", path)
-                self._loaded_version, self._authorized = self._observed_version, authorized
+                self._loaded_version = self._observed_version
+                self._authorized = authorized
         except OSError as error:
             raise ConfigurationError(f"{path}: {error.strerror}") from error
         finally:
@@ -170,7 +172,9 @@ class Access:
 
 def exposed_files(settings: Settings) -> dict[str, str]:
     """Return the data and key paths that other users can access, each with the chmod mode that fixes it."""
-    exposed, keys, directory = {}, settings.keys, settings.data.directory
+    exposed = {}
+    keys = settings.keys
+    directory = settings.data.directory
     with contextlib.suppress(OSError):
         if directory.stat().st_mode & stat.S_IRWXO:
             exposed[str(directory)] = "o-rwx"

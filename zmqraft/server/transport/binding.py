@@ -116,7 +116,8 @@ def bind(
         ConfigurationError: The host name did not resolve in time, an address is in use, or no address is local.
         ClosedError: ``is_closing`` returned True.
     """
-    urls, errors = _numeric_urls(url, peer_urls, is_closing), []
+    urls = _numeric_urls(url, peer_urls, is_closing)
+    errors = []
     for numeric_url in urls:
         listener.setsockopt(zmq.IPV6, int("[" in numeric_url))
         try:

@@ -214,7 +214,8 @@ class BroadcastStateMachine(StateMachineBase):
                 self._is_desynchronized = False
                 return
             frame = socket.recv(copy=False)
-            kind, topic = frame.bytes[:1], frame.bytes[1:]
+            kind = frame.bytes[:1]
+            topic = frame.bytes[1:]
             if kind not in (_SUBSCRIBE, _UNSUBSCRIBE):
                 self._is_desynchronized = True
             # The key may have been revoked since the handshake.

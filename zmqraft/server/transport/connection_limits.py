@@ -126,7 +126,8 @@ def track_listener(
             schedule `disconnect_oversized`.
     """
     global _stop_watchdog
-    endpoint, frame_size_max = listener.getsockopt(zmq.LAST_ENDPOINT), listener.getsockopt(zmq.MAXMSGSIZE)
+    endpoint = listener.getsockopt(zmq.LAST_ENDPOINT)
+    frame_size_max = listener.getsockopt(zmq.MAXMSGSIZE)
     assert isinstance(endpoint, bytes)
     assert isinstance(frame_size_max, int)
     host, _, port = endpoint.rstrip(b"\0").decode().removeprefix("tcp://").rpartition(":")
@@ -311,7 +312,8 @@ def _open_descriptors() -> list[int]:
         return [*map(int, os.listdir("/dev/fd"))]
     with open(_OWN_STATUS, "rb", buffering=0) as status:
         table_size = int(status.read().partition(b"\nFDSize:")[2].split()[0])
-    candidates, poller = range(min(table_size, resource.getrlimit(resource.RLIMIT_NOFILE)[0])), select.poll()
+    candidates = range(min(table_size, resource.getrlimit(resource.RLIMIT_NOFILE)[0]))
+    poller = select.poll()
     for descriptor in candidates:
         poller.register(descriptor, 0)
     closed = {descriptor for descriptor, events in poller.poll(0) if events & select.POLLNVAL}
@@ -383,7 +385,10 @@ def _watch_memory(stop: threading.Event) -> None:
     connections had sent almost nothing.
     """
     # Start without a baseline: clients may have sent a lot before the first check.
-    baseline, notified_size, next_update, has_evicted = math.inf, math.inf, 0.0, False
+    baseline = math.inf
+    notified_size = math.inf
+    next_update = 0.0
+    has_evicted = False
     wait: Callable[[float], None] = _sleep_cpu_time
     try:
         statm = open("/proc/self/statm", "rb", buffering=0)  # noqa: SIM115
@@ -394,7 +399,8 @@ def _watch_memory(stop: threading.Event) -> None:
             wait(_WATCH_INTERVAL)
             _, resident, shared, *_ = map(int, os.pread(statm.fileno(), 200, 0).split())
             size = (resident - shared) * resource.getpagesize()
-            baseline, notified_size = min(baseline, size), min(notified_size, size)
+            baseline = min(baseline, size)
+            notified_size = min(notified_size, size)
             frame_size_max = _frame_size_max()
             # Large frames consume memory while using little CPU time.
             wait = time.sleep if size > baseline + frame_size_max // 2 else _sleep_cpu_time
@@ -423,7 +429,8 @@ def _watch_memory(stop: threading.Event) -> None:
 def _sent_unauthenticated() -> dict[int, int]:
     """Return the bytes received per unauthenticated descriptor, and prune closed connections from `_authenticated`."""
     # Copy the keys first: another thread may add connections during the scan.
-    sent, closed = {}, {*_authenticated.copy()}
+    sent = {}
+    closed = {*_authenticated.copy()}
     for descriptor in _descriptors():
         if (remote := _remote_address(descriptor)) is not None:
             closed.discard((descriptor, remote))

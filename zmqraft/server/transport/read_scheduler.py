@@ -65,7 +65,9 @@ class ReadScheduler:
 
     def serve(self) -> None:
         """Pass requests to the engine for one time slice, as far as their keys have budget."""
-        engine, budget, now = self._engine, self._budget, self._now()
+        engine = self._engine
+        budget = self._budget
+        now = self._now()
         if self._last_index != engine.log.last_index and engine.open_commands is None:
             # Only the leader of replicated objects knows whose writes these are.
             engine.written_at[""] = now
@@ -76,11 +78,13 @@ class ReadScheduler:
             if (caller := self._identify(key)) is None:
                 engine.dropped["not allowed"] += 1
                 continue
-            started_at, pending_size = now, engine.unread.pending_size
+            started_at = now
+            pending_size = engine.unread.pending_size
             self._handle(frames, now, caller)
             if REQUEST_ENTRIES in frames[2:3]:
                 engine.clients.streams.report_deferred((frames[0], frames[1]), partial(self._charge_deferred, caller))
-            now, size = self._now(), size + engine.unread.pending_size - pending_size
+            now = self._now()
+            size = size + engine.unread.pending_size - pending_size
             budget.charge(caller, now - started_at + transfer_seconds(size), now)
         self.deadline = self._queue.ready_at()
 

@@ -172,9 +172,11 @@ class ZmqRpcSocket(OutgoingConnection):
 
     def status(self, now: float) -> dict[str, Any]:
         """Return the link's state and last failure at the monotonic time ``now``; see docs/monitoring.md, "Status"."""
-        failure, since = self.failure, self._down_since
+        failure = self.failure
+        since = self._down_since
         if failure is None and self._unanswered_since + _REPORT_AFTER_S < self._sent_at > now - _REPORT_AFTER_S:
-            failure, since = Failure.NO_RESPONSE, self._unanswered_since
+            failure = Failure.NO_RESPONSE
+            since = self._unanswered_since
         return {
             "state": self.state.value,
             "address": self.address,

@@ -222,12 +222,16 @@ class PeerSockets:
 
     def receive(self, deadline: float) -> None:
         """Poll until ``deadline`` and pass messages to the engine."""
-        engine, io, started_at = self._engine, self._loop_io, time.monotonic()
+        engine = self._engine
+        io = self._loop_io
+        started_at = time.monotonic()
         deadline = min(deadline, self.link_deadline)
         if io is not None and io.has_left:
             # The commit loop has already waited, and may have read a message that it could not handle.
-            deadline, reply = -math.inf, io.unhandled_reply
-            io.has_left, io.unhandled_reply = False, None
+            deadline = -math.inf
+            reply = io.unhandled_reply
+            io.has_left = False
+            io.unhandled_reply = None
             if reply is not None:
                 engine.receive_reply(reply[0], reply[1], started_at)
         wait_ms = min(math.ceil(max(deadline - started_at, 0.0) * 1000), _POLL_MS_MAX) if deadline > 0 else 0
@@ -254,7 +258,9 @@ class PeerSockets:
 
     def _drain_router(self) -> None:
         """Pass the ROUTER's messages to the engine."""
-        engine, access, malformed = self._engine, self._access, self._engine.malformed
+        engine = self._engine
+        access = self._access
+        malformed = self._engine.malformed
         allows = None if access is None else access.allows
         while True:
             reader = engine.open_reader(now := time.monotonic(), time.time())
@@ -322,7 +328,8 @@ class PeerSockets:
     def update_links(self) -> None:
         """Open and close links, so that there is one for each of `Engine.link_urls`."""
         engine = self._engine
-        urls, is_learner = self._settings.link_urls(engine.link_urls), engine.raft.role is Role.LEARNER
+        urls = self._settings.link_urls(engine.link_urls)
+        is_learner = engine.raft.role is Role.LEARNER
         for peer_id in engine.link_urls.keys() - urls.keys():
             logger.warning(
                 "%s: cannot connect to peer %s, because its URL %s is invalid; remove it from the cluster",
@@ -338,7 +345,8 @@ class PeerSockets:
                     engine.link_lost(peer_id, time.monotonic())
         for peer_id, url in urls.items():
             if peer_id not in self.links:
-                routing_id, keys = functools.partial(engine.routing_id, peer_id), self._settings.keys
+                routing_id = functools.partial(engine.routing_id, peer_id)
+                keys = self._settings.keys
                 self.links[peer_id] = ZmqRpcSocket(
                     self._context, url, routing_id=routing_id, keys=keys, is_learner=is_learner, watcher=self
                 )
@@ -382,7 +390,8 @@ class PeerSockets:
     def update_keys(self) -> None:
         """Accept the keys of all members, and this peer's own key unless the cluster has replaced it."""
         if self._access is not None:
-            keys, members = self._access.keys, {*self._engine.members(time.monotonic())}
+            keys = self._access.keys
+            members = {*self._engine.members(time.monotonic())}
             is_member = any(peer_id == self._settings.id for peer_id, _ in members)
             keys.members = self._settings.keys_of(members) | (set() if is_member else {keys.public})
             learners = self._engine.learners(time.monotonic()).items()
@@ -392,7 +401,8 @@ class PeerSockets:
                 key: peer[0] for peer in [*learners, *members] for key in self._settings.keys_of([peer])
             }
             self._access.update_roles()
-            moved, configuration = self._settings.moved_urls, self._engine.raft.configuration
+            moved = self._settings.moved_urls
+            configuration = self._engine.raft.configuration
             if moved and not configuration.is_joint:
                 # Drop the overrides that the cluster has adopted, because a member may move back.
                 for old_url in [

@@ -113,7 +113,8 @@ class DiskSpace:
         """
         free, reserve, inodes = self._measure()
         factor = 1.25 if self._is_low else 1
-        required, required_inodes = int(reserve * factor) + snapshot_size, int(_RESERVE_INODES * factor)
+        required = int(reserve * factor) + snapshot_size
+        required_inodes = int(_RESERVE_INODES * factor)
         self._is_low = free < required or inodes < required_inodes
         if not self._is_low:
             return None

@@ -44,7 +44,8 @@ def _rotated_name(fs: FileSystem, path: str) -> str:
 
 def rotated_paths(fs: FileSystem, path: str, kept_max: int) -> list[str]:
     """Return the rotated versions of a path except the newest ``kept_max``, or [] if listing fails."""
-    directory, name = PurePath(path).parent, PurePath(path).name
+    directory = PurePath(path).parent
+    name = PurePath(path).name
     pattern = re.compile(re.escape(name) + _TIMESTAMP)
     try:
         names = [str(directory / entry) for entry in fs.listdir(str(directory)) if pattern.fullmatch(entry)]

@@ -293,7 +293,9 @@ class FileLog(IndexedLog):
             None if the entries from ``first`` on are not cached or exceed ``size_max`` bytes, or if the log needs more
             than plain appends. A subclass that overrides `append` or `sync` always does.
         """
-        file, limits, spare = self._files[-1], self._limits, self._spare
+        file = self._files[-1]
+        limits = self._limits
+        spare = self._spare
         batches = [] if first > self._last_index else self._tail.suffix(first, size_max)
         is_plain = type(self).append is FileLog.append and type(self).sync is FileLog.sync
         if batches is None or not is_plain or self.failure is not None or not file.has_checksums or file.allocated < 0:
@@ -330,7 +332,8 @@ class FileLog(IndexedLog):
         self._dirty = not is_synced
 
     def _check_entry_sizes(self, batch: EntryBatch) -> None:
-        start, size_max = 0, self._limits.data_size_max
+        start = 0
+        size_max = self._limits.data_size_max
         for index, end in enumerate(batch.ends, batch.first_index):
             if end - start >= size_max:
                 raise ValueError(f"entry {index} has {end - start} bytes, but must have fewer than {size_max}")
@@ -372,7 +375,8 @@ class FileLog(IndexedLog):
         full = self._files[-1]
         with self._locked_files():
             if self._spare is not None and self._spare.first_index == first_index:
-                file, self._spare = self._spare, None
+                file = self._spare
+                self._spare = None
                 # Add it first, so that it is closed with the other files if anything fails.
                 self._files.append(file)
                 self._directory.install_spare(file)
@@ -396,14 +400,16 @@ class FileLog(IndexedLog):
 
     @property
     def _needs_spare(self) -> bool:
-        newest, spare = self._files[-1], self._spare
+        newest = self._files[-1]
+        spare = self._spare
         return 2 * newest.count > newest.capacity and (spare is None or spare.first_index != newest.next_file_index)
 
     @property
     def _needs_allocation(self) -> bool:
         """Whether the preallocated space is low, and less than the rest of the file is expected to need."""
         newest = self._files[-1]
-        allocated, count = newest.allocated, newest.count
+        allocated = newest.allocated
+        count = newest.count
         available = allocated - newest.data_size
         if 4 * available >= self._limits.allocation_size or allocated < 0 or not self._limits.allocation_size:
             return False
@@ -411,7 +417,8 @@ class FileLog(IndexedLog):
 
     def preallocate(self) -> None:
         with self._files_lock:
-            newest, limits = self._files[-1], self._limits
+            newest = self._files[-1]
+            limits = self._limits
             if self.failure is None and self._needs_allocation:
                 with self.writing(f"allocate {newest.path}"):
                     newest.allocate(min(newest.data_size + limits.allocation_size, limits.data_size_max), is_idle=False)
@@ -429,7 +436,8 @@ class FileLog(IndexedLog):
                         self._spare.allocate(size)
 
     def _close_spare(self) -> None:
-        spare, self._spare = self._spare, None
+        spare = self._spare
+        self._spare = None
         if spare is not None:
             spare.close()
 
@@ -513,7 +521,8 @@ class FileLog(IndexedLog):
         with self.writing("check free space"):
             # Also checked here, so that an idle peer detects a deleted log.
             self._check_in_place()
-            shortage, newest = self._space.shortage(snapshot_size), self._files[-1]
+            shortage = self._space.shortage(snapshot_size)
+            newest = self._files[-1]
             # A compaction cannot delete the newest file.
             self._file_to_free = None
             if shortage and snapshot_size and newest.data_size >= _EARLY_ROLLOVER_SIZE and self._space.spare_size():

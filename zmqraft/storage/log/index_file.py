@@ -241,7 +241,8 @@ class IndexFile:
         self.leftover_count = len(table) - self.count - table[self.count :].count(0)
 
     def _unordered_error(self, position: int, end: int, previous: int) -> CorruptionError:
-        index, offset = self.first_index + position, TABLE_OFFSET + _FIELD_SIZE * position
+        index = self.first_index + position
+        offset = TABLE_OFFSET + _FIELD_SIZE * position
         problem = f"offset {end} of entry {index}, stored at {offset}, does not exceed the previous offset, {previous}"
         return corruption_error(self.path, problem, offset, index)
 
@@ -309,7 +310,8 @@ class IndexFile:
     def metadata_ranges(self, index: int) -> tuple[range, range]:
         """Return the byte ranges in the file that hold the end offset and the checksum of entry ``index``."""
         position = _FIELD_SIZE * (index - self.first_index)
-        offset, checksum = TABLE_OFFSET + position, self.checksums_offset + position
+        offset = TABLE_OFFSET + position
+        checksum = self.checksums_offset + position
         return range(offset, offset + _FIELD_SIZE), range(checksum, checksum + _FIELD_SIZE)
 
     def file_size(self) -> int:
@@ -378,7 +380,8 @@ class IndexFile:
                 if checksum and not self.modified_by_zmq_raft:
                     yield from (Part(self.checksum_error(position), checksum) for position in positions)
                     continue
-                start, stop = positions[0], positions[-1] + 1
+                start = positions[0]
+                stop = positions[-1] + 1
                 chunk = data[self.start_of(start) - base : self.start_of(stop) - base]
                 yield from self._batches(chunk, start, stop, checksum)
             for position in range(complete, high):
@@ -429,7 +432,8 @@ class IndexFile:
         """
         if not self.has_checksums:
             return [(position, 0) for position in range(low, high)]
-        ends, checksums = self.ends, self.checksums(low, high)
+        ends = self.ends
+        checksums = self.checksums(low, high)
         mismatches: list[tuple[int, int]] = []
         view = memoryview(data)
         base = self.start_of(low)
@@ -518,7 +522,9 @@ class IndexFile:
             batch: At least one entry. All entries must fit in the file.
             mark: The sync mark of the first entry; see ``checksum_segment``.
         """
-        count, data_size, handle = len(self.ends), self.data_size, self.handle
+        count = len(self.ends)
+        data_size = self.data_size
+        handle = self.handle
         table = table_bytes(batch, data_size)
         pwrite = self._fs.pwrite
         pwrite(handle, batch.data, self.data_offset + data_size)
@@ -690,7 +696,8 @@ class IndexFile:
 
     def close(self) -> None:
         """Close the file without syncing. Idempotent."""
-        handle, self._handle = self._handle, None
+        handle = self._handle
+        self._handle = None
         if handle is not None:
             self._fs.close(handle)
 

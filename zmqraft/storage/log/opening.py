@@ -170,7 +170,8 @@ def _after_segments(rest: bytes) -> bytes:
     """Return what follows the segments at the beginning of ``rest``."""
     offset = 0
     while rest[offset : offset + 4].isalpha():
-        token, length = rest[offset : offset + 4], int.from_bytes(rest[offset + 4 : offset + 8], "little")
+        token = rest[offset : offset + 4]
+        length = int.from_bytes(rest[offset + 4 : offset + 8], "little")
         offset += 8 + length + -length % 4
         if token == b"ITMZ":
             break
@@ -364,7 +365,9 @@ def _match_snapshot(
 ) -> LogContents:
     if not contents.files:
         return contents
-    path, first_index, last_index = contents.files[0].path, contents.files[0].first_index, contents.last_index
+    path = contents.files[0].path
+    first_index = contents.files[0].first_index
+    last_index = contents.last_index
     if first_index > snapshot.index + 1:
         message = f"entries {snapshot.index + 1} to {first_index - 1} are missing from both the snapshot and the log"
         raise corruption_error(path, message, 16, first_index)

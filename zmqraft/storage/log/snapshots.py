@@ -60,7 +60,8 @@ class LogSnapshots:
         Returns:
             The snapshot. If the file is missing, an empty snapshot is created, as zmq-raft expects.
         """
-        fs, path = self._fs, self._path
+        fs = self._fs
+        path = self._path
         received = path + _RECEIVED_SUFFIX
         for leftover in (received, received + TEMPORARY_SUFFIX, path + TEMPORARY_SUFFIX):
             if fs.kind(leftover) is not None:
@@ -101,7 +102,8 @@ class LogSnapshots:
 
     def find_pending(self) -> SnapshotBase | None:
         """Implement `LogBase.find_snapshot`."""
-        fs, path = self._fs, self._path + NEXT_SUFFIX
+        fs = self._fs
+        path = self._path + NEXT_SUFFIX
         if fs.kind(path + TEMPORARY_SUFFIX) is not None:
             self._discard(path + TEMPORARY_SUFFIX, "it is incomplete")
         try:

@@ -288,7 +288,8 @@ class _Collector(Findings):
         report = self.reports[file.path]
         report.values = {"firstIndex": file.first_index, "lastIndex": file.last_index, "dataSize": file.data_size}
         if unverified:
-            first, count = unverified[0].start, sum(map(len, unverified))
+            first = unverified[0].start
+            count = sum(map(len, unverified))
             text = f"no checksum for {count} of {file.count} entries, starting at entry {first}"
             report.add(FileProblem(Severity.UNKNOWN, text, file.file_offset(first), first))
 

@@ -91,19 +91,23 @@ def parse_context(data: bytes) -> SnapshotContext:
 
 def decode_context(path: str, segments: Mapping[bytes, Segment], read: Callable[[int, int], bytes]) -> SnapshotContext:
     """Decode the context segments of the file ``path`` using ``read(size, offset)``, or raise CorruptionError."""
-    peers, peers_index, is_zmqraft = None, 0, False
+    peers = None
+    peers_index = 0
+    is_zmqraft = False
     if (segment := segments.get(_CONF)) is not None:
         try:
             value = decode_json(read(segment.length, segment.offset))
             if not isinstance(value, dict) or not isinstance(value.get("index"), int) or value["index"] < 0:
                 raise ValueError(f"not a configuration with its index: {shown(value)}")
             peers = ClusterConfiguration.from_value(value.get("peers")).to_value()
-            peers_index, is_zmqraft = value["index"], value.get("ours") is True
+            peers_index = value["index"]
+            is_zmqraft = value.get("ours") is True
         except (ValueError, RemoteProtocolError) as error:
             raise corruption_error(
                 path, f"bad configuration at offset {segment.offset}: {error}", segment.offset
             ) from None
-    request_ids, expired_until = b"", 0
+    request_ids = b""
+    expired_until = 0
     if (segment := segments.get(_REQS)) is not None:
         data = read(segment.length, segment.offset)
         if len(data) < _REQS_HEAD.size or _REQS_HEAD.unpack_from(data)[0] != _VERSION:

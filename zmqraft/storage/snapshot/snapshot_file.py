@@ -154,7 +154,9 @@ class SnapshotFile(SnapshotBase):
         return wrap_os_errors(f"read the snapshot {self.path}")
 
     def _read_header(self) -> None:
-        path, fs, handle = self.path, self._fs, self._open_handle()
+        path = self.path
+        fs = self._fs
+        handle = self._open_handle()
         self._segments = read_segments(fs, handle, path, _SNAP, _DATA)
         head = self._segments[_SNAP]
         if head.length < _HEAD.size:
@@ -167,7 +169,8 @@ class SnapshotFile(SnapshotBase):
                 path, f"index {self.index}, term {self.term} or size {self.size} is out of range", 12
             )
         self.data_offset = self._segments[_DATA].offset
-        end, file_size = self.data_offset + self.size, fs.size(handle)
+        end = self.data_offset + self.size
+        file_size = fs.size(handle)
         if file_size != end:
             problem = f"the file has {file_size} bytes where {end} are expected"
             raise corruption_error(
@@ -290,7 +293,8 @@ class SnapshotFile(SnapshotBase):
         """Read exactly ``size`` bytes, or raise CorruptionError if the file was truncated since opening."""
         data = self._fs.pread(self._open_handle(), size, self.data_offset + offset)
         if len(data) != size:
-            end, expected = self.data_offset + offset + len(data), self.data_offset + self.size
+            end = self.data_offset + offset + len(data)
+            expected = self.data_offset + self.size
             raise corruption_error(self.path, f"the file ends at {end}, before the end of its data at {expected}", end)
         return data
 
@@ -441,7 +445,8 @@ class SnapshotWriter(FailStop):
                 self.fail(error)
 
     def _close(self) -> None:
-        handle, self._handle = self._handle, None
+        handle = self._handle
+        self._handle = None
         if handle is not None:
             self._fs.close(handle)
 

@@ -245,7 +245,8 @@ class FilePersistence(FailStop):
         """Close the file without syncing. Idempotent."""
         if self._handle < 0:
             return
-        handle, self._handle = self._handle, -1
+        handle = self._handle
+        self._handle = -1
         self.fail(StorageError("it is closed"))
         self._fs.close(handle)
 

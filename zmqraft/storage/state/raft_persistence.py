@@ -69,7 +69,8 @@ _STATE_FIELDS: Final[Mapping[str, Field]] = {"lastApplied": Field(0, decode_inte
 def read_state_file(fs: FileSystem, path: str) -> tuple[int, list[StateRecord | TornRecord | CorruptionError]]:
     """Return a state file's size and the output of `read_records`. The file name selects the schema."""
     with fs.open_scoped(path) as handle:
-        size, content = fs.size(handle), fs.pread(handle, STATE_READ_SIZE_MAX + 1, 0)
+        size = fs.size(handle)
+        content = fs.pread(handle, STATE_READ_SIZE_MAX + 1, 0)
     if PurePath(path).name.startswith("state."):
         return size, list(read_records(path, content, _STATE_FIELDS, always_durable=False))
     return size, list(read_records(path, content, _RAFT_FIELDS, always_durable=True))

@@ -38,13 +38,15 @@ def batch_of(*entries: LogEntry) -> EntryBatch:
 
 def expire_request_ids(log: LogBase, before_seconds: int) -> None:
     """Expire a log's request ids older than ``before_seconds``, without appending entries."""
-    index, last = log.request_index, log.last_index
+    index = log.request_index
+    last = log.last_index
     assert isinstance(index, RequestIndex)
     if index.ttl_s is None:
         raise ValueError("request ids never expire in this log")
     future = before_seconds + index.ttl_s
     entries = [LogEntry(last + n, 1, EntryType.STATE, request_id_at(future, last + n), b"later") for n in range(1, 33)]
-    clock, index.clock = index.clock, lambda: future
+    clock = index.clock
+    index.clock = lambda: future
     index.add(batch_of(*entries))
     index.clock = clock
     index.truncate_after(last)

@@ -108,7 +108,8 @@ class LogContract(ABC):
     def _run_expiry(self, random: Random, name: str) -> None:
         log = self.open_log(name)
         entries: list[LogEntry] = []
-        now, expired_until = 1_700_000_000, 0
+        now = 1_700_000_000
+        expired_until = 0
         for _ in range(30):
             now += random.choice([0, 1, 100, 3600, 40_000])
             for _ in range(random.choice([1, 5, 20])):

@@ -41,7 +41,8 @@ class SnapshotContract(ABC):
             data = random.randbytes(size)
             snapshot = self.make_snapshot(7, 2, data)
             for _ in range(50):
-                offset, length = random.randrange(size + 2), random.choice([0, 1, 100, 65536, size])
+                offset = random.randrange(size + 2)
+                length = random.choice([0, 1, 100, 65536, size])
                 part = snapshot.read(offset, length)
                 check(part == data[offset : offset + length], True, f"{length} of {size} bytes from {offset} match")
             check(b"".join(snapshot.read(pos, 4096) for pos in range(0, size, 4096)) == data, True, "the data matches")

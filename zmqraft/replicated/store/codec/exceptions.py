@@ -61,8 +61,13 @@ def _limited(encode: Callable[[Any], bytes]) -> Callable[[Any], bytes | None]:
 
 def split_error(error: BaseException, classes: _Classes, encode: Callable[[Any], bytes]) -> tuple[Any, ...]:
     """Return an exception as plain values of bounded size."""
-    message, args, attributes, notes, details = "", [], {}, [], []
-    try_encode, cls = _limited(encode), type(error)
+    message = ""
+    args = []
+    attributes = {}
+    notes = []
+    details = []
+    try_encode = _limited(encode)
+    cls = type(error)
     # Any of this may run the user's code.
     with suppress(BaseException):
         message = str(error)[:_TEXT_LENGTH_MAX]
@@ -141,7 +146,8 @@ def _build(cls: type[Any], args: list[Any], attributes: dict[Any, Any], decode: 
 
 def _split_validation_error(error: Any, classes: _Classes, encode: Callable[[Any], bytes]) -> list[Any]:
     """Return the title of a pydantic ValidationError, and then its ``errors()``."""
-    try_encode, lines = _limited(encode), error.errors()[:_LINES_MAX]
+    try_encode = _limited(encode)
+    lines = error.errors()[:_LINES_MAX]
 
     def split(value: object) -> tuple[bool, bytes | None, str]:
         is_error = isinstance(value, Exception)
@@ -152,7 +158,8 @@ def _split_validation_error(error: Any, classes: _Classes, encode: Callable[[Any
     contexts = [{key: split(value) for key, value in [*line.get("ctx", {}).items()][:_COUNT_MAX]} for line in lines]
     details = [error.title[:_TEXT_LENGTH_MAX]]
     for line, context in zip(lines, contexts, strict=True):
-        kind, text = line["type"][:_TEXT_LENGTH_MAX], line["msg"][:_TEXT_LENGTH_MAX]
+        kind = line["type"][:_TEXT_LENGTH_MAX]
+        text = line["msg"][:_TEXT_LENGTH_MAX]
         location = tuple(part[:_LOCATION_LENGTH_MAX] if type(part) is str else part for part in line["loc"])
         details.append((kind, "url" in line, location, text, split(line["input"]), context))
     return details

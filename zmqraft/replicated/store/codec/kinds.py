@@ -160,7 +160,8 @@ class EnumKind(Kind):
             return (value._name_,)
         if not isinstance(value, Flag):
             raise RefusedError(ValueError, value, f"{shown(value)} is not a declared member of {self.name}")
-        names, rest = [], value._value_
+        names = []
+        rest = value._value_
         for name, member in self.members.items():
             if member._value_ & value._value_ == member._value_:
                 names.append(name)
@@ -179,7 +180,8 @@ class EnumKind(Kind):
         for name in parts:
             bits |= self._member(name)._value_
         cached = self.cls._value2member_map_
-        is_new, value = bits not in cached, self.cls(bits)
+        is_new = bits not in cached
+        value = self.cls(bits)
         # Other flags than IntFlag are compared by identity, so they must stay in the cache.
         if is_new and len(cached) > _CACHED_FLAGS_MAX and int in self.cls.__mro__:
             cached.pop(bits, None)

@@ -213,7 +213,8 @@ class RequestReader:
         """
         if (term, first_index) != (self._term, self._first_index):
             self.close()
-        self._term, self._first_index = term, first_index
+        self._term = term
+        self._first_index = first_index
 
     def close(self) -> None:
         """Stop collecting updates, and drop those that `take` has not returned yet."""
@@ -276,9 +277,14 @@ class RequestReader:
         frame count (at most 9). Rejected messages are listed in `denied`.
         """
         unconsumed: list[tuple[list[bytes], EntryBatch | None]] = []
-        unconsumed_size, skip_budget, unauthenticated = 0, _SKIPPED_FRAMES_MAX, 0
-        self.flood_count, self.flood_source = 0, -1
-        self.denied, self.sender_keys, self.new_connections = [], [], []
+        unconsumed_size = 0
+        skip_budget = _SKIPPED_FRAMES_MAX
+        unauthenticated = 0
+        self.flood_count = 0
+        self.flood_source = -1
+        self.denied = []
+        self.sender_keys = []
+        self.new_connections = []
         while True:
             while (is_skipping := bool(socket.getsockopt(zmq.RCVMORE))) and skip_budget > 0:
                 socket.recv()

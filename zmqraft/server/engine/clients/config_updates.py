@@ -238,7 +238,8 @@ class ConfigUpdates:
         index = None if self._is_pending(request_id) else self._find_request(request_id)
         if index is None:
             return None
-        configurations, completed_index = self._raft.configurations, self._last_applied()
+        configurations = self._raft.configurations
+        completed_index = self._last_applied()
         if self._raft.is_reconfiguring or completed_index < configurations.current_index:
             completed_index = min(completed_index, configurations.change_index - 1)
         return index if index <= completed_index else None

@@ -215,7 +215,8 @@ class EntryStreams:
             if entries is not None:
                 self._unread.add_pending(route[0], entries.size)
                 if stream.use_packing:
-                    frames, entries = frames + pack(entries), None
+                    frames = frames + pack(entries)
+                    entries = None
             yield [*route, *frames], entries
         if not stream.unacknowledged:
             self._remove(route)

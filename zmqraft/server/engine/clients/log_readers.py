@@ -44,7 +44,8 @@ class LogReaders:
         # Followers by id, and all others by routing id.
         self._readers: dict[str | bytes, _LogReader] = {}
         # The time of the last periodic check, and the commit index then.
-        self._checked_at, self._checked_index = -math.inf, 0
+        self._checked_at = -math.inf
+        self._checked_index = 0
         # The index of the snapshot that waits for readers, and the last index of the log when it began to wait.
         self._waiting_index = self._waiting_from = 0
 
@@ -74,7 +75,8 @@ class LogReaders:
     def retention_reason(self, index: int, snapshot_size: int, *, has_space: bool) -> str | None:
         """Return why compaction up to ``index`` should wait, or None. Also notes which readers are `lagging`."""
         self._refresh(self._checked_at)
-        log, behind = self._log, [each for each in self._readers.values() if each.index < index]
+        log = self._log
+        behind = [each for each in self._readers.values() if each.index < index]
         if not behind or index < log.first_index or snapshot_size < _SNAPSHOT_SIZE_MIN:
             return None
         if self._waiting_index != index:

@@ -142,7 +142,8 @@ class ClientRequests:
         # Recent timestamps of request ids in the leader's log, at most one per batch.
         self._log_times: deque[int] = deque(maxlen=_LOG_TIMES_MAX)
         # Upper bound for request id timestamps, as an offset from the monotonic clock. Valid only in `_ceiling_term`.
-        self._ceiling_offset, self._ceiling_term = 0.0, -1
+        self._ceiling_offset = 0.0
+        self._ceiling_term = -1
         #: Scheduled "accepted" replies, in ascending order: (time, first index, last index).
         self.unapplied_batches: deque[tuple[float, int, int]] = deque()
         #: The rejection reason that clients receive for new updates, or None if the leader accepts updates.
@@ -376,7 +377,8 @@ class ClientRequests:
 
     def _log_rejection(self, request_id: bytes) -> None:
         """Log which clock is wrong, or that the id has expired. The reply format has no field for the reason."""
-        seconds, index = request_id_seconds(request_id), self._log.request_index
+        seconds = request_id_seconds(request_id)
+        index = self._log.request_index
         newest = index.newest_seconds
         if max(seconds, self._clock.latest) <= index.expired_until:
             reason = (
@@ -417,13 +419,16 @@ class ClientRequests:
         Within a term, the upper bound advances no faster than real time. Otherwise each id could extend the window for
         the next id.
         """
-        ttl, index = self._settings.request_id_ttl, self._log.request_index
+        ttl = self._settings.request_id_ttl
+        index = self._log.request_index
         if ttl is None:
             return float(index.expired_until or -1), math.inf
         margin = self._settings.request_id_ttl_accept_margin
-        earliest, latest = self._clock.earliest, self._clock.latest
+        earliest = self._clock.earliest
+        latest = self._clock.latest
         if (newest := index.newest_seconds) is not None:
-            earliest, latest = min(earliest, newest, *self._log_times), max(latest, newest, *self._log_times)
+            earliest = min(earliest, newest, *self._log_times)
+            latest = max(latest, newest, *self._log_times)
         now = self._clock.now
         if self._ceiling_term != self._raft.current_term:
             self._ceiling_offset, self._ceiling_term = latest - now, self._raft.current_term
@@ -433,7 +438,8 @@ class ClientRequests:
 
     def _warn_early_eviction(self, now: float) -> None:
         """Log a warning if request ids are evicted before their configured TTL."""
-        ttl, index = self._settings.request_id_ttl, self._log.request_index
+        ttl = self._settings.request_id_ttl
+        index = self._log.request_index
         if ttl is None or index.count_max is None or len(index) <= index.count_max or now < self._log_eviction_at:
             return
         window = (index.newest_seconds or 0) - index.expired_until
@@ -501,7 +507,9 @@ class ClientRequests:
     def release(self, now: float) -> None:
         """Process the held requests. If leadership was lost, reject them and all other pending requests."""
         self.is_holding = False
-        held, self._held, self._held_size = self._held, [], 0
+        held = self._held
+        self._held = []
+        self._held_size = 0
         if not self._raft.is_leader:
             self._reject_all()
         for identity, message_id, frames in held:
@@ -536,7 +544,8 @@ class ClientRequests:
         this peer is still the leader; see `Raft.begin_read`.
         """
         Protocols.READ_INDEX.decode_request(frames)
-        raft, is_overloaded = self._raft, len(self._reads) >= _READS_MAX // 2
+        raft = self._raft
+        is_overloaded = len(self._reads) >= _READS_MAX // 2
         if not raft.is_leader:
             self._reply_to_read(identity, message_id, None)
         elif len(self._reads) >= _READS_MAX:
@@ -568,7 +577,8 @@ class ClientRequests:
 
     def serve_reads(self) -> None:
         """Reply to the linearizable reads that a quorum has confirmed."""
-        reads, raft = self._reads, self._raft
+        reads = self._reads
+        raft = self._raft
         if not reads or not raft.is_leader or not raft.has_committed_in_term:
             return
         confirmed = raft.confirmed_read()
@@ -590,7 +600,8 @@ class ClientRequests:
             encode = Protocols.REQUEST_ENTRIES.encode_response
             self._reply(identity, message_id, encode(constants.ENTRIES_NOT_LEADER, self._raft.known_leader_id))
             return
-        route, name = (identity, message_id), "a joining peer" if is_peer_connection(identity) else "a client"
+        route = (identity, message_id)
+        name = "a joining peer" if is_peer_connection(identity) else "a client"
         self.log_readers.record(identity, name, previous_index, now)
         for reply, entries in self.streams.request(
             route, previous_index, count, offset, self.last_applied, now, use_packing=bool(accepts_packed)

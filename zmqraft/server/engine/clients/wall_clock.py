@@ -33,7 +33,8 @@ class WallClock:
         """Compare the monotonic time ``now`` with the Unix time ``wall_seconds``."""
         self.now, self._measured_offset = now, wall_seconds - now
         if self._accepted_offset is None or abs(self._measured_offset - self._accepted_offset) <= _STEP_MAX:
-            self._accepted_offset, self._jumped_at = self._measured_offset, None
+            self._accepted_offset = self._measured_offset
+            self._jumped_at = None
             self.earliest = self.latest = wall_seconds
             return
         if self._jumped_at is None:
@@ -54,4 +55,5 @@ class WallClock:
 
     def accept_jump(self) -> None:
         """Accept the current wall-clock time."""
-        self._accepted_offset, self._jumped_at = self._measured_offset, None
+        self._accepted_offset = self._measured_offset
+        self._jumped_at = None

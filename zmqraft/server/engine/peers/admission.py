@@ -128,7 +128,9 @@ class Admission:
     @property
     def record(self) -> AdmissionRecord:
         """The record that must be durable before the next entry is written or the next response is sent."""
-        record, cluster_id, removed = self._record, self._identities.cluster_id, self._raft.removed
+        record = self._record
+        cluster_id = self._identities.cluster_id
+        removed = self._raft.removed
         if record.cluster_id != cluster_id or len(record.removed) != len(removed):
             self._record = replace(record, cluster_id=cluster_id, removed=sorted(removed))
         return self._record
@@ -164,7 +166,8 @@ class Admission:
 
     def _choose_cluster(self) -> None:
         """Adopt the cluster id of the first leader that responds, in case the peer list spans two clusters."""
-        identities, reports = self._identities, self._poller.reports
+        identities = self._identities
+        reports = self._poller.reports
         bound = {peer_id: report.record.cluster_id for peer_id, report in reports.items() if report.is_bound}
         identities.adopt(identities.cluster_id or bound.get(self.leader_id or "", ""))
         for peer_id, cluster_id in bound.items():
@@ -210,7 +213,8 @@ class Admission:
 
     def override(self, now: float) -> str | None:
         """Allow a bootstrap without the unreachable listed peers. Return None, or the reason for rejection."""
-        own_id, recent = self._raft.id, self._poller.recent(now)
+        own_id = self._raft.id
+        recent = self._poller.recent(now)
         if self._raft.is_admitted:
             return f"{own_id} already belongs to a cluster"
         if self._state != "bootstrapping" or self._conflicting_peers() or self._identities.mismatched_peers(now):
@@ -222,7 +226,8 @@ class Admission:
             return (
                 f"no leader can be elected without {missing}. Start a majority of the peers, or shorten the peer list"
             )
-        self._override_until, self._founders = now + _OVERRIDE_TTL, {}
+        self._override_until = now + _OVERRIDE_TTL
+        self._founders = {}
         return None
 
     def _conflicting_peers(self) -> list[str]:
@@ -304,7 +309,8 @@ class Admission:
 
     def status(self, now: float) -> dict[str, Any]:
         """Describe what admission is waiting for; see docs/monitoring.md, "Status"."""
-        state, recent = self._state, self._poller.recent(now)
+        state = self._state
+        recent = self._poller.recent(now)
         leader = recent.get(self.leader_id or "")
         unreachable = self._other_members(self._members or self._listed, exclude=recent)
         if awaited := self._identities.mismatched_peers(now):
@@ -324,7 +330,8 @@ class Admission:
             reason = "waiting for a leader" + (f"; no response from {', '.join(awaited)}" if awaited else "")
             reason += self._explain_spares()
         elif self._catch_up.matched_term < leader.term == self._catch_up.diverged_term:
-            awaited, reason = [], DIVERGED
+            awaited = []
+            reason = DIVERGED
         elif not leader.is_zmqraft and (awaited := self._unconfirmed(leader)):
             reason = f"waiting for {', '.join(awaited)} to confirm the term, because the leader runs zmq-raft"
         elif leader.commit_index <= self._raft.commit_index:

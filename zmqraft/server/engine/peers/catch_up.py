@@ -153,7 +153,8 @@ class CatchUp:
 
     def next_messages(self, peer_ids: Sequence[str], now: float) -> list[tuple[str, list[bytes]]]:
         """Return the messages to send now, each with its receiver's id. ``peer_ids`` are the possible sources."""
-        messages, self._outbox = self._outbox, []
+        messages = self._outbox
+        self._outbox = []
         if now >= self._request_at and peer_ids:
             self._request_at = now + _TIMEOUT
             if now < self._transfer_until and self._source_id in peer_ids:

@@ -136,7 +136,8 @@ class Identities:
         """Record that ``responder_id`` rejected a request meant for ``peer_id``. Repeats are not logged."""
         peer = self._peer(peer_id)
         is_first_report = peer.rejection != (rejection, responder_id)
-        peer.rejection, peer.rejected_at = (rejection, responder_id), now
+        peer.rejection = (rejection, responder_id)
+        peer.rejected_at = now
         if is_first_report and rejection is Rejection.WRONG_PEER:
             logger.warning(
                 "%s: the address of peer %r points to peer %r. If this persists, check DNS and the peer list",
@@ -160,7 +161,8 @@ class Identities:
 
     def explain_mismatch(self, peer_ids: Sequence[str]) -> str:
         """Explain why this peer cannot share a cluster with these `mismatched_peers`, and name the remedy."""
-        own, others = self.peer_id, ", ".join(peer_ids)
+        own = self.peer_id
+        others = ", ".join(peer_ids)
         with_objects, without = (own, others) if self.is_exclusive else (others, own)
         return f"replicated objects are served by {with_objects}, but not by {without}. {STATE_MACHINE_REMEDY}"
 
@@ -212,7 +214,8 @@ class Identities:
             )
         if run_id != peer.run_id:
             peer.is_new_run = bool(peer.run_id)
-            peer.previous_run_id, peer.run_id = peer.run_id, run_id
+            peer.previous_run_id = peer.run_id
+            peer.run_id = run_id
         if is_response:
             peer.is_new_run = False
 

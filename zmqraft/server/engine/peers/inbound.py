@@ -114,12 +114,14 @@ class InboundRpcs:
         """
         if frames[0] == constants.FRAGMENT:
             _, _, leader_id, term, request_id, offset, size, data = Protocols.FRAGMENT.decode_request(frames)
-            key, end = (identity, request_id), offset + len(data)
+            key = (identity, request_id)
+            end = offset + len(data)
             if not (self._heartbeat(identity, leader_id, term, now) and self._fragments.add(key, offset, size, data)):
                 return None
             if end < size:
                 return [message_id, *Protocols.FRAGMENT.encode_response(term, request_id, end)]
-            message_id, frames = request_id, self._fragments.finish()
+            message_id = request_id
+            frames = self._fragments.finish()
             if not message_id or frames[0] not in (*_LOG_TYPES, constants.PACKED_APPEND):
                 raise RemoteProtocolError(f"a request of type {frames[0][:100]!r} cannot be fragmented")
         reply = self._handle(identity, message_id, frames, entries, now, wall_seconds)

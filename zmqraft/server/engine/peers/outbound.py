@@ -146,7 +146,8 @@ class OutboundRpcs:
         for peer_id in [peer_id for peer_id in self.peers if peer_id not in peer_ids]:
             del self.peers[peer_id]
         for peer_id in peer_ids:
-            peer, progress = self.peers.get(peer_id), self._raft.progress.get(peer_id)
+            peer = self.peers.get(peer_id)
+            progress = self._raft.progress.get(peer_id)
             if peer is None:
                 self._add(peer_id, None)
             elif peer.progress is not progress:
@@ -167,7 +168,8 @@ class OutboundRpcs:
         return self._add(peer.id, peer)
 
     def _add(self, peer_id: str, previous: RemotePeer | None) -> RemotePeer:
-        size_min, progress = self._limits.fragment_size_min, self._raft.progress.get(peer_id)
+        size_min = self._limits.fragment_size_min
+        progress = self._raft.progress.get(peer_id)
         peer = self.peers[peer_id] = RemotePeer(peer_id, size_min, self._message_counts, progress, previous)
         return peer
 
@@ -203,7 +205,8 @@ class OutboundRpcs:
     def receive_reply(self, peer_id: str, frames: Sequence[bytes], now: float) -> None:
         """Handle a reply from a peer, or drop it if it matches no outstanding request."""
         peer = self.peers.get(peer_id)
-        message_id, values = frames[0] if frames else b"", frames[1:]
+        message_id = frames[0] if frames else b""
+        values = frames[1:]
         if peer is not None:
             peer.overdue_since = math.inf
         try:
@@ -311,7 +314,8 @@ class OutboundRpcs:
 
     def adopt(self, sent_to: Iterable[str]) -> None:
         """Continue an iteration in which messages were sent to these peers."""
-        self._sent_to, self._append = {*sent_to}, _NO_APPEND
+        self._sent_to = {*sent_to}
+        self._append = _NO_APPEND
 
     def send(
         self, actions: list[LinkAction], now: float, *, entries_only: bool, unwritten: EntryBatch | None = None
@@ -323,11 +327,13 @@ class OutboundRpcs:
         if self._raft.role not in (Role.LEADER, Role.CANDIDATE):
             return
         for peer in self.peers.values():
-            is_late, count = now >= peer.deadline, len(actions)
+            is_late = now >= peer.deadline
+            count = len(actions)
             if is_late and self._is_dead(peer, now):
                 actions.append(LinkAction(peer.id, None))
                 self.link_lost(peer.id, now)
-            is_first_request, action = peer.requests_lost or not peer.outstanding, None
+            is_first_request = peer.requests_lost or not peer.outstanding
+            action = None
             if is_late:
                 action = self._handle_overdue(peer, now, unwritten)
             elif peer.has_capacity and not (entries_only and self._has_all_entries(peer)):
@@ -365,7 +371,8 @@ class OutboundRpcs:
 
     def _handle_overdue(self, peer: RemotePeer, now: float, unwritten: EntryBatch | None) -> LinkAction | None:
         """Return a ping or a retry for a peer that has not responded in time."""
-        raft, requests_lost = self._raft, peer.requests_lost
+        raft = self._raft
+        requests_lost = peer.requests_lost
         if peer.is_unadmitted:
             peer.snapshot = None
             peer.abandon_requests()
@@ -491,7 +498,8 @@ class OutboundRpcs:
         # `RemotePeer` stores the unpacked form, because a retry may reach a zmq-raft process at the same URL.
         frames, entries = peer.request(frames, entries, self._ping_interval, now, size)
         if packed is not None:
-            frames, entries = [frames[0], *packed], None
+            frames = [frames[0], *packed]
+            entries = None
         if peer.can_send_unfragmented(size, now):
             return LinkAction(peer.id, (frames, entries), keep=True)
         peer.fragments = OutgoingFragments(frames[0], [*frames[1:], *(() if entries is None else entries.frames())])
@@ -512,7 +520,8 @@ class OutboundRpcs:
         return size if peer.append_size_max is None else max(size, min(peer.append_size, peer.append_size_max))
 
     def _read_entries(self, message: SendAppend, size_max: int, unwritten: EntryBatch | None) -> EntryBatch:
-        first, last = message.prev_index + 1, message.last_index
+        first = message.prev_index + 1
+        last = message.last_index
         if message.count_max is not None:
             last = min(last, message.prev_index + message.count_max)
         if last < first:
@@ -542,7 +551,8 @@ class OutboundRpcs:
             )
         if not peer.snapshot.has_more:
             return None
-        raft, size_max = self._raft, self._size_for(peer)
+        raft = self._raft
+        size_max = self._size_for(peer)
         frames = peer.snapshot.next_chunk(size_max, self._settings.secret, raft.id, term, raft.removed)
         return self._transfer(peer, frames, None, min(size_max, sum(map(len, frames))), now)
 

@@ -116,7 +116,8 @@ class Poller:
 
     def poll_now(self) -> None:
         """Start the next round immediately."""
-        self.deadline, self._interval = -math.inf, _INTERVAL_MIN
+        self.deadline = -math.inf
+        self._interval = _INTERVAL_MIN
 
     def poll(self, peer_ids: Collection[str], now: float) -> list[LinkAction]:
         """Return the requests to these peers if a round is due, and discard the state of all other peers."""

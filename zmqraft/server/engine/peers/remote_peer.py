@@ -191,13 +191,15 @@ class RemotePeer:
         if size > self._size_min:
             timeout = max(timeout, min(now - sent_at, _BACKOFF_MAX))
         self.send_seq += 1
-        self.deadline, self.requests_lost = now + timeout, False
+        self.deadline = now + timeout
+        self.requests_lost = False
         return message
 
     def mark_lost(self, now: float) -> None:
         """Mark the outstanding requests as lost, so that they are retried immediately."""
         if self.outstanding:
-            self.deadline, self.requests_lost = now, True
+            self.deadline = now
+            self.requests_lost = True
 
     def receive_ping_reply(self, send_seq: int, now: float) -> None:
         """Handle a ping reply. Replies are ordered, so requests that preceded the ping and have no reply are lost."""
@@ -245,7 +247,8 @@ class RemotePeer:
     def close_requests(self, count: int, now: float) -> None:
         """Remove the ``count`` oldest requests as acknowledged, and start the next request's timeout."""
         outstanding = self.outstanding
-        size, sent_at = outstanding[0].size, outstanding[0].sent_at
+        size = outstanding[0].size
+        sent_at = outstanding[0].sent_at
         if now >= self.measure_at:
             self.round_trip, self.measure_at = now - sent_at, now + MEASURE_INTERVAL
         if 2 * size > self._size_min and self.fragments is None:
@@ -261,5 +264,6 @@ class RemotePeer:
     def abandon_requests(self) -> None:
         """Drop all outstanding requests, so that replies to them are ignored."""
         self.outstanding.clear()
-        self.deadline, self.fragments = math.inf, None
+        self.deadline = math.inf
+        self.fragments = None
         self.requests_lost = self.is_unadmitted = False

@@ -90,11 +90,13 @@ class OutgoingSnapshot:
         Raises:
             StorageError: The snapshot cannot be read.
         """
-        size, offset = self._size, self._next
+        size = self._size
+        offset = self._next
         chunk = self._read(offset, size_max)
         if self._needs_reset:
             # A different size makes this look like a new transfer, so the follower discards its partial data.
-            size, chunk = size + 1, chunk[:1]
+            size = size + 1
+            chunk = chunk[:1]
         self._next += len(chunk)
         self._sent = max(self._sent, self._next)
         self._ends.append(self._next)
@@ -130,7 +132,8 @@ class OutgoingSnapshot:
         for _ in range(count - 1):
             self._ends.popleft()
         end = self._ends.popleft()
-        was_reset, self._needs_reset = self._needs_reset, False
+        was_reset = self._needs_reset
+        self._needs_reset = False
         if was_reset:
             self._seek(0)
         elif offset is None or offset == end:
@@ -243,7 +246,8 @@ class IncomingSnapshot:
             raise RemoteProtocolError(f"cannot receive the snapshot: {error}") from error
 
     def _write(self, chunk: Chunk, now_seconds: int) -> int | SnapshotBase:
-        data, context_size = memoryview(chunk.data), chunk.context_size or 0
+        data = memoryview(chunk.data)
+        context_size = chunk.context_size or 0
         missing = context_size - len(self._context)
         self._context += data[:missing]
         if self._receiver is None and len(self._context) == context_size:
