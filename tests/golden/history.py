@@ -18,7 +18,7 @@ from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated.caller.call_queue import Call
 from zmqraft.replicated.client import reset_time
 from zmqraft.replicated.leader.clock import LeaderClock
-from zmqraft.replicated.leader.executor import Executor, Proposal
+from zmqraft.replicated.leader.executor import Proposal
 from zmqraft.replicated.messages import DROP, RETURNED, Invocation, Operation, Status
 from zmqraft.replicated.store import entries, timers
 from zmqraft.replicated.store.catalog import Catalog
@@ -41,13 +41,12 @@ class _Member(InlineMember):
     """The leader of one term, which records its entries and calls."""
 
     def __init__(self, cluster: Cluster, catalog: Catalog, store: Store, wall_us: int) -> None:
-        super().__init__(catalog, ObjectLimits(), store, wall_us)
+        super().__init__(cluster, catalog, ObjectLimits(), store, wall_us)
         self._cluster = cluster
         random = Random(cluster.term)
         self.services = replace(self.services, peer_id=PEER_ID, random=random, entry_size_max=_ENTRY_SIZE_MAX)
         self.clock = LeaderClock(store, self.now(), is_frozen=cluster.is_time_frozen)
-        self.executor = Executor(self.services, cluster.term, store, self.clock, self.commit)
-        self._steps = self.executor.steps()
+        self._start_executor(cluster.term)
 
     def commit(self, proposal: Proposal) -> None:
         for payload in proposal.payloads:
@@ -89,7 +88,6 @@ class Cluster(InlineCluster):
     def _start(self, catalog: Catalog, store: Store, wall_us: int) -> None:
         self.term += 1
         self.leader = _Member(self, catalog, store, wall_us)
-        self.leader.executor.shortage = lambda: "1 KiB is free" if self.is_disk_full else None
         self.leader.run()
 
     def step_clock(self, step_us: int) -> None:

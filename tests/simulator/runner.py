@@ -28,6 +28,7 @@ class Process:
     """A process on the machine of the peer ``host``, whose clocks and partitions it shares. Implements `Platform`."""
 
     is_time_frozen = False
+    skip_idle_time: Callable[[float], bool] | None = None
 
     def __init__(self, cluster: SimulatedCluster, host: SimulatedPeer, name: str, random: Random) -> None:
         self.cluster = cluster

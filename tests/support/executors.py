@@ -26,6 +26,8 @@ WRITER = Caller("public key", "web", KeyRole.WRITER)
 class Leader(InlineLeader):
     """Continues from ``store``. The clocks of all ``members`` are right, and they report unless they are ``down``."""
 
+    disk_shortage: str | None = None
+
     def __init__(
         self,
         objects: Objects,
@@ -45,6 +47,9 @@ class Leader(InlineLeader):
         self.view = View(catalog, lambda: self.store, self.wall_seconds)
         self.view.adopt(catalog)
         self.run()
+
+    def shortage(self) -> str | None:
+        return self.disk_shortage
 
     def run(self) -> None:
         for member_id in {*self.executor.members} - {self.services.peer_id, *self.down}:

@@ -19,7 +19,7 @@ from zmqraft.replicated.caller.call_queue import QUERY, Call
 from zmqraft.replicated.caller.calls import Channel
 from zmqraft.replicated.caller.session import Routine
 from zmqraft.replicated.leader.clock import LeaderClock
-from zmqraft.replicated.leader.executor import Executor, reject, state_size
+from zmqraft.replicated.leader.executor import reject, state_size
 from zmqraft.replicated.leader.inline import InlineLeader
 from zmqraft.replicated.leader.invoker import Series
 from zmqraft.replicated.messages import POSTPONED
@@ -34,13 +34,18 @@ _POLL_SECONDS = 0.3
 class InlineMember(InlineLeader):
     """As on a `MemoryPeer`, the cluster time stands still while the monotonic time passes."""
 
-    def __init__(self, catalog: Catalog, limits: ObjectLimits, store: Store, wall_us: int) -> None:
+    def __init__(
+        self, cluster: InlineCluster, catalog: Catalog, limits: ObjectLimits, store: Store, wall_us: int
+    ) -> None:
+        self._is_disk_full = lambda: cluster.is_disk_full
         self.monotonic = 0.0
         super().__init__("a", catalog, limits, store, wall_us)
         self.services = replace(self.services, is_time_frozen=True)
         self.clock = LeaderClock(store, self.now(), is_frozen=True)
-        self.executor = Executor(self.services, 1, store, self.clock, self.commit)
-        self._steps = self.executor.steps()
+        self._start_executor(1)
+
+    def shortage(self) -> str | None:
+        return "1 KiB is free" if self._is_disk_full() else None
 
     def now(self) -> float:
         return self.monotonic
@@ -101,8 +106,7 @@ class InlineCluster:
         return _Client(_Connection(self), catalog, types, random)
 
     def _start(self, catalog: Catalog, store: Store, wall_us: int) -> None:
-        self.leader = InlineMember(catalog, self._limits, store, wall_us)
-        self.leader.executor.shortage = lambda: "1 KiB is free" if self.is_disk_full else None
+        self.leader = InlineMember(self, catalog, self._limits, store, wall_us)
         self.leader.run()
 
 

@@ -58,6 +58,20 @@ class _FrozenPlatform(RealNodePlatform):
         self.wall_us = time.time_ns() // 1000
         # Readers truncate to microseconds, so a rounding error must not make it smaller.
         self.wall_seconds = lambda: (self.wall_us + 0.5) / 1e6
+        #: While `pass_time` runs, the time at which it ends.
+        self.end_us: int | None = None
+        self.skip_idle_time = self._advance
+
+    def _advance(self, idle_until_us: float) -> bool:
+        # The executor calls this in its own thread, so that a timer need not wait for the commit of the previous one.
+        end_us = self.end_us
+        if end_us is None:
+            return False
+        next_us = min(idle_until_us, end_us)
+        if next_us <= self.wall_us:
+            return False
+        self.wall_us = int(next_us)
+        return True
 
 
 class _MemoryPeerBase(PeerBase):
@@ -126,23 +140,16 @@ class _MemoryPeerBase(PeerBase):
         if not 0 <= seconds < math.inf:
             raise ValueError(f"seconds must be finite and not negative, not {seconds!r}")
         platform, executor = self._platform, await self._settle()
-        if executor.skip_idle_time is not bool:
+        if platform.end_us is not None:
             raise RuntimeError("another pass_time() is running; wait for it first")
         end_us = platform.wall_us + round(seconds * 1e6)
-
-        def advance() -> bool:
-            if is_idle := platform.wall_us < (next_us := min(executor.idle_until_us, end_us)):
-                platform.wall_us = int(next_us)
-            return is_idle
-
-        # In the executor's thread, so that a timer need not wait for the commit of the previous one.
-        executor.skip_idle_time = advance
+        platform.end_us = end_us
         try:
             while platform.wall_us < end_us:
                 if await self._settle() is not executor:
                     raise RuntimeError("the peer has restarted during pass_time(); do not call deploy() concurrently")
         finally:
-            executor.skip_idle_time = bool
+            platform.end_us = None
         await self._settle()
         executor.request_sweep()
         await self._settle()

@@ -64,7 +64,7 @@ def fill(request: pytest.FixtureRequest, peer: Any, shop: Shop) -> Callable[[], 
         member = peer._node.member
         member.peer.engine.log.spare_size = lambda: 1 << 30
         member.peer.engine.log.shortage = lambda _: "1 KiB is free"
-        wait_for(member.executor.shortage, "the shortage")
+        wait_for(member.executor._host.shortage, "the shortage")
 
     return fill_disk if request.param == "disk" else lambda: peer.apply(shop.store, "filler", 2 * QUOTA)
 
@@ -322,12 +322,10 @@ class FullLeader(Leader):
     """Starts on a disk that is nearly full."""
 
     disk_shortage: str | None = "1 KiB is free"
-    spare_size = 1e6
+    spare_bytes = 1e6
 
-    def run(self) -> None:
-        self.executor.shortage = lambda: self.disk_shortage
-        self.executor.spare_size = lambda: self.spare_size
-        super().run()
+    def spare_size(self) -> float:
+        return self.spare_bytes
 
 
 def stocked() -> Store:
@@ -390,7 +388,7 @@ def test_large_upgrade_waits_for_disk_space(shortage: str | None, spare: float, 
 
     class Short(FullLeader):
         disk_shortage = shortage
-        spare_size = spare
+        spare_bytes = spare
 
     leader = Short({"Shop": (shop := Large())}, stocked())
     leader.pass_time(1)
@@ -400,7 +398,7 @@ def test_large_upgrade_waits_for_disk_space(shortage: str | None, spare: float, 
     check_deletes(leader.store, Shop())
 
     leader.disk_shortage = None
-    leader.spare_size = math.inf
+    leader.spare_bytes = math.inf
     leader.pass_time(1)
     leader.apply(shop.remove, "old")
     assert len(shop.blobs) == len(sizes)

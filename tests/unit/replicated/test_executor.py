@@ -17,7 +17,7 @@ from zmqraft.errors import AccessDeniedError, CommandError, DiskFullError, Idemp
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated import ObjectLimits, Queue, Table, Timer
 from zmqraft.replicated.leader import sessions
-from zmqraft.replicated.leader.executor import Executor, PendingRequest, Proposal
+from zmqraft.replicated.leader.executor import Executor, ExecutorHost, PendingRequest, Proposal
 from zmqraft.replicated.leader.invoker import Invoker, Series
 from zmqraft.replicated.leader.worker import Aborted, TimedCall
 from zmqraft.replicated.messages import (
@@ -177,7 +177,8 @@ def test_expired_batch_is_skipped_unless_it_has_already_run() -> None:
 
 def test_pauses_while_too_much_is_uncommitted() -> None:
     leader, proposals = Leader(Account()), list[Proposal]()
-    executor = Executor(leader.services, 1, leader.store, leader.clock, proposals.append)
+    host = ExecutorHost(proposals.append, lambda _: False, leader.shortage, leader.spare_size)
+    executor = Executor(leader.services, 1, leader.store, leader.clock, host, ["a"])
     steps = executor.steps()
     for _ in range(300):
         executor.inbox.append(PendingRequest(OpenSession(), WRITER, None, print, 0))
@@ -518,7 +519,7 @@ def test_state_only_shrinks_while_disk_is_nearly_full() -> None:
     for key, ttl in [("deleted", None), ("expired", 5), ("kept", None)]:
         leader.apply(store.put, key, 1, ttl=ttl)
     leader.apply(account.repeat, 5)
-    leader.executor.shortage = lambda: "1 KiB is free"
+    leader.disk_shortage = "1 KiB is free"
     for key in ("new", "kept"):
         with pytest.raises(DiskFullError, match="only commands that delete data are accepted: 1 KiB is free"):
             leader.apply(store.put, key, 2)
@@ -527,7 +528,7 @@ def test_state_only_shrinks_while_disk_is_nearly_full() -> None:
     leader.pass_time(4)
     assert [store.get(key) for key in ("deleted", "expired", "kept", "new")] == [None, None, 1, None]
     assert len(account.fired) == 1
-    leader.executor.shortage = lambda: None
+    leader.disk_shortage = None
     leader.pass_time(1)
     assert len(account.fired) == 2
 

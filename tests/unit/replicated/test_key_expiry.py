@@ -114,7 +114,7 @@ def test_keys_expire_on_full_disk() -> None:
     leader.apply(kv.put, "leased", 1, lease=1)
     for key, ttl in (("a", 1), ("b" * 200, 5), ("a", 10)):
         leader.apply(kv.put, key, 1, ttl=ttl)
-    leader.executor.shortage = lambda: "the disk is full"
+    leader.disk_shortage = "the disk is full"
     # The timer finds no expired key. If it had to wait for space, so would the other timers of the object.
     leader.pass_time(2)
     leader.apply(locks_of(leader).release, 1)
@@ -168,7 +168,7 @@ def test_keys_and_jobs_do_not_wait_for_a_backlog_of_timers(was_disk_full: bool) 
     leader = Leader(busy := Busy())
     leader.apply(busy.start, 2000)
     if was_disk_full:
-        with patch.object(leader.executor, "shortage", lambda: "the disk is full"):
+        with patch.object(leader, "disk_shortage", "the disk is full"):
             leader.pass_time(1.5)
         assert busy.ticks_before_sweeps == 0
     leader.wall_us += 10**7

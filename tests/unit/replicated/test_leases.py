@@ -225,7 +225,8 @@ def test_live_lease_survives_leader_that_cannot_commit(cluster: Cluster, monkeyp
     process, keeper = cluster.holder(LEASE)
     proposals: list[Proposal] = []
     with monkeypatch.context() as patch:
-        patch.setattr(cluster.leader.executor, "_propose", proposals.append)
+        host = cluster.leader.executor._host
+        patch.setattr(cluster.leader.executor, "_host", host._replace(propose=proposals.append))
         process.can_send = False
         cluster.run(10 * TTL)
     for proposal in proposals:

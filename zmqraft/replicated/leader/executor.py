@@ -144,6 +144,8 @@ class Services:
     #: Raises SchemaError if the code must not start on a state.
     verify: Callable[[Store], None] = lambda _: None
     is_time_frozen: bool = False
+    #: For a test peer: may advance the wall clock up to a cluster time in microseconds, and returns whether it did.
+    skip_idle_time: Callable[[float], bool] | None = None
 
 
 @dataclass(slots=True, eq=False)
@@ -176,6 +178,19 @@ class Proposal(NamedTuple):
     #: The executor that has made it, and the bytes that count toward its limit of uncommitted entries.
     executor: Executor
     cost: int
+
+
+class ExecutorHost(NamedTuple):
+    """What an `Executor` needs from its owner. It calls these functions in its worker's thread."""
+
+    #: Appends an entry to the log.
+    propose: Callable[[Proposal], None]
+    #: Moves the new requests into the given inbox, and returns whether that has any.
+    refill: Callable[[deque[PendingRequest]], bool]
+    #: Returns why the cluster is low on disk space, or None.
+    shortage: Callable[[], str | None]
+    #: Returns the bytes that the leader's own disk can still take if it is low on space, or else infinity.
+    spare_size: Callable[[], float]
 
 
 class CallRejection(NamedTuple):
@@ -273,23 +288,21 @@ class Executor:
     """The only writer of the state. It starts from ``store``, the state after the last entry in the leader's log.
 
     Run `steps` on a `Worker`. Another thread may append to ``inbox`` and assign ``members`` and ``committed_cost``, and
-    must then wake the worker. ``propose`` is called in the worker's thread.
+    must then wake the worker.
     """
 
     def __init__(
-        self, services: Services, term: int, store: Store, clock: LeaderClock, propose: Callable[[Proposal], None]
+        self,
+        services: Services,
+        term: int,
+        store: Store,
+        clock: LeaderClock,
+        host: ExecutorHost,
+        members: Sequence[str],
     ) -> None:
         self.inbox: deque[PendingRequest] = deque()
-        #: Adds further requests to the inbox, and returns whether there were any. Called in the worker's thread.
-        self.refill: Callable[[], bool] = lambda: False
-        #: Returns why the cluster is low on disk space, or None. Called in the worker's thread.
-        self.shortage: Callable[[], str | None] = lambda: None
-        #: Returns the bytes that the leader's own disk can still take if it is low on space, or else infinity.
-        self.spare_size: Callable[[], float] = lambda: math.inf
-        #: For a test peer: advances the wall clock, and returns whether it did. Called in the worker's thread.
-        self.skip_idle_time: Callable[[], bool] = bool
         #: The ids of the members.
-        self.members: Sequence[str] = (services.peer_id,)
+        self.members = members
         #: The total `Proposal.cost` of the committed proposals.
         self.committed_cost = 0
         #: Whether the executor may be waiting for a commit.
@@ -302,7 +315,7 @@ class Executor:
         self._services = services
         self._term = term
         self._clock = clock
-        self._propose = propose
+        self._host = host
         self._proposed_cost = 0
         # The system's generator would release the GIL for each entry.
         self._entry_ids = Random(services.random.getrandbits(128))
@@ -381,7 +394,9 @@ class Executor:
                 yield self._resume_at
                 continue
             yield from self._round(now)
-            if not self.skip_idle_time() and not self.inbox and not self._migrations:
+            if services.skip_idle_time is not None and services.skip_idle_time(self.idle_until_us):
+                continue
+            if not self.inbox and not self._migrations:
                 yield self._idle_until(now)
 
     def _round(self, now: float) -> Steps[None]:
@@ -390,8 +405,8 @@ class Executor:
         if self._migrations or self._planned_members != self.members or now >= self._replan_at:
             self._read_clock(now)
             yield from self._migrate()
-        self.refill()
-        while self.inbox or self.refill():
+        self._host.refill(self.inbox)
+        while self.inbox or self._host.refill(self.inbox):
             request = self.inbox.popleft()
             # The request may be newer than the last reading, and a lease must not start before it was requested.
             self._read_clock(started_at := services.now())
@@ -446,7 +461,7 @@ class Executor:
 
     def _may_resume_timers(self) -> bool:
         """Return whether there is space for timers again, or one that has held up others was cancelled."""
-        if self.shortage() is None and self._state_size < _TIMER_USAGE_MAX * self._services.limits.state_size:
+        if self._host.shortage() is None and self._state_size < _TIMER_USAGE_MAX * self._services.limits.state_size:
             return True
         pending = self._space(timers.TIMERS)
         return any(timers.read_timer(pending, timer_id) is None for timer_id in self._awaiting_space.values())
@@ -473,7 +488,7 @@ class Executor:
 
     def _begin(self, definition: Definition, caller: Caller, versioning: Versioning) -> Transaction:
         is_admin = caller.role >= KeyRole.ADMIN
-        usage = self._state_size / self._services.limits.state_size if self.shortage() is None else math.inf
+        usage = self._state_size / self._services.limits.state_size if self._host.shortage() is None else math.inf
         context = Context(self._time_us, self._uptime_us, caller.key, caller.name, is_admin, versioning, usage)
         context.is_time_frozen = self._services.is_time_frozen
         return Transaction(definition, self._spaces, context, self._revision + 1)
@@ -493,7 +508,7 @@ class Executor:
         growth = state_size(transaction.spaces) - state_size(self._spaces)
         quota = self._services.limits.state_size
         # On disk, even an overwrite takes space.
-        if growth >= 0 and (shortage := self.shortage()) is not None:
+        if growth >= 0 and (shortage := self._host.shortage()) is not None:
             return DiskFullError(
                 f"{name} changed nothing, because only commands that delete data are accepted: {shortage}"
             )
@@ -524,7 +539,7 @@ class Executor:
         self._responses = []
         self._successor = None
         self._proposed_cost += cost
-        self._propose(proposal)
+        self._host.propose(proposal)
         self._state_size = state_size(store.spaces)
 
     # --- requests -----------------------------------------------------------------------------------------------------
@@ -656,7 +671,7 @@ class Executor:
         services = self._services
         if caller.role < KeyRole.ADMIN:
             return refusal(AccessDeniedError(f"the key {caller.name} needs the role admin to reset the cluster time"))
-        if (shortage := self.shortage()) is not None:
+        if (shortage := self._host.shortage()) is not None:
             return refusal(DiskFullError(f"the cluster time was not reset: {shortage}"))
         self._read_clock(now := services.now())
         try:
@@ -839,8 +854,8 @@ class Executor:
     def _upgrade_size_max(self) -> float:
         """Return the bytes that an upgrade may write without filling a disk, or infinity if none is low on space."""
         # A new leader knows about its own disk before it reports a shortage.
-        spare_size = self.spare_size()
-        if spare_size == math.inf and self.shortage() is None:
+        spare_size = self._host.spare_size()
+        if spare_size == math.inf and self._host.shortage() is None:
             return math.inf
         # The other half is for deletes. The leader does not know what the followers have left, but they must be able to
         # take any one command.

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from random import Random
 from typing import Any, Final, cast
 
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated import manifests
 from zmqraft.replicated.leader.clock import LeaderClock
-from zmqraft.replicated.leader.executor import Executor, PendingRequest, Proposal, Services
+from zmqraft.replicated.leader.executor import Executor, ExecutorHost, PendingRequest, Proposal, Services
 from zmqraft.replicated.leader.invoker import Invoker
 from zmqraft.replicated.leader.worker import TimedCall
 from zmqraft.replicated.messages import Commands, Invocation, OpenSession, Operation, Status
@@ -38,8 +39,20 @@ class InlineLeader:
         clocks = (self.now, self.wall_seconds)
         self.services = Services(peer_id, catalog, manifest, limits, invoker, Random(), *clocks, _ENTRY_SIZE_MAX)
         self.clock = LeaderClock(store, self.now())
-        self.executor = Executor(self.services, _TERM, store, self.clock, self.commit)
+        self._start_executor(_TERM)
+
+    def _start_executor(self, term: int) -> None:
+        host = ExecutorHost(self.commit, refill=lambda _: False, shortage=self.shortage, spare_size=self.spare_size)
+        self.executor = Executor(self.services, term, self.store, self.clock, host, (self.services.peer_id,))
         self._steps = self.executor.steps()
+
+    def shortage(self) -> str | None:
+        """Return why the disk is low on space. There is no disk, so it never is."""
+        return None
+
+    def spare_size(self) -> float:
+        """Return the bytes that the disk can still take."""
+        return math.inf
 
     def now(self) -> float:
         """Return the virtual monotonic time."""

@@ -35,7 +35,7 @@ from zmqraft.protocol.keys import ANONYMOUS, Caller, KeyRole
 from zmqraft.protocol.packing import pack
 from zmqraft.replicated import manifests
 from zmqraft.replicated.leader.clock import LeaderClock
-from zmqraft.replicated.leader.executor import Executor, PendingRequest, Proposal, Services, reject
+from zmqraft.replicated.leader.executor import Executor, ExecutorHost, PendingRequest, Proposal, Services, reject
 from zmqraft.replicated.leader.invoker import Series
 from zmqraft.replicated.leader.waiters import Waiters
 from zmqraft.replicated.leader.watches import Watches, read_table
@@ -491,10 +491,13 @@ class Leader:
             store = proposals[-1].store if proposals else self._replica.state.store
         # The queue ignores an earlier executor, whose thread may still be running, by its generation.
         generation = self._commands.generation
-        executor = Executor(self._services, self.term, store, self._clock, partial(self._propose, generation))
-        executor.members, executor.refill = self._members, partial(self._refill, generation, executor.inbox)
-        executor.shortage = partial(getattr, self._engine.clients, "rejection_reason")
-        executor.spare_size = partial(getattr, self._engine, "spare_size")
+        host = ExecutorHost(
+            propose=partial(self._propose, generation),
+            refill=partial(self._refill, generation),
+            shortage=partial(getattr, self._engine.clients, "rejection_reason"),
+            spare_size=partial(getattr, self._engine, "spare_size"),
+        )
+        executor = Executor(self._services, self.term, store, self._clock, host, self._members)
         worker = self._command_worker = self._start_worker("commands", executor.steps())
         self.executor, self._commands.executor, self._restart_at = executor, worker.wakeup, math.inf
         worker.wake()

@@ -58,6 +58,7 @@ class RealNodePlatform:
     wall_seconds = staticmethod(time.time)
     start_worker = ThreadWorker
     is_time_frozen = False
+    skip_idle_time: Callable[[float], bool] | None = None
 
     def __init__(self, options: ClientOptions) -> None:
         self._options = options

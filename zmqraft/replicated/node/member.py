@@ -96,6 +96,8 @@ class Threads(Protocol):
     random: Random
     #: Whether the cluster time is exactly `wall_seconds`, because a test controls it.
     is_time_frozen: bool
+    #: See `Services.skip_idle_time`.
+    skip_idle_time: Callable[[float], bool] | None
 
     def wall_seconds(self) -> float:
         """Return the Unix time."""
@@ -281,6 +283,7 @@ class Member(HostedMachine):
             settings.max_log_entry_data_size,
             self._verify,
             self._threads.is_time_frozen,
+            self._threads.skip_idle_time,
         )
         self._may_create_cluster = peer.engine.log.last_index == 0 and not settings.local
         self.peer = self._peer = peer
