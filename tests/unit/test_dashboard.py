@@ -8,8 +8,8 @@ import pytest
 
 from zmqraft.client import ClusterInfo, LogInfo
 from zmqraft.monitor import dashboard
-from zmqraft.monitor.checks import Finding
 from zmqraft.monitor.dashboard import Dashboard
+from zmqraft.monitor.findings import Finding
 from zmqraft.monitor.probe import Cluster
 from zmqraft.server.engine.status import SECONDS
 from zmqraft.utils import PeerResponse

@@ -11,7 +11,9 @@ import click
 from zmqraft.cli.options import ClusterAddress, cluster_options, json_option
 from zmqraft.cli.output import Output
 from zmqraft.errors import ConfigurationError, ZmqRaftError
-from zmqraft.monitor.checks import Finding, describe_queues, run_checks
+from zmqraft.monitor.checks import run_checks
+from zmqraft.monitor.findings import Finding
+from zmqraft.monitor.object_checks import describe_queues
 from zmqraft.protocol.keys import check_private
 from zmqraft.server.config.loading import load_settings
 from zmqraft.storage import OS_FILE_SYSTEM, DiskSpace

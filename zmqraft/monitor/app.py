@@ -171,7 +171,8 @@ def _status(source: Callable[[], PeerHealth], request: Request) -> Response:
 async def _peer(source: Callable[[], PeerHealth], lookups: asyncio.Semaphore, request: Request) -> Response:
     if (peer_id := request.query_params.get("id")) is None:
         return PlainTextResponse("the parameter id is missing\n", 400)
-    if (url := (await run_in_threadpool(source().members)).get(peer_id)) is None:
+    members = await run_in_threadpool(source().members)
+    if (url := members.get(peer_id)) is None:
         return PlainTextResponse(f"{peer_id} is not a member\n", 404)
     try:
         async with lookups:
@@ -194,4 +195,6 @@ def _metrics(source: Callable[[], PeerHealth], request: Request) -> Response:
 
 def _health_check(check: Callable[[], str | None], request: Request) -> Response:
     reason = check()
-    return PlainTextResponse("ok\n" if reason is None else f"{reason}\n", 200 if reason is None else 503)
+    if reason is None:
+        return PlainTextResponse("ok\n", 200)
+    return PlainTextResponse(f"{reason}\n", 503)

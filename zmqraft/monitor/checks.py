@@ -1,21 +1,21 @@
 """The checks of ``zmqraft doctor`` and of the dashboard, which turn the state of a cluster into findings.
 
 Checks do no I/O, so they all see the same point in time. The dashboard has no login, so a check must pass any error
-text or file path through `Cluster.quote`.
+text or file path through `Cluster.quote`. The checks of replicated objects are in `object_checks`.
 """
 
 from __future__ import annotations
 
-import contextlib
 import re
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
 from typing import Any, Final
 
-from zmqraft.constants import NO_SPACE, VERSION
+from zmqraft.constants import VERSION
+from zmqraft.monitor import object_checks
+from zmqraft.monitor.findings import Finding, names
 from zmqraft.monitor.probe import Cluster
 from zmqraft.protocol.outgoing import Failure
 from zmqraft.protocol.url import split_key, with_key
@@ -26,7 +26,6 @@ from zmqraft.utils import PeerResponse
 from zmqraft.utils.monitor import REPAIRING, STATUS_ERRORS
 
 _CLOCK_SKEW_MAX_S: Final = 5.0
-_TIME_OFFSET_MAX_S: Final = 60.0
 _CONTACT_AGE_MAX_S: Final = 3.0
 #: Maximum age of a reported wrong-secret message, in seconds.
 _WRONG_SECRET_WINDOW_S: Final = 10.0
@@ -36,14 +35,8 @@ _LAG_MAX: Final = 10_000
 _DISK_FREE_MIN: Final = 10**9
 _LEADER_CHANGES_MAX = 3
 _LEADER_CHANGES_WINDOW_S = 600.0
-_QUOTA_USAGE_MAX: Final = 0.8
-_JOB_AGE_MAX_S: Final = 300.0
 #: The beginnings of the reasons for leader changes that a slow host, disk or network causes.
 _TIMEOUT_REASONS: Final = ("no heartbeat", "no quorum responded", "fsync on")
-#: Seconds for which a slow, aborted or buggy call is reported.
-_INCIDENT_WINDOW_S: Final = 600.0
-#: A method that is slow for an unknown cause is reported from this many slow calls, if they are most of its calls.
-_SLOW_CALLS_MIN: Final = 10
 #: Maximum log size before compaction is recommended, in bytes.
 _LOG_SIZE_MAX: Final = 10**9
 #: The remedy for each ``failure`` in the status of a link between two members.
@@ -107,32 +100,10 @@ _CONNECTION_FAILURES: Final = {
 }
 
 
-@dataclass(frozen=True)
-class Finding:
-    """A problem and its remedy."""
-
-    #: A stable identifier, for scripts.
-    kind: str
-    #: The IDs of the affected peers.
-    peers: tuple[str, ...]
-    message: str = field(compare=False)
-    remedy: str = field(compare=False)
-    blocks_writes: bool = False
-    #: If set, the finding is reported only if a second probe confirms it, with the same ``state``.
-    transient: bool = False
-    state: object = None
-
-
-def names(ids: Iterable[str]) -> str:
-    """Return "a", "a and b", or "a, b and c"."""
-    *most, last = sorted(ids)
-    return f"{', '.join(most)} and {last}" if most else last
-
-
 def run_checks(cluster: Cluster) -> list[Finding]:
     """Return all findings, most important first."""
     checks: list[Callable[[Cluster], Iterator[Finding]]] = [
-        _restore,
+        object_checks.restore,
         _admission,
         _leader,
         _misrouted,
@@ -144,18 +115,18 @@ def run_checks(cluster: Cluster) -> list[Finding]:
         _links,
         _lost_data,
         _stalled,
-        _replicas,
-        _migrations,
-        _commands,
-        _timers,
-        _quotas,
+        object_checks.replicas,
+        object_checks.migrations,
+        object_checks.commands,
+        object_checks.timers,
+        object_checks.quotas,
         _disks,
         _settings,
         _clocks,
         _log_size,
         _lag,
-        _jobs,
-        _orphans,
+        object_checks.jobs,
+        object_checks.orphans,
         _elections,
         _versions,
         _exposed,
@@ -168,6 +139,7 @@ def run_checks(cluster: Cluster) -> list[Finding]:
         try:
             findings.extend(check(cluster))
         except STATUS_ERRORS:
+            # A check's function name is also its name for the user.
             skipped.append(check.__name__.strip("_").replace("_", " "))
     if skipped:
         message = f"The status of a peer is not as zmqraft {VERSION} expects. Incomplete checks: {names(skipped)}."
@@ -184,14 +156,20 @@ def _out_of_reach(cluster: Cluster) -> set[str]:
     for peer in cluster.up:
         contacts += [(name, each["contactSeconds"]) for name, each in peer.status.get("followers", {}).items()]
     running = {name for name, age in contacts if name and age is not None and age < _CONTACT_AGE_MAX_S}
-    return running - {peer.id for peer in cluster.peers if peer.config} if cluster.aliases else set()
+    if not cluster.aliases:
+        return set()
+    return running - {peer.id for peer in cluster.peers if peer.config}
+
+
+def _may_reject_client(peer: PeerResponse) -> bool:
+    """Return whether a peer that has not responded may be running, and only reject this client's credentials."""
+    return peer.failure not in _CONNECTION_FAILURES or peer.failure.is_key_error
 
 
 def _quorum(cluster: Cluster) -> Iterator[Finding]:
     repairing = {peer.id for peer in cluster.peers if peer.error == REPAIRING}
-    if not (cluster.reachable or repairing) and any(
-        peer.failure not in _CONNECTION_FAILURES or peer.failure.is_key_error for peer in cluster.peers
-    ):
+    has_response = bool(cluster.reachable or repairing)
+    if not has_response and any(_may_reject_client(peer) for peer in cluster.peers):
         return  # The cluster may be healthy and only reject this client.
     if cluster.unadmitted and cluster.leader is None:
         return  # See `_admission`.
@@ -228,13 +206,12 @@ def _quorum(cluster: Cluster) -> Iterator[Finding]:
             blocks_writes=True,
         )
     elif missing and up == cluster.quorum:
+        restart = f"Restart {names(missing)} soon. If the data is lost, start the peer with an empty data directory."
         yield Finding(
             "quorum at risk",
             tuple(missing),
             f"The cluster cannot tolerate another failure: {up} of {count} members are available.",
-            _RESOLVE_SPLIT
-            if is_split
-            else f"Restart {names(missing)} soon. If the data is lost, start the peer with an empty data directory.",
+            _RESOLVE_SPLIT if is_split else restart,
         )
     elif count == 2:
         yield Finding(
@@ -242,18 +219,6 @@ def _quorum(cluster: Cluster) -> Iterator[Finding]:
             (),
             "A cluster of two members cannot tolerate any failure.",
             f"Start a third peer, then run: zmqraft member add {cluster.option} HOST:PORT",
-        )
-
-
-def _restore(cluster: Cluster) -> Iterator[Finding]:
-    if (reason := cluster.restore_wait) is not None:
-        yield Finding(
-            "unfinished restore",
-            (),
-            f"{reason[0].upper()}{reason[1:]}.",
-            "Keep the data directories that you move away: they may have writes that the restored cluster lacks.",
-            blocks_writes=True,
-            transient=True,
         )
 
 
@@ -280,36 +245,41 @@ def _admission(cluster: Cluster) -> Iterator[Finding]:
         awaited = admission["waitingFor"]
         if Rejection.WRONG_STATE_MACHINE in [rejection["reason"] for rejection in peer.status["rejections"].values()]:
             continue  # See `_misrouted`.
-        if peer.id not in cluster.members and cluster.leader is not None and cluster.leader[0].id in awaited:
+        if peer.id not in cluster.members and cluster.leader is not None and cluster.leader.peer.id in awaited:
             continue  # Members reject an unknown key, so this peer's view is misleading. See `_non_members`.
-        down = set(awaited) - {other.id for other in cluster.reachable}
-        if not awaited:
-            remedy = (
-                "It can vote once it has caught up with a leader that the other members follow. Do not replace "
-                "another peer until then."
-            )
-        elif has_data and admission["state"] == "bootstrapping" and cluster.members.keys().isdisjoint(awaited):
-            remedy = f"Restart {peer.id} with the current members as its peers: zmqraft member list {cluster.option}"
-        elif down & cluster.foreign_ids:
-            remedy = _RESOLVE_SPLIT
-        elif not down:
-            remedy = f"Check that {peer.id} can reach {names(awaited)}, and that all have the same list of peers."
-        elif admission["state"] == "bootstrapping":
-            remedy = f"Start {names(down)}. Only if those peers have no data, run: zmqraft bootstrap {cluster.option}"
-        elif cluster.leader is not None and cluster.leader[0].id in awaited:
-            remedy = f"Check that {peer.id} can reach the leader, {cluster.leader[0].id}."
-        elif cluster.leader is not None:
-            # Only a zmq-raft leader makes a peer wait for other members.
-            remedy = (
-                f"Start {names(down)}. Only if that is permanently impossible, run: "
-                f"zmqraft member remove {cluster.option} {' '.join(sorted(down))}"
-            )
-        else:
-            remedy = f"Start {names(down)} with the existing data. {_LAST_RESORT}"
+        remedy = _admission_remedy(cluster, peer, admission, has_data)
         blocks_writes = len(cluster.up) - len(empty) < cluster.quorum
         yield Finding(
             "not admitted", (peer.id,), f"{admission['message']}.", remedy, blocks_writes=blocks_writes, transient=True
         )
+
+
+def _admission_remedy(cluster: Cluster, peer: PeerResponse, admission: Mapping[str, Any], has_data: bool) -> str:
+    """Return the remedy for a peer that may not vote yet. ``has_data`` is whether an admitted member has entries."""
+    awaited = admission["waitingFor"]
+    down = set(awaited) - {other.id for other in cluster.reachable}
+    if not awaited:
+        return (
+            "It can vote once it has caught up with a leader that the other members follow. Do not replace "
+            "another peer until then."
+        )
+    if has_data and admission["state"] == "bootstrapping" and cluster.members.keys().isdisjoint(awaited):
+        return f"Restart {peer.id} with the current members as its peers: zmqraft member list {cluster.option}"
+    if down & cluster.foreign_ids:
+        return _RESOLVE_SPLIT
+    if not down:
+        return f"Check that {peer.id} can reach {names(awaited)}, and that all have the same list of peers."
+    if admission["state"] == "bootstrapping":
+        return f"Start {names(down)}. Only if those peers have no data, run: zmqraft bootstrap {cluster.option}"
+    if cluster.leader is not None and cluster.leader.peer.id in awaited:
+        return f"Check that {peer.id} can reach the leader, {cluster.leader.peer.id}."
+    if cluster.leader is not None:
+        # Only a zmq-raft leader makes a peer wait for other members.
+        return (
+            f"Start {names(down)}. Only if that is permanently impossible, run: "
+            f"zmqraft member remove {cluster.option} {' '.join(sorted(down))}"
+        )
+    return f"Start {names(down)} with the existing data. {_LAST_RESORT}"
 
 
 def _misrouted(cluster: Cluster) -> Iterator[Finding]:
@@ -339,7 +309,10 @@ def _leader(cluster: Cluster) -> Iterator[Finding]:
     has_quorum = len(cluster.up) - len(cluster.unadmitted) >= cluster.quorum
     if cluster.leader is None and has_quorum and not _out_of_reach(cluster):
         changes = [change for peer in cluster.zmqraft_peers for change in peer.status["leaders"]]
-        *_, reason = max(changes, key=lambda change: change[2], default=("reason unknown",))
+        reason = "reason unknown"
+        if changes:
+            # Each change is (leader, term, time, reason).
+            *_, reason = max(changes, key=lambda change: change[2])
         yield Finding(
             "no leader",
             (),
@@ -364,7 +337,7 @@ def _stalled(cluster: Cluster) -> Iterator[Finding]:
             f"applied {status['lastApplied']:,} of {status['commitIndex']:,} committed entries.",
             f"If {peer.id} is restoring a snapshot or replaying its log, wait. Otherwise a call is slow or hangs: find "
             f"it with a stack dump (py-spy dump), and restart {peer.id}.",
-            blocks_writes=cluster.leader is not None and cluster.leader[0] is peer,
+            blocks_writes=cluster.leader is not None and cluster.leader.peer is peer,
             transient=True,
         )
 
@@ -391,7 +364,7 @@ def _links(cluster: Cluster) -> Iterator[Finding]:
                 )
     if cluster.leader is None:
         return
-    leader, _ = cluster.leader
+    leader = cluster.leader.peer
     for peer in targets:
         follower = leader.status.get("followers", {}).get(peer.id)
         is_leader = peer.log is not None and peer.log.is_leader
@@ -429,9 +402,9 @@ def _unresponsive(cluster: Cluster) -> Iterator[Finding]:
                 f"Start the members that are down, and leave the data of {peer.id} in place. Then check its disk.",
             )
         elif peer.failure in _CONNECTION_FAILURES:
-            kind, *texts = _CONNECTION_FAILURES[peer.failure]
-            message, remedy = (text.format(id=peer.id, url=split_key(peer.url)[0]) for text in texts)
-            yield Finding(kind, (peer.id,), message, remedy)
+            kind, message, remedy = _CONNECTION_FAILURES[peer.failure]
+            fields = {"id": peer.id, "url": split_key(peer.url)[0]}
+            yield Finding(kind, (peer.id,), message.format(**fields), remedy.format(**fields))
         elif peer.failure is not None and peer.failure.is_key_error:
             message, _, remedy = str(peer.problem).partition(": ")
             yield Finding("wrong key", (peer.id,), f"{peer.id}: {message}.", f"{remedy[0].upper()}{remedy[1:]}.")
@@ -499,27 +472,30 @@ def _non_members(cluster: Cluster) -> Iterator[Finding]:
         leader_id = None if peer.log is None else peer.log.leader_id
         # Former members can have their own leader.
         if peer.id not in cluster.members and (leader_id is None or leader_id in cluster.members):
-            address = with_key(f"{split_key(peer.url)[0]}/{peer.id}", split_key(peer.url)[1])
+            url, key = split_key(peer.url)
+            address = with_key(f"{url}/{peer.id}", key)
             command = f"zmqraft member add {cluster.option} '{address}'"
-            yield Finding(
-                "not a member",
-                (peer.id,),
-                f"{peer.id} is running, but is not a member of the cluster.",
-                f"It was removed, so stop it, or add it again: {command}"
-                if any(peer.id in other.status.get("removed", ()) for other in cluster.reachable)
-                else f"Add it to the members' configuration files and restart them, or run: {command}",
-                transient=True,
-            )
+            if any(peer.id in other.status.get("removed", ()) for other in cluster.reachable):
+                remedy = f"It was removed, so stop it, or add it again: {command}"
+            else:
+                remedy = f"Add it to the members' configuration files and restart them, or run: {command}"
+            message = f"{peer.id} is running, but is not a member of the cluster."
+            yield Finding("not a member", (peer.id,), message, remedy, transient=True)
+    yield from _outdated_file(cluster)
+
+
+def _outdated_file(cluster: Cluster) -> Iterator[Finding]:
     different = {peer_id for peer_id, _ in cluster.configured.items() ^ cluster.members.items()} - cluster.foreign_ids
     # A file may list tunnels, whose addresses must never become those of the members.
     different -= {peer_id for peer_id, _ in cluster.aliases.items() & cluster.configured.items()}
     # During a restore, the file is right: a shorter list would let both the old and the new cluster accept writes.
     if cluster.reachable and cluster.configured and different and cluster.restore_wait is None:
-        remedy = (
-            f"If the file is correct, run: zmqraft member update {cluster.option}. Otherwise fix it on every host."
-            if cluster.configured.keys() == cluster.members.keys()
-            else f"Update the file on every host with the output of: zmqraft member list {cluster.option}"
-        )
+        if cluster.configured.keys() == cluster.members.keys():
+            remedy = (
+                f"If the file is correct, run: zmqraft member update {cluster.option}. Otherwise fix it on every host."
+            )
+        else:
+            remedy = f"Update the file on every host with the output of: zmqraft member list {cluster.option}"
         yield Finding(
             "outdated file",
             tuple(sorted(different)),
@@ -547,7 +523,9 @@ def _duplicate_processes(cluster: Cluster) -> Iterator[Finding]:
 
 
 def _settings(cluster: Cluster) -> Iterator[Finding]:
-    for name in cluster.zmqraft_peers[0].status["settings"] if cluster.zmqraft_peers else ():
+    if not cluster.zmqraft_peers:
+        return
+    for name in cluster.zmqraft_peers[0].status["settings"]:
         values = {
             peer.id: peer.status["settings"][name] for peer in cluster.zmqraft_peers if name in peer.status["settings"]
         }
@@ -611,22 +589,7 @@ def _clocks(cluster: Cluster) -> Iterator[Finding]:
                 f"The clock of {peer.id} is wrong: it is {amount} {'ahead' if difference > 0 else 'behind'}.",
                 "Enable time synchronization (NTP) on its host; timedatectl shows the current state.",
             )
-    if cluster.leader is None or (offset := (cluster.leader_objects or {}).get("timeOffsetSeconds")) is None:
-        return
-    if abs(offset := offset + cluster.leader[0].ahead_s - typical) > _TIME_OFFSET_MAX_S:
-        yield Finding(
-            "cluster time",
-            (),
-            f"The cluster time (self.now) is {timedelta(seconds=round(abs(offset)))} "
-            f"{'ahead' if offset > 0 else 'behind'}.",
-            "Check the clocks of the members and of this host. Once they are right, "
-            + (
-                f"run: zmqraft timers reset-time {cluster.option}"
-                if offset > 0
-                else "the cluster time catches up within minutes, and the timers that are due by then fire."
-            ),
-            transient=True,
-        )
+    yield from object_checks.cluster_time(cluster, typical)
 
 
 # --- Storage ---
@@ -638,21 +601,20 @@ def _disks(cluster: Cluster) -> Iterator[Finding]:
     for peer in cluster.zmqraft_peers:
         free = peer.status["diskFree"]
         sync = peer.status["recentSyncSeconds"]
-        if peer in low_on_space or (free is not None and free < _DISK_FREE_MIN):
+        if peer in low_on_space:
             yield Finding(
-                "disk full" if peer in low_on_space else "disk filling",
+                "disk full",
                 (peer.id,),
-                f"The disk of {peer.id} is nearly full{cluster.quote(peer.status['diskShortage'])}."
-                if peer in low_on_space
-                else f"The disk of {peer.id} is filling up: {free / 1e6:,.0f} MB are free.",
-                "Enlarge the disk, delete unrelated files, or "
-                + (
-                    "delete data with commands, which the cluster still accepts."
-                    if peer.id in cluster.objects
-                    else "enable snapshots, if the state machine lacks snapshot() and restore()."
-                )
-                + " Never delete log or snapshot files.",
-                blocks_writes=peer in low_on_space and len(with_space) < cluster.quorum <= len(cluster.up),
+                f"The disk of {peer.id} is nearly full{cluster.quote(peer.status['diskShortage'])}.",
+                _disk_space_remedy(cluster, peer),
+                blocks_writes=len(with_space) < cluster.quorum <= len(cluster.up),
+            )
+        elif free is not None and free < _DISK_FREE_MIN:
+            yield Finding(
+                "disk filling",
+                (peer.id,),
+                f"The disk of {peer.id} is filling up: {free / 1e6:,.0f} MB are free.",
+                _disk_space_remedy(cluster, peer),
             )
         if sync is not None and sync > _SYNC_SECONDS_MAX:
             yield Finding(
@@ -663,8 +625,18 @@ def _disks(cluster: Cluster) -> Iterator[Finding]:
             )
 
 
+def _disk_space_remedy(cluster: Cluster, peer: PeerResponse) -> str:
+    if peer.id in cluster.objects:
+        shrink = "delete data with commands, which the cluster still accepts"
+    else:
+        shrink = "enable snapshots, if the state machine lacks snapshot() and restore()"
+    return f"Enlarge the disk, delete unrelated files, or {shrink}. Never delete log or snapshot files."
+
+
 def _lost_data(cluster: Cluster) -> Iterator[Finding]:
-    for peer_id, follower in (cluster.leader[0].status.get("followers", {}) if cluster.leader else {}).items():
+    if cluster.leader is None:
+        return
+    for peer_id, follower in cluster.leader.peer.status.get("followers", {}).items():
         if follower["hasLostData"]:
             yield Finding(
                 "lost data",
@@ -680,22 +652,22 @@ def _log_size(cluster: Cluster) -> Iterator[Finding]:
         size = max(peer.status["logSize"] for peer in large)
         reasons = [reason for peer in large if (reason := peer.status["compactionWaitsFor"])]
         waiting = f" It cannot be compacted yet: {reasons[0]}." if reasons else ""
-        yield Finding(
-            "large log",
-            tuple(peer.id for peer in large),
-            f"The log has grown to {size / 1e9:.1f} GB, so restarts are slow.{waiting}",
-            "Snapshots are enabled. Check the peers' logs for what delays them, or for one that has failed."
-            if reasons or cluster.objects
-            else "Enable snapshots: implement snapshot() and restore() in the state machine, and set neither "
-            "data.compact.afterBytes nor requestIdTtl to null. If that is done, check the peers' logs for errors.",
-        )
+        if reasons or cluster.objects:
+            remedy = "Snapshots are enabled. Check the peers' logs for what delays them, or for one that has failed."
+        else:
+            remedy = (
+                "Enable snapshots: implement snapshot() and restore() in the state machine, and set neither "
+                "data.compact.afterBytes nor requestIdTtl to null. If that is done, check the peers' logs for errors."
+            )
+        message = f"The log has grown to {size / 1e9:.1f} GB, so restarts are slow.{waiting}"
+        yield Finding("large log", tuple(peer.id for peer in large), message, remedy)
 
 
 def _lag(cluster: Cluster) -> Iterator[Finding]:
     if cluster.leader is None:
         return
-    leader = cluster.leader[0]
-    commit_index = cluster.leader[1].commit_index
+    leader = cluster.leader.peer
+    commit_index = cluster.leader.log.commit_index
     lagging = leader.status.get("laggingReaders", {})
     for name, cause in lagging.items():
         if cause == "disk":
@@ -725,243 +697,33 @@ def _lag(cluster: Cluster) -> Iterator[Finding]:
             )
 
 
-# --- Replicated objects ---
-
-
-def _replicas(cluster: Cluster) -> Iterator[Finding]:
-    failed = {peer_id: each["failure"] for peer_id, each in cluster.objects.items() if each["failure"] is not None}
-    is_total = len(failed) == len(cluster.members)
-    for peer_id, failure in failed.items():
-        yield Finding(
-            "failed replica",
-            (peer_id,),
-            f"The replica of {peer_id} has failed{cluster.quote(failure)}.",
-            "No member has a healthy replica to copy. Check the disks with zmqraft data verify, and restart the "
-            "peers. If the failure returns, restore a backup, and keep the old data directories."
-            if is_total
-            else f"{peer_id} repairs it with a copy from a healthy leader. Check its log, its memory and its disk.",
-            blocks_writes=is_total,
-        )
-    for peer_id, objects in cluster.objects.items():
-        if count := objects["abandonedThreads"]:
-            yield Finding(
-                "abandoned threads",
-                (peer_id,),
-                f"Aborted commands or queries are still running on {peer_id}, in {count} thread{'s' * (count > 1)}.",
-                f"The log of {peer_id} shows where they block. Remove that call, and restart {peer_id}.",
-                transient=True,
-            )
-
-
-def _migrations(cluster: Cluster) -> Iterator[Finding]:
-    waiting: dict[str, list[str]] = {}
-    outdated: dict[str, list[str]] = defaultdict(list)
-    for peer_id, objects in cluster.objects.items():
-        for name, error in objects["failedMigrations"].items():
-            yield Finding(
-                "failed migration",
-                (peer_id,),
-                f"The migration of {name} has failed on {peer_id}{cluster.quote(error)}.",
-                f"The log of {peer_id} has the details. Deploy a fix, or roll back to the previous code.",
-            )
-        waiting |= objects["waitingMigrations"]
-        for name in objects["outdated"]:
-            outdated[name].append(peer_id)
-    # An upgrade that has failed did not wait, although members that are down lack the code.
-    failed = {name for objects in cluster.objects.values() for name in objects["failedMigrations"]}
-    for name, ids in waiting.items():
-        if name in failed:
-            continue
-        yield Finding(
-            "waiting migration",
-            tuple(ids),
-            f"The upgrade of {name} waits for the new code on {names(ids)}.",
-            f"Finish the deploy on {names(ids)}. Once a majority has the new code, members that are down do not count.",
-            transient=True,
-        )
-    for name, ids in outdated.items():
-        yield Finding(
-            "outdated code",
-            tuple(ids),
-            f"The code on {names(ids)} is older than the data of {name}, so it cannot use that object.",
-            f"An upgrade cannot be rolled back. Deploy the new code on {names(ids)}.",
-        )
-
-
-def _commands(cluster: Cluster) -> Iterator[Finding]:
-    # Each member counts the calls that it ran as leader, so a former leader has incidents too.
-    latest: dict[tuple[str, str], tuple[float, Finding]] = {}
-    for peer_id, objects in cluster.objects.items():
-        for incident in objects["incidents"]:
-            key = (incident["command"], incident["kind"])
-            age = incident["ageSeconds"]
-            if age < latest.get(key, (_INCIDENT_WINDOW_S,))[0] and (finding := _incident(cluster, peer_id, incident)):
-                latest[key] = (age, finding)
-    yield from (latest[key][1] for key in sorted(latest))
-
-
-def _incident(cluster: Cluster, peer_id: str, incident: Mapping[str, Any]) -> Finding | None:
-    objects = cluster.objects[peer_id]
-    name = incident["command"]
-    kind = incident["kind"]
-    detail = incident["detail"]
-    count = objects["commands"][name][kind]
-    calls = objects["commands"][name]["calls"]
-    often = f"in {count:,} of {calls:,} calls on {peer_id}, last {incident['ageSeconds']:.0f} s ago"
-    if kind == "bugs":
-        remedy = (
-            f"Fix the code or its caller. The caller got the full error, and the log of {peer_id} has the first one."
-        )
-        return Finding("failing command", (peer_id,), f"{name} hit a bug {often}{cluster.quote(detail)}.", remedy)
-    if kind == "aborted":
-        remedy = f"The log of {peer_id} shows where it was. Remove the I/O or the endless loop, or split the work."
-        return Finding("aborted command", (peer_id,), f"{name} exceeded its time limit of {detail} {often}.", remedy)
-    # A busy host makes any call slow now and then.
-    if (cause := objects["slowCommands"].get(name)) is None and (count < _SLOW_CALLS_MIN or 2 * count <= calls):
-        return None
-    remedy = "Move I/O and long computations out of it." if cause is None else f"{cause[0].upper()}{cause[1:]}."
-    return Finding("slow command", (peer_id,), f"{name} was slow {often} ({detail}), and delays other calls.", remedy)
-
-
-def _timers(cluster: Cluster) -> Iterator[Finding]:
-    if (objects := cluster.leader_objects) is None:
-        return
-    examples = {(timer["state"], timer["command"]): timer for timer in reversed(objects["timerErrors"])}
-    for (state, name), timer in sorted(examples.items()):
-        error = cluster.quote(timer["error"])
-        total = f"{state.capitalize()} timers in total: {objects[f'{state}Timers']:,}"
-        if timer["error"] == NO_SPACE:
-            message = f"A timer for {name} waits, because {NO_SPACE}. {total}."
-            remedy = "It runs as soon as there is space."
-        elif state == "waiting":
-            message = f"A timer for {name} waits, because the code of the leader cannot run it{error}. {total}."
-            remedy = (
-                f"Deploy code in which {name} exists, accepts the stored arguments, and can decode its data. Or "
-                "discard the timer with zmqraft timers cancel."
-            )
-        elif state == "retrying":
-            message = f"A timer for {name} has failed in attempt {timer['attempts']:,}{error}. {total}."
-            remedy = f"Deploy code in which {name} returns. A timer is retried for about three minutes."
-        else:
-            evicted = f", and {objects['evictedTimers']:,} were evicted" if objects["evictedTimers"] else ""
-            message = f"A timer for {name} has failed, and is no longer retried{error}. {total}{evicted}."
-            remedy = (
-                "Run zmqraft timers list. Fix the cause and use zmqraft timers retry, or use zmqraft timers cancel."
-            )
-        yield Finding(f"{state} timer", (), message, remedy)
-
-
-def _quotas(cluster: Cluster) -> Iterator[Finding]:
-    if (objects := cluster.leader_objects) is None:
-        return
-    if (usage := objects["size"] / objects["sizeMax"]) > _QUOTA_USAGE_MAX:
-        yield Finding(
-            "state quota",
-            (),
-            f"The state uses {usage:.0%} of its quota of {objects['sizeMax']:,} bytes. New jobs are refused from 90%, "
-            f"and any growth from 100%. The largest parts are {objects['largest']}.",
-            "If the hosts have the memory, raise ObjectLimits.state_size (objectLimits.stateSize) on all members. Or "
-            "inspect the data with zmqraft state, and delete some: with the application's commands, zmqraft jobs "
-            "cancel, or for a part named PATH._items, zmqraft kv delete --object PATH --prefix KEY.",
-            blocks_writes=usage >= 1,
-        )
-    if (usage := objects["idempotencySize"] / objects["idempotencySizeMax"]) > _QUOTA_USAGE_MAX:
-        yield Finding(
-            "idempotency quota",
-            (),
-            f"Idempotency keys use {usage:.0%} of their quota. At 100%, calls with a new key are refused.",
-            "Raise ObjectLimits.idempotency_size or lower idempotency_ttl on all members, or return smaller results.",
-        )
-
-
-def describe_queues(cluster: Cluster) -> dict[str, str]:
-    """Return the backlog of each job queue, by its path."""
-    descriptions = {}
-    with contextlib.suppress(*STATUS_ERRORS):
-        for path, queue in (cluster.leader_objects or {}).get("jobs", {}).items():
-            ages = {"ready": queue["oldestReadySeconds"], "running": queue["oldestRunningSeconds"]}
-            parts = [
-                f"{count:,} {state}" + (f" (the oldest for {ages[state]:,.0f} s)" if state in ages else "")
-                for state, count in queue["counts"].items()
-                if count
-            ]
-            descriptions[path] = ", ".join(parts) or "none"
-    return descriptions
-
-
-def _jobs(cluster: Cluster) -> Iterator[Finding]:
-    for path, queue in (cluster.leader_objects or {}).get("jobs", {}).items():
-        counts = queue["counts"]
-        listing = f"zmqraft jobs list {cluster.option} --queue {path} --state"
-        if (age := queue["oldestWithoutTimeoutSeconds"]) > _JOB_AGE_MAX_S:
-            yield Finding(
-                "long job",
-                (),
-                f"A job of {path} has been running for {age:,.0f} s, and has no timeout.",
-                f"If it is stuck, restart its worker, or use zmqraft jobs cancel --force. See: {listing} running",
-            )
-        if (age := queue["oldestReadySeconds"]) > _JOB_AGE_MAX_S:
-            yield Finding(
-                "job backlog",
-                (),
-                f"{path} has {counts['ready']:,} ready job(s), and the oldest has waited {age:,.0f} s for a worker.",
-                "Start more workers, or restart those that are stuck. A job's timeout does not free its worker.",
-            )
-        if counts["dead"]:
-            yield Finding(
-                "dead letters",
-                (),
-                f"{path} has {counts['dead']:,} dead letter(s): jobs that have failed in all their attempts.",
-                f"Fix the cause and use zmqraft jobs retry, or use zmqraft jobs cancel. See: {listing} dead",
-            )
-        if counts["undecodable"]:
-            yield Finding(
-                "undecodable jobs",
-                (),
-                f"{path} has set aside {counts['undecodable']:,} job(s) that a worker could not decode.",
-                f"Deploy the classes of the payloads to all workers and members. See: {listing} undecodable",
-            )
-
-
-def _orphans(cluster: Cluster) -> Iterator[Finding]:
-    # During a deploy, old code lacks what new code has added. So only data that every member lacks is orphaned.
-    if cluster.objects and cluster.objects.keys() == cluster.members.keys():
-        for orphan in sorted(set.intersection(*({*objects["orphans"]} for objects in cluster.objects.values()))):
-            yield Finding(
-                "orphaned data",
-                (),
-                f"No member's code has the stored {orphan}. Its data is kept, but unused.",
-                "After a rollback, leave it for the newer code. "
-                + (
-                    "To delete it permanently, take a backup, and call peer.drop(name)."
-                    if orphan.startswith("object ")
-                    else "Or take a backup, raise version, and move or delete it in upgrade()."
-                ),
-            )
-
-
 # --- Elections and security ---
 
 
 def _elections(cluster: Cluster) -> Iterator[Finding]:
     cutoff = time.time() - _LEADER_CHANGES_WINDOW_S
-    # By term, because a follower also records it when it regains contact with the same leader.
+    # Count each term once: a follower also records a change when it regains contact with the same leader.
     elections = [
         {term: reason for leader, term, at, reason in peer.status["leaders"] if leader is not None and at > cutoff}
         for peer in cluster.zmqraft_peers
     ]
     # A peer that was restarting has missed the reason, but another one knows it.
     planned = {term for each in elections for term, reason in each.items() if is_planned(reason)}
-    reasons = max(([each[term] for term in each if term not in planned] for each in elections), key=len, default=[])
+    unplanned = [[reason for term, reason in each.items() if term not in planned] for each in elections]
+    reasons = max(unplanned, key=len, default=[])
     if len(reasons) > _LEADER_CHANGES_MAX:
+        if reasons[-1].startswith(_TIMEOUT_REASONS):
+            remedy = (
+                "Check for slow disks, overloaded hosts and packet loss, or raise electionTimeoutMin and "
+                "electionTimeoutMax on all peers."
+            )
+        else:
+            remedy = "Check the logs of the former leaders. Stop peers with SIGTERM, so that they transfer leadership."
         yield Finding(
             "many elections",
             (),
             f"There were {len(reasons)} unplanned leader changes in the last ten minutes. Last reason: {reasons[-1]}.",
-            "Check for slow disks, overloaded hosts and packet loss, or raise electionTimeoutMin and "
-            "electionTimeoutMax on all peers."
-            if reasons[-1].startswith(_TIMEOUT_REASONS)
-            else "Check the logs of the former leaders. Stop peers with SIGTERM, so that they transfer leadership.",
+            remedy,
         )
 
 

@@ -12,7 +12,9 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
-from zmqraft.monitor.checks import Finding, describe_queues, run_checks
+from zmqraft.monitor.checks import run_checks
+from zmqraft.monitor.findings import Finding
+from zmqraft.monitor.object_checks import describe_queues
 from zmqraft.monitor.probe import Cluster
 from zmqraft.protocol.url import split_key
 from zmqraft.server.engine.status import SECONDS
@@ -42,7 +44,8 @@ class Dashboard:
     """Turns a series of probes into events for the web page."""
 
     def __init__(self) -> None:
-        self.cluster = self._previous = Cluster([], {})
+        self.cluster = Cluster([], {})
+        self._previous = self.cluster
         # The ``leaders`` field of each peer's latest status. A peer that is down has the reason why it stepped down.
         self._leaders: dict[str, Sequence[tuple[str | None, int, float, str]]] = {}
         self._recent_findings: deque[list[Finding]] = deque([[]] * _RECHECK_ROUNDS, _RECHECK_ROUNDS)
@@ -66,6 +69,7 @@ class Dashboard:
 
         A leader's own report takes precedence, and is the only source of the reason why it stepped down.
         """
+        # Maps (term, is an election) to (is second-hand, time, event, reason), so that `min` prefers a leader's own.
         merged: dict[tuple[int, bool], tuple[bool, float, str, str]] = {}
         for peer_id, history in self._leaders.items():
             was_leader = False
@@ -119,7 +123,9 @@ def _leader_history(peer: PeerResponse) -> list[tuple[str | None, int, float, st
     """Return the leader changes that a peer reports, as far as this version understands them."""
     history: list[tuple[str | None, int, float, str]] = []
     changes = peer.status.get("leaders")
-    for change in changes if isinstance(changes, Sequence) else ():
+    if not isinstance(changes, Sequence):
+        return history
+    for change in changes:
         match change:
             case [str() | None as leader_id, int(term), int() | float() as seconds, str(reason), *_]:
                 history.append((leader_id, term, seconds, reason))

@@ -10,11 +10,18 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 from zmqraft.client import LogInfo
 from zmqraft.protocol.url import split_key
 from zmqraft.utils.monitor import PeerResponse, query_all
+
+
+class LeaderResponse(NamedTuple):
+    """The response of a leader, whose log state is always known."""
+
+    peer: PeerResponse
+    log: LogInfo
 
 
 @dataclass(frozen=True)
@@ -83,7 +90,7 @@ class Cluster:
     @property
     def leader_objects(self) -> Mapping[str, Any] | None:
         """The status of the replicated objects on the leader, if any."""
-        return None if self.leader is None else self.objects.get(self.leader[0].id)
+        return None if self.leader is None else self.objects.get(self.leader.peer.id)
 
     @property
     def restore_wait(self) -> str | None:
@@ -96,11 +103,10 @@ class Cluster:
         return len(self.members) // 2 + 1
 
     @cached_property
-    def leader(self) -> tuple[PeerResponse, LogInfo] | None:
+    def leader(self) -> LeaderResponse | None:
         """The leader with the highest term, and its log state."""
-        logs = [(peer, peer.log) for peer in self.up if peer.log is not None]
-        leaders = [(peer, log) for peer, log in logs if log.is_leader]
-        return max(leaders, key=lambda leader: leader[1].term, default=None)
+        leaders = [LeaderResponse(peer, peer.log) for peer in self.up if peer.log is not None and peer.log.is_leader]
+        return max(leaders, key=lambda leader: leader.log.term, default=None)
 
 
 def probe_cluster(seeds: Iterable[str], known: Mapping[str, str], query: Callable[[str], PeerResponse]) -> Cluster:
@@ -147,8 +153,10 @@ def _find_members(responses: Iterable[PeerResponse]) -> tuple[str | None, dict[s
     # zmq-raft peers have no cluster ID, so they match any cluster.
     unknown = clusters.pop(None, [])
     # A peer that has started a new cluster must not outvote the only peer with data.
-    cluster_id, reports = max(
-        clusters.items(), key=lambda cluster: (len(cluster[1]), last_indexes[cluster[0]]), default=(None, [])
-    )
-    *_, members = max([*reports, *unknown], default=((),))
+    cluster_id = max(clusters, key=lambda each: (len(clusters[each]), last_indexes[each]), default=None)
+    reports = clusters.get(cluster_id, []) + unknown
+    if not reports:
+        return None, {}
+    # Trust a leader before a follower, and then the highest term.
+    _, _, members = max(reports)
     return cluster_id, dict(members)

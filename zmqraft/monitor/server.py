@@ -86,7 +86,7 @@ def _ip_address(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | No
 
 def _check_host(app: ASGIApp, public_host: str, bind_host: str) -> ASGIApp:
     """Refuse requests for unknown host names, through which a web page could read the monitor (DNS rebinding)."""
-    # A request without the header is not from a browser.
+    # "" allows requests without a Host header, which never come from a browser.
     names = {"", "localhost", *(host.lower().removesuffix(".") for host in (public_host, bind_host))}
     address = _ip_address(bind_host)
     is_loopback = bind_host == "localhost" if address is None else address.is_loopback
@@ -97,7 +97,10 @@ def _check_host(app: ASGIApp, public_host: str, bind_host: str) -> ASGIApp:
     async def checked(scope: Scope, receive: Receive, send: Send) -> None:
         host = re.sub(r"\.?(:\d*)?$", "", Headers(scope=scope).get("host", "").lower())
         is_allowed = scope["path"] in open_paths or host in names or _ip_address(host) is not None
-        await (app if is_allowed else PlainTextResponse(refusal, 403))(scope, receive, send)
+        if is_allowed:
+            await app(scope, receive, send)
+        else:
+            await PlainTextResponse(refusal, 403)(scope, receive, send)
 
     return checked
 

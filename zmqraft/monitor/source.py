@@ -46,7 +46,8 @@ class PeerHealth:
     @property
     def peer_id(self) -> str:
         """The peer's ID, or "" while it is starting."""
-        return "" if (raft := self._get_raft()) is None else raft.id
+        raft = self._get_raft()
+        return "" if raft is None else raft.id
 
     def _client_arguments(self, peer_id: str, url: str) -> tuple[str, dict[str, Any]]:
         """Return the URL and the options of a client for a member, with this peer's credentials."""
@@ -57,7 +58,9 @@ class PeerHealth:
 
     def _link_urls(self, members: dict[str, str]) -> dict[str, str]:
         """Return the URLs at which this process reaches the members."""
-        return members if (raft := self._get_raft()) is None else raft.settings.link_urls(members)
+        if (raft := self._get_raft()) is None:
+            return members
+        return raft.settings.link_urls(members)
 
     def connect(self, peer_id: str, url: str, idle_timeout: float | None = None) -> ZmqRaftPeerClient:
         """Return a client for a member."""
@@ -67,7 +70,8 @@ class PeerHealth:
     def members(self) -> dict[str, str]:
         """Return the URLs of the members and of this peer, by ID. Uses cached URLs if the peer is unresponsive."""
         with contextlib.suppress(ZmqRaftError, *STATUS_ERRORS):
-            if "peers" in (status := self.status()):
+            status = self.status()
+            if "peers" in status:
                 members = self._link_urls({status["id"]: status["url"], **dict(status["peers"])})
                 self._members = dict(sorted(members.items()))
         return self._members
@@ -110,7 +114,8 @@ class PeerHealth:
         with self._lock:
             if self._ping is None or self._ping[0].done():
                 self._ping = (raft.status(), now)
-            seconds = now - self._ping[1]
+            _, sent_at = self._ping
+        seconds = now - sent_at
         if seconds < _STALL_TIMEOUT_S:
             return None
         return f"the peer has been unresponsive for {seconds:.0f} s; its disk may be stalled"
@@ -149,8 +154,14 @@ def source_of(peer: PeerProperties | Monitored) -> PeerHealth:
     if not isinstance(peer, PeerProperties):
         return peer._monitor_source()
     raft = threaded_peer(peer)
-    # The state is also "closed" before the start, which must not fail the liveness check.
-    return PeerHealth(lambda: raft if raft.state != "closed" or raft.wait_closed(0) else None)
+
+    def get_raft() -> ZmqRaft | None:
+        # The state is also "closed" before the start, which must not fail the liveness check.
+        if raft.state == "closed" and not raft.wait_closed(0):
+            return None
+        return raft
+
+    return PeerHealth(get_raft)
 
 
 def see_log(error: BaseException | None) -> str:

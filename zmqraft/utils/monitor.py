@@ -113,9 +113,10 @@ def query_peer(url: str, timeout: float, *, fail_fast: bool = False, **options: 
     """
     address = split_key(url)[0]
     if fail_fast:
-        # A reconnect would discard the diagnosis. Unlike `timeout`, this one must be finite.
+        # Reconnect only after `timeout`, because that discards the diagnosis. `rpc_timeout` must be finite.
         options["rpc_timeout"] = min(2 * timeout, 3600.0)
-    with (_FailFastClient if fail_fast else ZmqRaftPeerClient)(url, idle_timeout=timeout, **options) as client:
+    client_class = _FailFastClient if fail_fast else ZmqRaftPeerClient
+    with client_class(url, idle_timeout=timeout, **options) as client:
         try:
             config = client.request_config()
             # zmq-raft peers report no cluster id, and would ignore the status request.
@@ -125,6 +126,7 @@ def query_peer(url: str, timeout: float, *, fail_fast: bool = False, **options: 
             sent_at = time.time()
             status = clean_status(*client.request(Protocols.PEER_STATUS))
             clock = status.get("clock", sent_at)
+            # Any reading between the request and its response counts as no offset.
             ahead_s = max(clock - time.time(), 0.0) + min(clock - sent_at, 0.0)
             if "repair" in status:
                 return PeerResponse(address, url, error=REPAIRING, problem=status["repair"])
@@ -148,8 +150,14 @@ class _FailFastClient(ZmqRaftPeerClient):
 
     def request_config(self, *, timeout: float | None = None) -> ClusterInfo:
         driver = self._driver
+
+        def diagnose() -> Problem | None:
+            if dealer := driver.dealer:
+                return dealer.explain(dealer.diagnose())
+            return None
+
         # The driver's own diagnosis would log a warning.
-        self._session.diagnose = lambda: dealer.explain(dealer.diagnose()) if (dealer := driver.dealer) else None
+        self._session.diagnose = diagnose
         response: futures.Future[ClusterInfo] = self._send(ClusterInfoRequest(self._secret), timeout)
         while not futures.wait([response], _CHECK_INTERVAL).done:
             if (connection := driver.dealer) is not None and connection.failure in _CONCLUSIVE:

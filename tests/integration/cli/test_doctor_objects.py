@@ -17,7 +17,8 @@ from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_url, 
 from support.local_cluster import wait_for
 from zmqraft import Client, CommandError, JobQueue, KeyValue, ObjectLimits, Peer, Replicated, command, query
 from zmqraft.cli.options import ClusterAddress
-from zmqraft.monitor.checks import Finding, run_checks
+from zmqraft.monitor.checks import run_checks
+from zmqraft.monitor.findings import Finding
 from zmqraft.monitor.probe import Cluster
 from zmqraft.replicated.leader.clock import LeaderClock
 from zmqraft.replicated.node import node
@@ -261,7 +262,7 @@ def test_stuck_waiting_and_dead_jobs(hosts: Hosts, monkeypatch: pytest.MonkeyPat
     with peer.lease(ttl=600) as lease:
         peer.apply(jobs.take, lease.id)
         hosts.expect()
-        monkeypatch.setattr("zmqraft.monitor.checks._JOB_AGE_MAX_S", 0)
+        monkeypatch.setattr("zmqraft.monitor.object_checks._JOB_AGE_MAX_S", 0)
         hosts.expect("long job", "job backlog")
         peer.apply(jobs.done, lease.id, first, PRIVATE)
         peer.apply(jobs.take, lease.id)

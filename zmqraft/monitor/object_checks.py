@@ -1,0 +1,302 @@
+"""The checks that concern replicated objects: replicas, upgrades, commands, timers, quotas and jobs.
+
+`zmqraft.monitor.checks` runs them, and its rules apply here too. They read only the status that the peers report,
+because importing `zmqraft.replicated` would slow down ``zmqraft status``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from datetime import timedelta
+from typing import Any, Final
+
+from zmqraft.constants import NO_SPACE
+from zmqraft.monitor.findings import Finding, names
+from zmqraft.monitor.probe import Cluster
+from zmqraft.utils.monitor import STATUS_ERRORS
+
+_TIME_OFFSET_MAX_S: Final = 60.0
+#: The thresholds of the alerts in examples/alerts.yaml.
+_QUOTA_USAGE_MAX: Final = 0.8
+_JOB_AGE_MAX_S: Final = 300.0
+#: Seconds for which a slow, aborted or buggy call is reported.
+_INCIDENT_WINDOW_S: Final = 600.0
+#: A method that is slow for an unknown cause is reported from this many slow calls, if they are most of its calls.
+_SLOW_CALLS_MIN: Final = 10
+
+
+def restore(cluster: Cluster) -> Iterator[Finding]:
+    """Report a restored cluster that serves no requests yet."""
+    if (reason := cluster.restore_wait) is not None:
+        yield Finding(
+            "unfinished restore",
+            (),
+            f"{reason[0].upper()}{reason[1:]}.",
+            "Keep the data directories that you move away: they may have writes that the restored cluster lacks.",
+            blocks_writes=True,
+            transient=True,
+        )
+
+
+def replicas(cluster: Cluster) -> Iterator[Finding]:
+    """Report failed replicas, and threads that still run an aborted call."""
+    failed = {peer_id: each["failure"] for peer_id, each in cluster.objects.items() if each["failure"] is not None}
+    is_total = len(failed) == len(cluster.members)
+    for peer_id, failure in failed.items():
+        if is_total:
+            remedy = (
+                "No member has a healthy replica to copy. Check the disks with zmqraft data verify, and restart the "
+                "peers. If the failure returns, restore a backup, and keep the old data directories."
+            )
+        else:
+            remedy = f"{peer_id} repairs it with a copy from a healthy leader. Check its log, its memory and its disk."
+        yield Finding(
+            "failed replica",
+            (peer_id,),
+            f"The replica of {peer_id} has failed{cluster.quote(failure)}.",
+            remedy,
+            blocks_writes=is_total,
+        )
+    for peer_id, objects in cluster.objects.items():
+        if count := objects["abandonedThreads"]:
+            threads = "threads" if count > 1 else "thread"
+            yield Finding(
+                "abandoned threads",
+                (peer_id,),
+                f"Aborted commands or queries are still running on {peer_id}, in {count} {threads}.",
+                f"The log of {peer_id} shows where they block. Remove that call, and restart {peer_id}.",
+                transient=True,
+            )
+
+
+def migrations(cluster: Cluster) -> Iterator[Finding]:
+    """Report upgrades that have failed or are waiting, and code that is older than its data."""
+    waiting: dict[str, list[str]] = {}
+    outdated: dict[str, list[str]] = defaultdict(list)
+    for peer_id, objects in cluster.objects.items():
+        for name, error in objects["failedMigrations"].items():
+            yield Finding(
+                "failed migration",
+                (peer_id,),
+                f"The migration of {name} has failed on {peer_id}{cluster.quote(error)}.",
+                f"The log of {peer_id} has the details. Deploy a fix, or roll back to the previous code.",
+            )
+        waiting |= objects["waitingMigrations"]
+        for name in objects["outdated"]:
+            outdated[name].append(peer_id)
+    # A failed upgrade is not waiting, even if members that are down still lack the new code.
+    failed = {name for objects in cluster.objects.values() for name in objects["failedMigrations"]}
+    for name, ids in waiting.items():
+        if name in failed:
+            continue
+        yield Finding(
+            "waiting migration",
+            tuple(ids),
+            f"The upgrade of {name} waits for the new code on {names(ids)}.",
+            f"Finish the deploy on {names(ids)}. Once a majority has the new code, members that are down do not count.",
+            transient=True,
+        )
+    for name, ids in outdated.items():
+        yield Finding(
+            "outdated code",
+            tuple(ids),
+            f"The code on {names(ids)} is older than the data of {name}, so it cannot use that object.",
+            f"An upgrade cannot be rolled back. Deploy the new code on {names(ids)}.",
+        )
+
+
+def commands(cluster: Cluster) -> Iterator[Finding]:
+    """Report the latest bug, abort and slow call of each command."""
+    # Each member counts the calls that it ran as leader, so a former leader has incidents too.
+    latest: dict[tuple[str, str], Finding] = {}
+    ages: dict[tuple[str, str], float] = {}
+    for peer_id, objects in cluster.objects.items():
+        for incident in objects["incidents"]:
+            key = (incident["command"], incident["kind"])
+            age = incident["ageSeconds"]
+            if age < ages.get(key, _INCIDENT_WINDOW_S):
+                finding = _incident(cluster, peer_id, incident)
+                if finding is not None:
+                    latest[key] = finding
+                    ages[key] = age
+    for key in sorted(latest):
+        yield latest[key]
+
+
+def _incident(cluster: Cluster, peer_id: str, incident: Mapping[str, Any]) -> Finding | None:
+    objects = cluster.objects[peer_id]
+    name = incident["command"]
+    kind = incident["kind"]
+    detail = incident["detail"]
+    count = objects["commands"][name][kind]
+    calls = objects["commands"][name]["calls"]
+    often = f"in {count:,} of {calls:,} calls on {peer_id}, last {incident['ageSeconds']:.0f} s ago"
+    if kind == "bugs":
+        remedy = (
+            f"Fix the code or its caller. The caller got the full error, and the log of {peer_id} has the first one."
+        )
+        return Finding("failing command", (peer_id,), f"{name} hit a bug {often}{cluster.quote(detail)}.", remedy)
+    if kind == "aborted":
+        remedy = f"The log of {peer_id} shows where it was. Remove the I/O or the endless loop, or split the work."
+        return Finding("aborted command", (peer_id,), f"{name} exceeded its time limit of {detail} {often}.", remedy)
+    cause = objects["slowCommands"].get(name)
+    if cause is not None:
+        remedy = f"{cause[0].upper()}{cause[1:]}."
+    elif count < _SLOW_CALLS_MIN or 2 * count <= calls:
+        return None  # A busy host makes any call slow now and then.
+    else:
+        remedy = "Move I/O and long computations out of it."
+    return Finding("slow command", (peer_id,), f"{name} was slow {often} ({detail}), and delays other calls.", remedy)
+
+
+def timers(cluster: Cluster) -> Iterator[Finding]:
+    """Report one example for each command whose timers wait, are retried or have failed."""
+    if (objects := cluster.leader_objects) is None:
+        return
+    examples = {(timer["state"], timer["command"]): timer for timer in reversed(objects["timerErrors"])}
+    for (state, name), timer in sorted(examples.items()):
+        error = cluster.quote(timer["error"])
+        total = f"{state.capitalize()} timers in total: {objects[f'{state}Timers']:,}"
+        if timer["error"] == NO_SPACE:
+            message = f"A timer for {name} waits, because {NO_SPACE}. {total}."
+            remedy = "It runs as soon as there is space."
+        elif state == "waiting":
+            message = f"A timer for {name} waits, because the code of the leader cannot run it{error}. {total}."
+            remedy = (
+                f"Deploy code in which {name} exists, accepts the stored arguments, and can decode its data. Or "
+                "discard the timer with zmqraft timers cancel."
+            )
+        elif state == "retrying":
+            message = f"A timer for {name} has failed in attempt {timer['attempts']:,}{error}. {total}."
+            remedy = f"Deploy code in which {name} returns. A timer is retried for about three minutes."
+        else:
+            evicted = f", and {objects['evictedTimers']:,} were evicted" if objects["evictedTimers"] else ""
+            message = f"A timer for {name} has failed, and is no longer retried{error}. {total}{evicted}."
+            remedy = (
+                "Run zmqraft timers list. Fix the cause and use zmqraft timers retry, or use zmqraft timers cancel."
+            )
+        yield Finding(f"{state} timer", (), message, remedy)
+
+
+def quotas(cluster: Cluster) -> Iterator[Finding]:
+    """Report quotas that are nearly used up."""
+    if (objects := cluster.leader_objects) is None:
+        return
+    state_usage = objects["size"] / objects["sizeMax"]
+    if state_usage > _QUOTA_USAGE_MAX:
+        yield Finding(
+            "state quota",
+            (),
+            f"The state uses {state_usage:.0%} of its quota of {objects['sizeMax']:,} bytes. New jobs are refused "
+            f"from 90%, and any growth from 100%. The largest parts are {objects['largest']}.",
+            "If the hosts have the memory, raise ObjectLimits.state_size (objectLimits.stateSize) on all members. Or "
+            "inspect the data with zmqraft state, and delete some: with the application's commands, zmqraft jobs "
+            "cancel, or for a part named PATH._items, zmqraft kv delete --object PATH --prefix KEY.",
+            blocks_writes=state_usage >= 1,
+        )
+    key_usage = objects["idempotencySize"] / objects["idempotencySizeMax"]
+    if key_usage > _QUOTA_USAGE_MAX:
+        yield Finding(
+            "idempotency quota",
+            (),
+            f"Idempotency keys use {key_usage:.0%} of their quota. At 100%, calls with a new key are refused.",
+            "Raise ObjectLimits.idempotency_size or lower idempotency_ttl on all members, or return smaller results.",
+        )
+
+
+def describe_queues(cluster: Cluster) -> dict[str, str]:
+    """Return the backlog of each job queue, by its path."""
+    descriptions = {}
+    with contextlib.suppress(*STATUS_ERRORS):
+        for path, queue in (cluster.leader_objects or {}).get("jobs", {}).items():
+            ages = {"ready": queue["oldestReadySeconds"], "running": queue["oldestRunningSeconds"]}
+            parts = []
+            for state, count in queue["counts"].items():
+                if not count:
+                    continue
+                part = f"{count:,} {state}"
+                if state in ages:
+                    part += f" (the oldest for {ages[state]:,.0f} s)"
+                parts.append(part)
+            descriptions[path] = ", ".join(parts) or "none"
+    return descriptions
+
+
+def jobs(cluster: Cluster) -> Iterator[Finding]:
+    """Report jobs that are stuck, wait too long for a worker, or need an operator."""
+    for path, queue in (cluster.leader_objects or {}).get("jobs", {}).items():
+        counts = queue["counts"]
+        listing = f"zmqraft jobs list {cluster.option} --queue {path} --state"
+        if (age := queue["oldestWithoutTimeoutSeconds"]) > _JOB_AGE_MAX_S:
+            yield Finding(
+                "long job",
+                (),
+                f"A job of {path} has been running for {age:,.0f} s, and has no timeout.",
+                f"If it is stuck, restart its worker, or use zmqraft jobs cancel --force. See: {listing} running",
+            )
+        if (age := queue["oldestReadySeconds"]) > _JOB_AGE_MAX_S:
+            yield Finding(
+                "job backlog",
+                (),
+                f"{path} has {counts['ready']:,} ready job(s), and the oldest has waited {age:,.0f} s for a worker.",
+                "Start more workers, or restart those that are stuck. A job's timeout does not free its worker.",
+            )
+        if counts["dead"]:
+            yield Finding(
+                "dead letters",
+                (),
+                f"{path} has {counts['dead']:,} dead letter(s): jobs that have failed in all their attempts.",
+                f"Fix the cause and use zmqraft jobs retry, or use zmqraft jobs cancel. See: {listing} dead",
+            )
+        if counts["undecodable"]:
+            yield Finding(
+                "undecodable jobs",
+                (),
+                f"{path} has set aside {counts['undecodable']:,} job(s) that a worker could not decode.",
+                f"Deploy the classes of the payloads to all workers and members. See: {listing} undecodable",
+            )
+
+
+def orphans(cluster: Cluster) -> Iterator[Finding]:
+    """Report stored data that the code no longer has."""
+    # During a deploy, old code lacks what new code has added. So only data that every member lacks is orphaned.
+    if not cluster.objects or cluster.objects.keys() != cluster.members.keys():
+        return
+    orphans_by_member = [set(objects["orphans"]) for objects in cluster.objects.values()]
+    for orphan in sorted(set.intersection(*orphans_by_member)):
+        if orphan.startswith("object "):
+            removal = "To delete it permanently, take a backup, and call peer.drop(name)."
+        else:
+            removal = "Or take a backup, raise version, and move or delete it in upgrade()."
+        yield Finding(
+            "orphaned data",
+            (),
+            f"No member's code has the stored {orphan}. Its data is kept, but unused.",
+            f"After a rollback, leave it for the newer code. {removal}",
+        )
+
+
+def cluster_time(cluster: Cluster, typical_ahead_s: float) -> Iterator[Finding]:
+    """Report a cluster time that differs from the typical clock, which is ``typical_ahead_s`` ahead of this host's."""
+    if cluster.leader is None:
+        return
+    offset_from_leader = (cluster.leader_objects or {}).get("timeOffsetSeconds")
+    if offset_from_leader is None:
+        return
+    offset = offset_from_leader + cluster.leader.peer.ahead_s - typical_ahead_s
+    if abs(offset) > _TIME_OFFSET_MAX_S:
+        if offset > 0:
+            direction = "ahead"
+            next_step = f"run: zmqraft timers reset-time {cluster.option}"
+        else:
+            direction = "behind"
+            next_step = "the cluster time catches up within minutes, and the timers that are due by then fire."
+        yield Finding(
+            "cluster time",
+            (),
+            f"The cluster time (self.now) is {timedelta(seconds=round(abs(offset)))} {direction}.",
+            f"Check the clocks of the members and of this host. Once they are right, {next_step}",
+            transient=True,
+        )
