@@ -33,7 +33,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         from zmqraft._logging import EXIT_WAIT, LOG_QUEUE
 
         status = run_command(arguments)
-        if not (LOG_QUEUE.flush(EXIT_WAIT) and _flush_stderr()) and is_server:
+        is_flushed = LOG_QUEUE.flush(EXIT_WAIT) and _flush_stderr()
+        if is_server and not is_flushed:
             # A normal exit would wait for the blocked handler, or report a broken pipe as a failure of the service.
             os._exit(status)
         return status

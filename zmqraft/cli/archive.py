@@ -23,7 +23,7 @@ from rich.progress import Progress
 from zmqraft.cli.options import ClusterAddress
 from zmqraft.client import SnapshotChunk, ZmqRaftSubscriber
 from zmqraft.errors import ConfigurationError, CorruptionError, DecodeError, ReplicaFailedError
-from zmqraft.protocol import EntryType
+from zmqraft.protocol import EntryBatch, EntryType
 from zmqraft.protocol.url import parse_url, split_key
 from zmqraft.replicated.node.restore import RESTORED
 from zmqraft.replicated.store import entries, formats, gaps
@@ -88,8 +88,10 @@ def download(cluster: ClusterAddress, file: IO[bytes]) -> None:
         index = 0
         last_index = log.read_index(timeout=cluster.timeout)
         members = {peer_id: split_key(url)[0] for peer_id, url in log.request_config(timeout=cluster.timeout).peers}
+        start = file.write(_MAGIC + msgpack.packb(members))
         # The end of the usable data. The leader may compact its log, or change, at any point of the download.
-        start = end = snapshot_end = file.write(_MAGIC + msgpack.packb(members))
+        end = start
+        snapshot_end = start
         while index < last_index:
             item = log.get_batch(cluster.timeout)
             if not isinstance(item, SnapshotChunk) or item.offset == 0:
@@ -107,12 +109,7 @@ def download(cluster: ClusterAddress, file: IO[bytes]) -> None:
                     end = file.tell()
                     snapshot_end = end
                 continue
-            for offset in range(len(item)):
-                if item.type(offset) == EntryType.STATE:
-                    if not (payload := item.payload(offset)).startswith((entries.MAGIC, entries.FRAGMENT_MAGIC)):
-                        formats.check(payload, "the log of the cluster")
-                        raise click.ClickException(_NO_OBJECTS)
-                    file.write(msgpack.packb((item.term(offset), payload)))
+            _write_entries(file, item)
             index = item.last_index
             end = file.tell()
             progress.update(task, description="Entries", completed=index - base_index, total=last_index - base_index)
@@ -120,7 +117,7 @@ def download(cluster: ClusterAddress, file: IO[bytes]) -> None:
         raise click.ClickException(_NO_OBJECTS)
     file.write(_digest(file, end))
     file.flush()
-    if end == snapshot_end and snapshot_header(islice(_read_values(file, "the download"), 1, None))[1] == RESTORED:
+    if end == snapshot_end and _is_unfinished_restore(file):
         raise click.ClickException(
             "the peer that responded has an unfinished restore. To finish it, start the other peers with empty data "
             "directories. To read the old cluster instead, which may have newer writes, stop the restored peers. For "
@@ -128,9 +125,29 @@ def download(cluster: ClusterAddress, file: IO[bytes]) -> None:
         )
 
 
+def _write_entries(file: IO[bytes], batch: EntryBatch) -> None:
+    for offset in range(len(batch)):
+        if batch.type(offset) != EntryType.STATE:
+            continue
+        payload = batch.payload(offset)
+        if not payload.startswith((entries.MAGIC, entries.FRAGMENT_MAGIC)):
+            formats.check(payload, "the log of the cluster")
+            raise click.ClickException(_NO_OBJECTS)
+        file.write(msgpack.packb((batch.term(offset), payload)))
+
+
+def _is_unfinished_restore(file: IO[bytes]) -> bool:
+    """Return whether the snapshot in a download is the one that ``zmqraft restore`` has written."""
+    # The first value holds the members.
+    chunks = islice(_read_values(file, "the download"), 1, None)
+    _, entry_id, _ = snapshot_header(chunks)
+    return entry_id == RESTORED
+
+
 def _discard_after(file: IO[bytes], offset: int) -> None:
     if file.tell() > offset:
-        file.truncate(file.seek(offset))
+        file.seek(offset)
+        file.truncate(offset)
 
 
 def _discard_between(file: IO[bytes], target: int, offset: int) -> None:
@@ -162,7 +179,8 @@ def open_history(cluster: ClusterAddress, backup: str | None) -> Iterator[Iterat
     Decode records inside the context, which raises CorruptionError if they turn out to be malformed.
     """
     name = backup or "the history of the cluster"
-    with _download_temporary(cluster) if backup is None else open(backup, "rb") as file, _decoding(name):
+    file = _download_temporary(cluster) if backup is None else open(backup, "rb")  # noqa: SIM115
+    with file, _decoding(name):
         yield replay(file, name)
 
 
@@ -177,7 +195,8 @@ def _decoding(name: str) -> Iterator[None]:
 def _download_temporary(cluster: ClusterAddress) -> IO[bytes]:
     # After a write error, closing the file fails too.
     with wrap_os_errors(f"write a temporary file in {tempfile.gettempdir()} (TMPDIR)"), contextlib.ExitStack() as stack:
-        download(cluster, file := stack.enter_context(tempfile.TemporaryFile()))
+        file = stack.enter_context(tempfile.TemporaryFile())
+        download(cluster, file)
         stack.pop_all()
     return file
 
@@ -220,7 +239,8 @@ def replay(file: IO[bytes], name: str) -> Iterator[ReplayedEntry]:
         while value is not None:
             term, payload = value
             formats.check(payload, f"an entry in {name}")
-            if (entry := entries.assemble(store.fragments, payload)[1]) is not None:
+            _, entry = entries.assemble(store.fragments, payload)
+            if entry is not None:
                 _check_complete(entry[len(entries.MAGIC) :])
             before = store
             store = _checked(entries.apply(store, term, payload))
@@ -231,7 +251,8 @@ def replay(file: IO[bytes], name: str) -> Iterator[ReplayedEntry]:
 
 def _checked(store: Store) -> Store:
     for field in ("term", "revision", "time_us", "uptime_us"):
-        if type(value := getattr(store, field)) is not int or not 0 <= value <= _NUMBER_MAX:
+        value = getattr(store, field)
+        if type(value) is not int or not 0 <= value <= _NUMBER_MAX:
             raise ValueError(f"{field} is out of range: {value}")
     return store
 

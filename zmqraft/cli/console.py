@@ -39,12 +39,16 @@ def console(ctx: click.Context, cluster: ClusterAddress) -> int:
     is_terminal = sys.stdin.isatty()
     has_failed = False
     names = group.list_commands(ctx) if isinstance(group, click.Group) else []
-    for line in prompted_lines(names) if is_terminal else sys.stdin:
+    lines = prompted_lines(names) if is_terminal else sys.stdin
+    for line in lines:
         try:
             words = shlex.split(line, comments=True)
             if words == ["quit"]:
                 break
-            has_failed |= bool(words) and run_command(["--help"] if words == ["help"] else words) != 0
+            if words == ["help"]:
+                words = ["--help"]
+            if words and run_command(words) != 0:
+                has_failed = True
         except ValueError as error:  # unbalanced quotes
             click.echo(f"zmqraft: {error}", err=True)
             has_failed = True

@@ -50,8 +50,10 @@ _REQUEST_TIMEOUT_S = 2.0
 _POLL_INTERVAL_S = 0.05
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 _IN_FLIGHT_MAX = 256
-#: The load for the dashboard: the number of threads, and the pause after each call in seconds.
-_WRITERS, _WRITE_INTERVAL_S = 16, 0.01
+#: The number of threads that generate load for the dashboard.
+_WRITERS = 16
+#: The pause of such a thread after each call, in seconds.
+_WRITE_INTERVAL_S = 0.01
 #: For the dashboard, the duration of each phase in seconds: healthy, a peer down, and recovered.
 _PHASE_S = 20.0
 
@@ -92,7 +94,9 @@ def demo(file: Path | None, keep: bool, as_json: bool, dashboard: bool) -> None:
         reporter.message(f"input: {file} ({len(lines)} lines, {sum(map(len, lines))} bytes)")
         result = _replicate(directory, lines, reporter, signals)
     if as_json:
-        click.echo(json.dumps({**result, **({"directory": str(directory)} if keep else {})}))
+        if keep:
+            result["directory"] = str(directory)
+        click.echo(json.dumps(result))
     if not result["ok"]:
         raise click.ClickException("one or more replicas differ from the input file")
 
@@ -137,7 +141,10 @@ def _replicate(directory: Path, lines: list[bytes], reporter: Reporter, signals:
     for name, entries in copies.items():
         mismatch = first_mismatch(entries, lines, indexes)
         identical[name] = mismatch is None
-        reporter.message(f"{name}: {f'NOT IDENTICAL: {mismatch}' if mismatch else 'identical, each line exactly once'}")
+        if mismatch:
+            reporter.message(f"{name}: NOT IDENTICAL: {mismatch}")
+        else:
+            reporter.message(f"{name}: identical, each line exactly once")
     size = sum(map(len, lines))
     return {"ok": all(identical.values()), "lines": len(lines), "sizeBytes": size, **result, "identical": identical}
 
@@ -159,12 +166,15 @@ def _append_with_failover(
 
     total = len(lines)
     half = total // 2
+    restart_count = max(total * 3 // 4, half + 1)
     reporter.message(f"{find_leader()} is the leader; replicating")
     ids = {url: peer_id for peer_id, url in cluster.urls.items()}
-    killed = new_leader = ""
+    killed = ""
+    new_leader = ""
     indexes: list[int] = []
     commit_gap_max_s = 0.0
-    start = last_commit_at = time.monotonic()
+    start = time.monotonic()
+    last_commit_at = start
     # Limit the window for short files, or all lines might commit before the leader is killed.
     in_flight = max(min(_IN_FLIGHT_MAX, total // 8), 1)
     with client.request_updates(lines, in_flight, timeout=_STEP_TIMEOUT_S) as committed:
@@ -172,7 +182,8 @@ def _append_with_failover(
             signals.check()
             indexes.append(index)
             reporter.progress(len(indexes), total)
-            last_commit_at, previous_commit_at = time.monotonic(), last_commit_at
+            previous_commit_at = last_commit_at
+            last_commit_at = time.monotonic()
             # Use the client's cached leader, because a request would queue behind the pending updates.
             leader = ids.get(client.leader_url or "", killed)
             if len(indexes) == half:
@@ -182,9 +193,9 @@ def _append_with_failover(
             elif killed and leader != killed and not new_leader:
                 new_leader = leader
                 reporter.message(f"{new_leader} is the new leader")
-            if half < len(indexes) <= max(total * 3 // 4, half + 1):
+            if half < len(indexes) <= restart_count:
                 commit_gap_max_s = max(commit_gap_max_s, last_commit_at - previous_commit_at)
-            if len(indexes) == max(total * 3 // 4, half + 1):
+            if len(indexes) == restart_count:
                 reporter.message(f"longest gap between commits after the kill: {commit_gap_max_s:.3f} s")
                 cluster.launch(killed)
                 reporter.message(f"restarted {killed}")
@@ -256,7 +267,11 @@ def first_mismatch(entries: Iterable[LogEntry], lines: Sequence[bytes], indexes:
     written = [(entry.index, entry.data) for entry in entries if entry.is_state]
     for number, (actual, wanted) in enumerate(zip(written, expected, strict=False), 1):
         if actual != wanted:
-            return f"line {number} should be {wanted[1]!r} at {wanted[0]}, but is {actual[1]!r} at {actual[0]}"
+            wanted_index, wanted_line = wanted
+            actual_index, actual_line = actual
+            return (
+                f"line {number} should be {wanted_line!r} at {wanted_index}, but is {actual_line!r} at {actual_index}"
+            )
     if len(written) != len(expected):
         return f"{len(written)} lines instead of {len(expected)}"
     return None

@@ -42,7 +42,9 @@ def doctor(cluster: ClusterAddress, as_json: bool) -> int:
         output.line(summary)
         for finding in findings:
             output.line(f"\n{finding.message}\n  {finding.remedy}")
-    return _STATUS_UNAVAILABLE if any(finding.blocks_writes for finding in findings) else 1 if findings else 0
+    if any(finding.blocks_writes for finding in findings):
+        return _STATUS_UNAVAILABLE
+    return 1 if findings else 0
 
 
 def _diagnose(address: ClusterAddress) -> tuple[str, list[Finding]]:
@@ -61,17 +63,20 @@ def _diagnose(address: ClusterAddress) -> tuple[str, list[Finding]]:
         previous = findings
         cluster = address.probe()
         findings = [finding for finding in run_checks(cluster) if not finding.transient or finding in previous]
-    leader = "No leader responded" if cluster.leader is None else f"Leader: {cluster.leader[0].id}"
+    leader = "No leader responded" if cluster.leader is None else f"Leader: {cluster.leader.peer.id}"
     summary = f"{leader}. {len(cluster.up)} of {len(cluster.members)} members are up."
-    summary += "" if findings else " No problems found."
-    summary += "".join(f"\nJobs in {path}: {backlog}." for path, backlog in describe_queues(cluster).items())
+    if not findings:
+        summary += " No problems found."
+    for path, backlog in describe_queues(cluster).items():
+        summary += f"\nJobs in {path}: {backlog}."
     return summary, [_refine(each, address) for each in findings]
 
 
 def _refine(finding: Finding, address: ClusterAddress) -> Finding:
     """Say why a peer has stopped, if its data directory is on this host and shows the cause."""
     if finding.kind == "not running" and address.config is not None:
-        (peer_id,), (path, namespace) = finding.peers, address.config
+        (peer_id,) = finding.peers
+        path, namespace = address.config
         with contextlib.suppress(ZmqRaftError, OSError):
             directory = load_settings(path, namespace=namespace, id=peer_id).data.directory
             if (shortage := DiskSpace(OS_FILE_SYSTEM, str(directory)).shortage()) is not None:

@@ -55,8 +55,10 @@ def history(
     """
     output = Output()
     is_empty = True
+    has_filter = path is not None or key is not None
     with open_history(cluster, backup) as steps:
-        base = after = next(steps).after
+        base = next(steps).after
+        after = base
         is_known = path is None or has_path(base, path)
         if base.revision and (since is None or since <= _time(base.time_us)):
             notice(f"the retained history starts after revision {base.revision}, at {_format(_time(base.time_us))}")
@@ -72,7 +74,7 @@ def history(
             for revision, caller, name, writes in transactions:
                 changes = [*_changes(spaces, writes, path, key)]
                 # Without a filter, also list the commands that only set timers, and the jumps of the revision.
-                if changes or (revision and path is None and key is None and not name.startswith("_")):
+                if changes or (revision and not has_filter and not name.startswith("_")):
                     fields = {"revision": revision, "time": _format(time), "caller": caller or None, "command": name}
                     is_empty = False
                     if as_json:
@@ -97,8 +99,9 @@ def _changes(
     spaces: dict[str, Space], writes: Iterable[Write], path: str | None, key: str | None
 ) -> Iterator[dict[str, Any]]:
     """Apply writes to ``spaces``, and yield the JSON of the selected ones."""
-    # What a dropped space was is recorded in its parent, which may have been dropped before it.
+    # Only its parent says whether a space is a table. These writes may drop the parent first, so keep the old state.
     initial = spaces.copy()
+    # Each change is (place, old record, new record).
     changes: dict[object, tuple[dict[str, Any], bytes | None, bytes | None]] = {}
     for write in writes:
         name, record_key, data = write
@@ -108,19 +111,29 @@ def _changes(
         apply_writes(spaces, [write], 0)
         new = spaces.get(name, EMPTY)
         # Dropping a space deletes all of its records.
-        for each in old.keys() if record_key is None else [record_key]:
-            place = locate(initial if record_key is None else spaces, name, each)
-            if _is_selected(place, path, key):
-                # The splices of a record are one change. Otherwise, each few bytes would cost two copies of it.
-                slot = (name, each) if isinstance(data, tuple) else len(changes)
-                changes[slot] = place, changes[slot][1] if slot in changes else old.get(each), new.get(each)
+        is_drop = record_key is None
+        record_keys = old.keys() if record_key is None else [record_key]
+        for each in record_keys:
+            place = locate(initial if is_drop else spaces, name, each)
+            if not _is_selected(place, path, key):
+                continue
+            # The splices of a record are one change. Otherwise, each few bytes would cost two copies of it.
+            slot = (name, each) if isinstance(data, tuple) else len(changes)
+            if slot in changes:
+                _, old_record, _ = changes[slot]
+            else:
+                old_record = old.get(each)
+            changes[slot] = (place, old_record, new.get(each))
     for place, *records in changes.values():
         fields = zip(("old", "new"), records, strict=True)
         yield place | {field: render_value(record) for field, record in fields if record is not None}
 
 
 def _is_selected(place: dict[str, Any], path: str | None, key: str | None) -> bool:
-    if place["path"].startswith(INTERNAL) if path is None else not within(place["path"], path):
+    if path is None:
+        if place["path"].startswith(INTERNAL):
+            return False
+    elif not within(place["path"], path):
         return False
     return key is None or ("key" in place and place["key"] in _readings(key))
 

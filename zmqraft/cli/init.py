@@ -58,7 +58,9 @@ def init(directory: Path, addresses: tuple[str, ...], spares: tuple[str, ...], d
     Example: zmqraft init cluster 10.0.0.1:8047 10.0.0.2:8047 10.0.0.3:8047
     """
     peers = [_parse_peer(position, text) for position, text in enumerate(addresses + spares)]
-    for values, kind in zip(zip(*peers, strict=True), ("ID", "address"), strict=True):
+    ids = [name for name, _ in peers]
+    urls = [url for _, url in peers]
+    for values, kind in ((ids, "ID"), (urls, "address")):
         for value in values:
             if values.count(value) > 1:
                 raise ConfigurationError(f"{value} is listed twice; each peer needs its own {kind}")
@@ -67,17 +69,19 @@ def init(directory: Path, addresses: tuple[str, ...], spares: tuple[str, ...], d
     keys = directory / "keys"
     if config.exists():
         raise ConfigurationError(f"{config} already exists; choose another directory")
-    # A JSON string is valid YAML.
-    lines = [
-        f"    - {{id: {json.dumps(name)}, url: {json.dumps(with_key(url, create_key(keys / name, 'peer')))}}}"
-        for name, url in peers
-    ]
+    lines = []
+    for name, url in peers:
+        public_key = create_key(keys / name, "peer")
+        # A JSON string is valid YAML.
+        lines.append(f"    - {{id: {json.dumps(name)}, url: {json.dumps(with_key(url, public_key))}}}")
     listed = "\n".join(lines[: len(addresses)])
-    spare = "\n".join(lines[len(addresses) :])
+    spare_section = ""
+    if spares:
+        spare_section = _SPARES.format("\n".join(lines[len(addresses) :]))
     create_key(keys / CLIENT_KEY, CLIENT_KEY)
     data = json.dumps(str((data_dir or directory / "data").resolve()))
-    create_file(config, _TEMPLATE.format(peers=listed, spares=spare and _SPARES.format(spare), data=data), 0o644)
-    first = peers[0][0]
+    create_file(config, _TEMPLATE.format(peers=listed, spares=spare_section, data=data), 0o644)
+    first = ids[0]
     notice(
         f"created {config} and {keys}.\n"
         f"Each host needs {config}, {keys / AUTHORIZED_NAME} and the key of its peer, such as {keys / first}.\n"
@@ -91,7 +95,9 @@ def _parse_peer(position: int, text: str) -> tuple[str, str]:
     """Return the ID and the URL of ``[ID=]HOST:PORT``."""
     name, separator, address = text.partition("=")
     if not separator:
-        return string.ascii_lowercase[position : position + 1] or f"p{position + 1}", parse_url(text)
+        if position < len(string.ascii_lowercase):
+            return string.ascii_lowercase[position], parse_url(text)
+        return f"p{position + 1}", parse_url(text)
     if not _ID.fullmatch(name) or name in (CLIENT_KEY, AUTHORIZED_NAME):
         raise ConfigurationError(
             f"invalid ID {name!r}: use letters, digits, '_', '-' and '.', and not {CLIENT_KEY} or {AUTHORIZED_NAME}"

@@ -69,8 +69,11 @@ def retry(cluster: ClusterAddress, **options: Any) -> None:
     """
 
     def change(queue: Client, job_id: int, lease: int | None) -> bool:
-        was_running = lease is not None and queue.apply(JobQueue.done, lease, job_id, "an admin has ended the attempt")
-        return queue.apply(JobQueue.retry, job_id) or was_running
+        was_running = False
+        if lease is not None:
+            was_running = queue.apply(JobQueue.done, lease, job_id, "an admin has ended the attempt")
+        is_queued = queue.apply(JobQueue.retry, job_id)
+        return is_queued or was_running
 
     _change(cluster, change, "queued again", **options)
 
@@ -87,7 +90,9 @@ def cancel(cluster: ClusterAddress, **options: Any) -> None:
     """
 
     def change(queue: Client, job_id: int, lease: int | None) -> bool:
-        return (lease is not None and queue.apply(JobQueue.done, lease, job_id)) or queue.apply(JobQueue.cancel, job_id)
+        if lease is not None and queue.apply(JobQueue.done, lease, job_id):
+            return True
+        return queue.apply(JobQueue.cancel, job_id)
 
     _change(cluster, change, "cancelled", **options)
 
@@ -104,7 +109,8 @@ def _select(
         found = set()
         if queue is not None and queue not in paths:
             raise click.ClickException(f"no job queue {queue!r}; the queues are: {', '.join(paths) or 'none'}")
-        for path in paths if queue is None else [queue]:
+        selected_paths = paths if queue is None else [queue]
+        for path in selected_paths:
             for job_id, job, payload, traceback in list_jobs(store, path):
                 if (not wanted or job_id in wanted) and (not states or job.state in states):
                     found.add(job_id)
@@ -132,9 +138,11 @@ def _describe(job: dict[str, Any]) -> str:
     times = {"delayed": "until {ready}", "running": "since {started} on {worker}"}
     state = f"{job['state']} {times.get(job['state'], 'since {ready}').format(**job)}"
     payload = to_json(job["payload"])
-    payload = payload[:_PAYLOAD_LENGTH] + "..." * (len(payload) > _PAYLOAD_LENGTH)
+    if len(payload) > _PAYLOAD_LENGTH:
+        payload = payload[:_PAYLOAD_LENGTH] + "..."
     line = f"{job['id']}  {job['queue']}  {state}  attempts {job['attempts']}/{job['attemptsMax']}  {payload}"
-    return "\n    ".join([*line.splitlines(), *(job["traceback"] or job["error"] or "").splitlines()])
+    failure = job["traceback"] or job["error"] or ""
+    return "\n    ".join([*line.splitlines(), *failure.splitlines()])
 
 
 def _change(

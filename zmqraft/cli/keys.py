@@ -66,7 +66,8 @@ def create_key(path: Path, role: str) -> str:
         with open(authorized, "a+", encoding="utf-8", opener=open_guarded) as file:
             file.seek(0)
             # Some editors omit the final newline.
-            file.write("" if file.read().endswith("\n") else "\n")
+            if not file.read().endswith("\n"):
+                file.write("\n")
             file.write(f"{role} {public} {path.name}\n")
     return public
 

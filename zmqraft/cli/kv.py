@@ -129,13 +129,15 @@ def delete(
         raise click.UsageError("--revision and --idempotency-key cannot be used with --prefix")
     with _client(cluster, path, idempotency_key) as client:
         if prefix:
-            total = count = client.apply(KeyValue.delete_prefix, key, limit=_DELETE_COUNT)
+            count = client.apply(KeyValue.delete_prefix, key, limit=_DELETE_COUNT)
+            total = count
             while count == _DELETE_COUNT:
                 count = client.apply(KeyValue.delete_prefix, key, limit=_DELETE_COUNT)
                 total += count
             Output().line(f"{total:,} key(s) deleted")
             return 0 if total else _STATUS_NO_MATCH
-        return 0 if client.apply(KeyValue.delete, key, revision=revision) else _STATUS_NO_MATCH
+        is_deleted = client.apply(KeyValue.delete, key, revision=revision)
+        return 0 if is_deleted else _STATUS_NO_MATCH
 
 
 @kv.command()
@@ -156,7 +158,9 @@ def scan(cluster: ClusterAddress, path: str, prefix: str, as_json: bool) -> None
             try:
                 items, start, _ = client.query(KeyValue.scan, prefix, start=start, limit=limit)
             except (CommandError, ValueError):
-                if not (limit := limit // 4):
+                # The page may be too large for one result.
+                limit //= 4
+                if limit == 0:
                     raise
                 continue
             for key, value, revision in items:
@@ -185,9 +189,12 @@ def watch(cluster: ClusterAddress, path: str, prefix: str, count: int | None, as
             value = None if change.value is None else _as_bytes(change.value)
             if as_json:
                 record = {"key": change.key, "revision": change.mod_revision}
-                output.json({**record, **({"deleted": True} if value is None else encode_data(value))})
+                content = {"deleted": True} if value is None else encode_data(value)
+                output.json({**record, **content})
             else:
-                fields = [b"%d" % change.mod_revision, _as_bytes(change.key), *([] if value is None else [value])]
+                fields = [b"%d" % change.mod_revision, _as_bytes(change.key)]
+                if value is not None:
+                    fields.append(value)
                 output.line(b"\t".join(fields))
             output.flush()
             if number == count:

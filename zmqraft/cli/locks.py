@@ -59,13 +59,19 @@ def break_lock(cluster: ClusterAddress, name: str, force: bool) -> None:
     resources. Waiters with the holder's key lose their place in the queue.
     """
     with Client(cluster.urls, timeout=cluster.timeout, **cluster.credentials) as client:
-        if (holder := client.break_lock(name, force=force)) is None:
+        holder = client.break_lock(name, force=force)
+        if holder is None:
             raise click.ClickException(f"the lock {name!r} is not held")
     outcome = "the holder may still be running" if force else f"it expires within {holder.ttl:g} s"
     Output().line(f"broke the lock of {holder.label} (token {holder.token}); {outcome}")
 
 
 def _row(request: LockRequest) -> tuple[str | float, ...]:
-    state = "broken" if request.is_broken else "held" if request.is_held else "waiting"
+    if request.is_broken:
+        state = "broken"
+    elif request.is_held:
+        state = "held"
+    else:
+        state = "waiting"
     since = request.since.isoformat(timespec="seconds")
     return request.name, state, request.token, request.label, request.key_name, request.ttl, since

@@ -127,7 +127,7 @@ def read(
         last_applied = entries.request_log_info(timeout=cluster.timeout).last_applied
         last_index = math.inf if follow else last_applied
         if last_term is not None and not _may_contain(entries, first - 1, last_term, last_applied, cluster.timeout):
-            # Wait for the subscriber to report that.
+            # The log lacks the entry before --from. Read on, so that the subscriber raises its error.
             last_index = max(last_index, first)
         if count is not None:
             last_index = min(last_index, first - 1 + count)

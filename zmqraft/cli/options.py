@@ -168,32 +168,38 @@ def cluster_options(command: Callable[..., Any]) -> Callable[..., Any]:
         else:
             if config is None and not urls and (found := find_config_file(Path())):
                 config = str(_check_owner(found))
-            peers, file_secret, file_keys = (
-                load_for_clients(config, namespace=namespace) if config is not None else ((), b"", None)
-            )
+            if config is None:
+                peers = ()
+                file_secret = b""
+                file_keys = None
+            else:
+                peers, file_secret, file_keys = load_for_clients(config, namespace=namespace)
         cluster = ClusterAddress(
-            tuple(map(_parse_url, urls)) or tuple(peer.url for peer in peers) or (_URL_DEFAULT,),
-            file_secret if secret is None else os.fsencode(secret),
-            timeout,
-            file_keys if keys is None else keys,
-            None if config is None else (config, namespace),
-            peers,
-            () if config is None else load_peers(config, "spares", namespace=namespace),
+            urls=tuple(map(_parse_url, urls)) or tuple(peer.url for peer in peers) or (_URL_DEFAULT,),
+            secret=file_secret if secret is None else os.fsencode(secret),
+            timeout=timeout,
+            keys=file_keys if keys is None else keys,
+            config=None if config is None else (config, namespace),
+            configured_peers=peers,
+            spares=() if config is None else load_peers(config, "spares", namespace=namespace),
         )
         try:
             return command(cluster, **arguments)
         except RequestTimeoutError as error:
-            if error.problem is None:
-                reason = f"no response from {', '.join(split_key(url)[0] for url in cluster.urls)} within"
-            else:
-                reason = f"{error.problem}. Timed out after"
-            message = str(error).removesuffix(f" ({error.problem})").rstrip(".")
-            hint = (
-                cluster.credentials_hint(error.problem) or "For a diagnosis, run zmqraft doctor with the same options"
-            )
-            raise RequestTimeoutError(f"{reason} {timeout:g} s: {message}. {hint}") from error
+            raise RequestTimeoutError(_explain_timeout(cluster, error)) from error
 
     return with_cluster
+
+
+def _explain_timeout(cluster: ClusterAddress, error: RequestTimeoutError) -> str:
+    """Return the message for a timeout: its likely cause, the request, and the next step."""
+    if error.problem is None:
+        reason = f"no response from {', '.join(split_key(url)[0] for url in cluster.urls)} within"
+    else:
+        reason = f"{error.problem}. Timed out after"
+    message = str(error).removesuffix(f" ({error.problem})").rstrip(".")
+    hint = cluster.credentials_hint(error.problem) or "For a diagnosis, run zmqraft doctor with the same options"
+    return f"{reason} {cluster.timeout:g} s: {message}. {hint}"
 
 
 def _parse_url(text: str) -> str:
@@ -246,7 +252,8 @@ def peer_options(
         overrides = with_env_defaults(id=peer_id, bind=bind, pub=pub, www=www)
         if config is None and os.environ.get("ZMQRAFT_PEERS"):
             if check_id is not None and overrides["id"]:
-                check_id(overrides["id"], env_for_clients()[0])
+                peers, _, _ = env_for_clients()
+                check_id(overrides["id"], peers)
             return command(settings_from_env(**overrides), **arguments)
         path = find_config_file(Path()) if config is None else Path(config)
         if path is None:

@@ -58,7 +58,9 @@ class Output:
 
     def write(self, data: bytes) -> None:
         """Write bytes: unchanged to a pipe or file, and escaped to a terminal."""
-        self._write(escape_controls(data.decode(errors="backslashreplace")).encode() if self._is_terminal else data)
+        if self._is_terminal:
+            data = escape_controls(data.decode(errors="backslashreplace")).encode()
+        self._write(data)
 
     def _write(self, data: bytes) -> None:
         with _writing():

@@ -67,7 +67,8 @@ def restore(settings: Settings, file: str, before: int | None, is_copy: bool) ->
         f"restored revision {store.revision} to {settings.data.directory}. Start {settings.id}, and the other peers "
         "with empty data directories"
     )
-    if hasattr(os, "geteuid") and (directory := settings.data.directory).stat().st_uid == 0:
+    directory = settings.data.directory
+    if hasattr(os, "geteuid") and directory.stat().st_uid == 0:
         notice(f"the data belongs to root. If the peer runs as another user, first run: chown -R USER: {directory}")
 
 

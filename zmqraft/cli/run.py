@@ -134,8 +134,10 @@ def _run_until_stopped(supervisor: _Supervisor, settings: Settings) -> int:
             if not is_disk_full(problem):
                 raise
             error = problem
-        if error is None or supervisor.is_stopping:
-            return 0 if error is None else 1
+        if error is None:
+            return 0
+        if supervisor.is_stopping:
+            return 1
         if is_disk_full(error):
             logger.error(
                 "%s: a disk is full or out of inodes (%s); restarting once space is available", settings.id, error
@@ -181,7 +183,8 @@ class _Supervisor:
                 owner.claim_start()
                 source: PeerHealth = NodeHealth(owner)
             else:
-                owner = peer = build_peer(self._settings, stopped=lambda: self.is_stopping)
+                peer = build_peer(self._settings, stopped=lambda: self.is_stopping)
+                owner = peer
                 source = PeerHealth(lambda: peer)
         except ClosedError:
             # A signal arrived during log repair.
@@ -193,16 +196,11 @@ class _Supervisor:
                 self.source = source
                 self.peer = peer
                 if not self._announced:
-                    click.echo(peer.url)
-                    _notify_systemd(b"READY=1")
-                    self._announced = True
-                    own = self._settings.own_address
-                    if own not in self._settings.peers and peer.id not in peer.peers:
-                        command = f"zmqraft member add -c FILE {shlex.quote(peer.url if own is None else peer.id)}"
-                        notice(f"{peer.id} is not a member of the cluster yet. To add it: {command}")
+                    self._announce(peer)
                 while not self.is_stopping and not peer.wait_closed(0):
                     # A node can fail while its peer keeps running.
-                    if isinstance(error := owner.error, PeerFailedError):
+                    error = owner.error
+                    if isinstance(error, PeerFailedError):
                         raise error
                     self._wait()
         except ZmqRaftError:
@@ -212,6 +210,16 @@ class _Supervisor:
             self.source = PeerHealth()
             self.peer = None
         return peer.error
+
+    def _announce(self, peer: ZmqRaft) -> None:
+        """Tell scripts and systemd that the peer is ready, and the user if it still has to be added."""
+        click.echo(peer.url)
+        _notify_systemd(b"READY=1")
+        self._announced = True
+        own = self._settings.own_address
+        if own not in self._settings.peers and peer.id not in peer.peers:
+            command = f"zmqraft member add -c FILE {shlex.quote(peer.url if own is None else peer.id)}"
+            notice(f"{peer.id} is not a member of the cluster yet. To add it: {command}")
 
     def wait_for_space(self) -> bool:
         """Wait until all of the peer's disks have free space. Return False if a signal arrives first."""

@@ -74,7 +74,9 @@ def _objects(store: Store) -> list[str]:
 
 def _attribute(spaces: Mapping[str, Space], path: str) -> bytes | None:
     parent, _, name = path.rpartition(".")
-    return None if parent.startswith("#") else spaces.get(parent, EMPTY).get(name.encode(errors="replace"))
+    if parent.startswith("#"):
+        return None
+    return spaces.get(parent, EMPTY).get(name.encode(errors="replace"))
 
 
 def _walk(store: Store, path: str, visited: set[str]) -> Iterator[tuple[dict[str, Any], bytes]]:
@@ -109,7 +111,11 @@ def _render_key(key: object) -> Any:
 
 def render_value(record: bytes) -> Any:
     """Convert a record for JSON. One that stands for a table, queue or nested object becomes an empty one."""
-    return [] if record == QUEUE else {} if record in MARKERS else codec.inspect(record)
+    if record == QUEUE:
+        return []
+    if record in MARKERS:
+        return {}
+    return codec.inspect(record)
 
 
 def render_time(time_us: int) -> str:

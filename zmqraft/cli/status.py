@@ -10,6 +10,7 @@ import click
 from zmqraft.cli.options import ClusterAddress, cluster_options, json_option
 from zmqraft.cli.output import Output, format_size, notice
 from zmqraft.monitor.checks import run_checks
+from zmqraft.monitor.probe import Cluster
 from zmqraft.protocol.url import split_key
 from zmqraft.server.config.validation import camel_case
 from zmqraft.utils import PeerResponse
@@ -35,35 +36,49 @@ def status(address: ClusterAddress, as_json: bool) -> int:
         for peer in cluster.peers:
             output.json({"id": peer.id, "url": peer.url, **_record(peer, peer.id in cluster.members)})
     else:
-        rows = [(peer.id, split_key(peer.url)[0], *_cells(peer, peer.id in cluster.members)) for peer in cluster.peers]
-        columns: tuple[str, ...] = _COLUMNS
-        if any(_formats(peer) for peer in cluster.peers):
-            columns = (*_COLUMNS, "formats")
-            rows = [(*row, *_format_cells(peer)) for row, peer in zip(rows, cluster.peers, strict=True)]
-        output.table(columns, rows, _COLUMNS.index("term"))
-        for peer in cluster.peers:
-            if peer.log is not None and peer.log.compaction_waits_for:
-                notice(f"{peer.id} cannot compact its log yet: {peer.log.compaction_waits_for}")
-        for peer in cluster.reachable:
-            if peer.id not in cluster.members:
-                notice(f"{peer.id} is not a member, so it does not count toward the quorum; see zmqraft doctor")
-        if not cluster.reachable:
-            notice("no peer responded; select the cluster with -c or --url, or run 'zmqraft doctor' to diagnose")
-            if hint := max(address.credentials_hint(peer.problem) or "" for peer in cluster.peers):
-                notice(hint)
+        _print_table(output, cluster)
+        _print_notices(address, cluster)
     # Without any response, the address may just be wrong.
     kinds = _KEY_ERRORS + _CLUSTER_PROBLEMS if cluster.reachable else _KEY_ERRORS
     findings = [finding for finding in run_checks(cluster) if finding.kind in kinds]
     for finding in findings:
         notice(f"{finding.message} {finding.remedy}")
-    return 0 if not findings and all(peer.log for peer in cluster.peers) else 1
+    is_healthy = not findings and all(peer.log for peer in cluster.peers)
+    return 0 if is_healthy else 1
+
+
+def _print_table(output: Output, cluster: Cluster) -> None:
+    rows = [(peer.id, split_key(peer.url)[0], *_cells(peer, peer.id in cluster.members)) for peer in cluster.peers]
+    columns: tuple[str, ...] = _COLUMNS
+    if any(_formats(peer) for peer in cluster.peers):
+        columns = (*_COLUMNS, "formats")
+        rows = [(*row, *_format_cells(peer)) for row, peer in zip(rows, cluster.peers, strict=True)]
+    output.table(columns, rows, _COLUMNS.index("term"))
+
+
+def _print_notices(address: ClusterAddress, cluster: Cluster) -> None:
+    for peer in cluster.peers:
+        if peer.log is not None and peer.log.compaction_waits_for:
+            notice(f"{peer.id} cannot compact its log yet: {peer.log.compaction_waits_for}")
+    for peer in cluster.reachable:
+        if peer.id not in cluster.members:
+            notice(f"{peer.id} is not a member, so it does not count toward the quorum; see zmqraft doctor")
+    if not cluster.reachable:
+        notice("no peer responded; select the cluster with -c or --url, or run 'zmqraft doctor' to diagnose")
+        if hint := max(address.credentials_hint(peer.problem) or "" for peer in cluster.peers):
+            notice(hint)
 
 
 def _cells(response: PeerResponse, is_member: bool) -> tuple[str, ...]:
     if (log := response.log) is None:
         return (response.error,)
     numbers = (log.term, log.first_index, log.last_applied, log.commit_index, log.last_index)
-    state = "leader" if log.is_leader else "follower" if is_member else "non-member"
+    if log.is_leader:
+        state = "leader"
+    elif is_member:
+        state = "follower"
+    else:
+        state = "non-member"
     return (state, *map(str, numbers), format_size(log.snapshot_size))
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 
@@ -19,6 +19,12 @@ from zmqraft.replicated.store.records import Store, within
 from zmqraft.replicated.store.timers import FAILED, PROBLEMS, TIMERS, TimerRecord, list_timers
 
 _ids_argument = click.argument("timer_ids", metavar="ID...", type=click.IntRange(min=1), nargs=-1, required=True)
+
+
+class _ListedTimer(NamedTuple):
+    id: int
+    state: str
+    record: TimerRecord
 
 
 @click.group(cls=OrderedGroup)
@@ -43,10 +49,11 @@ def list_command(cluster: ClusterAddress, states: Sequence[str], backup: str | N
     """
     with open_history(cluster, backup) as steps:
         store = state_before(steps, None)
-        selected = [each for each in _timers_of(store) if not states or each[1] in states]
-        selected.sort(key=lambda each: (each[2].due_us is None, each[2].due_us or 0, each[0]))
+        selected = [each for each in _timers_of(store) if not states or each.state in states]
+        selected.sort(key=lambda each: (each.record.due_us is None, each.record.due_us or 0, each.id))
         output = Output()
-        for fields in (_fields(*each) for each in selected):
+        for each in selected:
+            fields = _fields(each.id, each.state, each.record)
             if as_json:
                 output.json(fields)
             else:
@@ -104,13 +111,19 @@ def _apply(
         raise click.ClickException(f"no {noun} has the id {', '.join(unknown)}; see zmqraft timers list")
 
 
-def _timers_of(store: Store) -> Iterator[tuple[int, str, TimerRecord]]:
+def _timers_of(store: Store) -> Iterator[_ListedTimer]:
     for timer_id, timer in list_timers(store.spaces, TIMERS):
-        # Those of locks are the library's own.
-        if not within(timer.name, LOCKS):
-            yield timer_id, "waiting" if timer.is_waiting else "retrying" if timer.attempts else "scheduled", timer
+        if within(timer.name, LOCKS):
+            continue  # The timers of locks are internal to the library.
+        if timer.is_waiting:
+            state = "waiting"
+        elif timer.attempts:
+            state = "retrying"
+        else:
+            state = "scheduled"
+        yield _ListedTimer(timer_id, state, timer)
     for timer_id, timer in list_timers(store.spaces, FAILED):
-        yield timer_id, "failed", timer
+        yield _ListedTimer(timer_id, "failed", timer)
 
 
 def _fields(timer_id: int, state: str, timer: TimerRecord) -> dict[str, Any]:

@@ -30,16 +30,21 @@ _SNAPSHOT_READ_SIZE = 1 << 16
 #: The first and last index of each range, in ascending order and without overlaps.
 _Ranges = tuple[tuple[int, int], ...]
 _ALL: _Ranges = ((1, INTEGER_MAX),)
-_RANGE = re.compile(r"(\d{0,16}):(\d{0,16})|(\d{1,16})", re.ASCII)
+_RANGE = re.compile(r"(?P<first>\d{0,16}):(?P<last>\d{0,16})|(?P<only>\d{1,16})", re.ASCII)
 
 
 def _parse_ranges(ctx: click.Context, param: click.Parameter, value: str | None) -> _Ranges:
     """Parse ranges such as ``100:110,1000:``. Both bounds are inclusive and optional."""
+    if value is None:
+        return ()
     ranges: list[tuple[int, int]] = []
-    for text in map(str.strip, value.split(",") if value is not None else ()):
-        match = _RANGE.fullmatch(text)
-        first = int(match[3] or match[1] or 1) if match else 0
-        last = int(match[3] or match[2] or INTEGER_MAX) if match else 0
+    for text in map(str.strip, value.split(",")):
+        # Text that does not match fails the range check.
+        first = 0
+        last = 0
+        if match := _RANGE.fullmatch(text):
+            first = int(match["only"] or match["first"] or 1)
+            last = int(match["only"] or match["last"] or INTEGER_MAX)
         if not 1 <= first <= last <= INTEGER_MAX:
             raise click.BadParameter(
                 f"{shown(text)} is not a range of indexes such as 100:110, 1000:, :50 or 7", ctx, param
@@ -91,8 +96,10 @@ def dump(path: str, as_json: bool, ranges: _Ranges, data_format: str) -> int:
     else:
         files = [file for file in data_files(OS_FILE_SYSTEM, path) if file.kind is PathKind.INDEX]
         dumper.dump_log(files, ranges or _ALL)
-        for first, last in dumper.empty_ranges if ranges else ():
-            dumper.report_error(f"{path}: no entries in the range {first}:{'' if last == INTEGER_MAX else last}")
+        if ranges:
+            for first, last in dumper.empty_ranges:
+                end = "" if last == INTEGER_MAX else last
+                dumper.report_error(f"{path}: no entries in the range {first}:{end}")
     return dumper.status
 
 

@@ -80,8 +80,12 @@ def inspect(path: str, as_json: bool) -> int:
         _file_record(file.path, file.kind, inspect_file(OS_FILE_SYSTEM, file))
         for file in data_files(OS_FILE_SYSTEM, path)
     ]
-    log_files = [] if kind is PathKind.INDEX else [record for record in files if record["kind"] == PathKind.INDEX.value]
-    summaries = [{"path": path, "kind": kind.value, "lockedBy": _lock_holder(path)}] if kind is PathKind.DATA else []
+    log_files = []
+    if kind is not PathKind.INDEX:
+        log_files = [record for record in files if record["kind"] == PathKind.INDEX.value]
+    summaries = []
+    if kind is PathKind.DATA:
+        summaries.append({"path": path, "kind": kind.value, "lockedBy": _lock_holder(path)})
     if log_files:
         summaries.append(_log_record(path if kind is PathKind.LOG else f"{path}/log", log_files))
     output = Output()
@@ -90,22 +94,26 @@ def inspect(path: str, as_json: bool) -> int:
             output.json(record)
         # A log can have many files, so intact files appear only in the table.
         elif not (log_files and record["kind"] == PathKind.INDEX.value) or "error" in record:
-            output.line(f"{record['path']}: {record['kind']}")
-            for name, value in record.items():
-                if name not in ("path", "kind"):
-                    output.line(f"  {name}: {json.dumps(value)}")
+            _print_record(output, record)
     if log_files and not as_json:
         output.line("")
-        rows = [
-            [
-                os.path.relpath(record["path"], path),
-                record["state"],
-                *(str(record.get(name, "-")) for name in _COLUMNS.values()),
-            ]
-            for record in files
-        ]
-        output.table(["file", "state", *_COLUMNS], rows, right_align_from=2)
+        _print_table(output, path, files)
     return int(any("error" in record for record in files))
+
+
+def _print_record(output: Output, record: dict[str, Any]) -> None:
+    output.line(f"{record['path']}: {record['kind']}")
+    for name, value in record.items():
+        if name not in ("path", "kind"):
+            output.line(f"  {name}: {json.dumps(value)}")
+
+
+def _print_table(output: Output, directory: str, files: list[dict[str, Any]]) -> None:
+    rows = []
+    for record in files:
+        numbers = [str(record.get(name, "-")) for name in _COLUMNS.values()]
+        rows.append([os.path.relpath(record["path"], directory), record["state"], *numbers])
+    output.table(["file", "state", *_COLUMNS], rows, right_align_from=2)
 
 
 def _file_record(path: str, kind: PathKind, info: FileInfo) -> dict[str, Any]:
@@ -181,7 +189,10 @@ def _report_record(report: FileReport) -> dict[str, Any]:
 
 def _location(finding: FileProblem) -> str:
     """Return a prefix such as ``"offset 8, entry 3: "``, without the parts that the text already mentions."""
-    parts = [f"offset {finding.offset}"] if finding.offset is not None else []
-    parts += [f"entry {finding.index}"] if finding.index is not None else []
+    parts = []
+    if finding.offset is not None:
+        parts.append(f"offset {finding.offset}")
+    if finding.index is not None:
+        parts.append(f"entry {finding.index}")
     missing = [part for part in parts if not re.search(rf"\b{part}\b", finding.text)]
     return f"{', '.join(missing)}: " if missing else ""

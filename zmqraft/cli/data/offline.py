@@ -152,17 +152,21 @@ def _confirm(plan: RecoveryPlan, yes: bool) -> bool:
 def _warning(plan: RecoveryPlan) -> str:
     old = plan.old.old
     before = describe_peers(plan.old.peers)
+    if old is None:
+        members = f"The members are {before}."
+    else:
+        members = f"The members are changing from {describe_peers(old)} to {before}."
+    if plan.commit_index < plan.last_index:
+        entries = f"Entries above {plan.commit_index}" if plan.commit_index else "Some entries"
+        commit_risk = f" - {entries} may never have been committed. From now on, they count as committed."
+    else:
+        commit_risk = " - All entries in this log are known to be committed."
     lines = [
         "This is a last resort. Use it only if a majority of the cluster is permanently lost.",
-        f"The members are {before}."
-        if old is None
-        else f"The members are changing from {describe_peers(old)} to {before}.",
+        members,
         f"The log of peer {plan.peer_id!r} ends with entry {plan.last_index} of term {plan.last_term}.",
         " - Entries that only the other peers had are lost, even if they were acknowledged.",
-        f" - {f'Entries above {plan.commit_index}' if plan.commit_index else 'Some entries'} may never have been "
-        "committed. From now on, they count as committed."
-        if plan.commit_index < plan.last_index
-        else " - All entries in this log are known to be committed.",
+        commit_risk,
         " - The cluster gets a new ID. The other peers can only rejoin without their data.",
     ]
     if plan.has_new_secret:

@@ -105,7 +105,8 @@ def update(cluster: ClusterAddress, **options: bool) -> None:
 
     Use this after moving a member or replacing its key. Addresses can change only in an encrypted cluster.
     """
-    if not (urls := {peer.id: peer.url for peer in cluster.configured_peers + cluster.spares}):
+    urls = {peer.id: peer.url for peer in cluster.configured_peers + cluster.spares}
+    if not urls:
         raise click.UsageError("a configuration file is required; pass one with -c")
     edit = _only_once(lambda members: tuple((name, urls.get(name, url)) for name, url in members))
     _change(cluster, edit, **options)
@@ -131,7 +132,10 @@ def transfer(cluster: ClusterAddress, target: str | None, source: str | None, as
         if source in (None, old):
             info = dataclasses.replace(info, leader_id=client.transfer_leadership(target))
     _print_members(as_json, info)
-    notice(f"nothing to do: {old} is the leader" if info.leader_id == old else f"{info.leader_id} took over from {old}")
+    if info.leader_id == old:
+        notice(f"nothing to do: {old} is the leader")
+    else:
+        notice(f"{info.leader_id} took over from {old}")
 
 
 def _routes(cluster: ClusterAddress, members: dict[str, str]) -> dict[str, str]:
@@ -167,17 +171,21 @@ def _change(cluster: ClusterAddress, edit: Callable[[Peers], Peers], dry_run: bo
             if force and not dry_run:
                 return change, {}
             problems = _probe(change, client.request_log_info(), cluster)
-            if not force and (error := change.availability_error(problems) or _absent_spare(change, problems, cluster)):
-                raise RequestError(f"nothing was changed: {error}; see zmqraft status, or use --force")
+            if not force:
+                error = change.availability_error(problems) or _absent_spare(change, problems, cluster)
+                if error:
+                    raise RequestError(f"nothing was changed: {error}; see zmqraft status, or use --force")
             return change, problems
 
         if dry_run:
             _print_plan(as_json, current.leader_id, *plan(current.peers))
             return
         change, index = _commit(client, lambda members: plan(members)[0], cluster.timeout)
-    # A member with a new key is unreachable until it restarts.
-    moved = ClusterInfo(False, current.leader_id, change.after) if change.moved else None
-    result = moved or _wait_for_leader(change.after, index, cluster)
+    if change.moved:
+        # Do not wait: a member with a new key is unreachable until it restarts.
+        result = ClusterInfo(False, current.leader_id, change.after)
+    else:
+        result = _wait_for_leader(change.after, index, cluster)
     _print_members(as_json, result, added=change.added, removed=change.removed, index=index)
     notice(f"{change.describe()} (log index {index})")
     _check_config_file(cluster, change.after)
@@ -304,8 +312,12 @@ def _print_members(as_json: bool, info: ClusterInfo, **fields: Any) -> None:
     rows = []
     for peer_id, url in info.peers:
         address, key = split_key(url)
-        rows.append((peer_id, address, "leader" if peer_id == info.leader_id else "member", *([key] if key else [])))
-    Output().table(("id", "url", "role", "key")[: max(map(len, rows), default=3)], rows)
+        row = [peer_id, address, "leader" if peer_id == info.leader_id else "member"]
+        if key:
+            row.append(key)
+        rows.append(row)
+    column_count = max(map(len, rows), default=3)
+    Output().table(("id", "url", "role", "key")[:column_count], rows)
 
 
 def _print_plan(as_json: bool, leader_id: str | None, change: MemberChange, problems: Mapping[str, str]) -> None:
@@ -316,8 +328,14 @@ def _print_plan(as_json: bool, leader_id: str | None, change: MemberChange, prob
     else:
         rows = []
         for peer_id, url in dict((*change.before, *change.after)).items():
-            role = "leader" if peer_id == leader_id else "new member" if (peer_id, url) in change.added else "member"
-            role += ", removed" if (peer_id, url) in change.removed else ""
+            if peer_id == leader_id:
+                role = "leader"
+            elif (peer_id, url) in change.added:
+                role = "new member"
+            else:
+                role = "member"
+            if (peer_id, url) in change.removed:
+                role += ", removed"
             rows.append((peer_id, split_key(url)[0], role, problems[peer_id] or "available"))
         Output().table(("id", "url", "role", "state"), rows)
     notice("dry run: nothing was changed")
@@ -327,22 +345,26 @@ def _check_config_file(cluster: ClusterAddress, members: Peers) -> None:
     """Explain how to reconcile the configuration file with the members, if they differ."""
     if cluster.config is None:
         return
-    path = cluster.config[0]
+    path, _ = cluster.config
     configured = {peer.id: peer for peer in cluster.with_spares(dict(members)).configured_peers}
     if configured.keys() != dict(members).keys():
         lines = [f"{path} lists different members. Update it on every host:", "  peers:"]
         spares = {spare.id for spare in cluster.spares}
-        for peer_id, url in (peer for peer in members if peer[0] not in spares):
+        for peer_id, url in members:
+            if peer_id in spares:
+                continue
             fields = dataclasses.asdict(configured.get(peer_id, PeerAddress(peer_id, url)))
             # A JSON object is valid YAML.
             lines.append(f"    - {json.dumps({name: value for name, value in fields.items() if value is not None})}")
         notice("\n".join(lines))
+        return
     # While encryption is being enabled, members still use the addresses that the file lists as ``plain``.
-    elif moved := [
+    moved = [
         peer_id
         for peer_id, url in members
         if url != configured[peer_id].url and split_key(url)[0] != configured[peer_id].plain
-    ]:
+    ]
+    if moved:
         notice(
             f"{path} has a different address or key for {', '.join(moved)}. If the file is correct, run: "
             f"zmqraft member update -c {path}. Otherwise fix the file on every host"

@@ -50,12 +50,12 @@ class MemberChange:
     @property
     def added(self) -> Peers:
         """The new members."""
-        return tuple(peer for peer in self.after if peer[0] not in dict(self.before))
+        return tuple((peer_id, url) for peer_id, url in self.after if peer_id not in dict(self.before))
 
     @property
     def removed(self) -> Peers:
         """The former members."""
-        return tuple(peer for peer in self.before if peer[0] not in dict(self.after))
+        return tuple((peer_id, url) for peer_id, url in self.before if peer_id not in dict(self.after))
 
     @property
     def moved(self) -> Peers:
@@ -138,9 +138,9 @@ def edit_members(
     urls = {peer.id: peer.url for peer in known}
     named = [(item, urls[item]) for item in _items(add) if item in urls]
     added = (*named, *parse_peers([item for item in _items(add) if item not in urls]))
-    for peer in added:
-        if peer in members:
-            raise ConfigurationError(f"{peer[0]!r} is already a member")
+    for peer_id, url in added:
+        if (peer_id, url) in members:
+            raise ConfigurationError(f"{peer_id!r} is already a member")
     return (*(peer for peer in members if peer not in removed), *added)
 
 
@@ -151,15 +151,15 @@ def set_members(members: Peers, texts: Sequence[str]) -> Peers:
 
 
 def _find_member(members: Peers, text: str) -> tuple[str, str]:
-    for peer in members:
-        if peer[0] == text:
-            return peer
+    for member_id, member_url in members:
+        if member_id == text:
+            return member_id, member_url
     try:
         url, peer_id = _parse_peer(text)
     except ConfigurationError:
         url = ""
         peer_id = None
-    for peer in members:
-        if split_key(peer[1])[0] == split_key(url)[0] and peer_id in (None, peer[0]):
-            return peer
+    for member_id, member_url in members:
+        if split_key(member_url)[0] == split_key(url)[0] and peer_id in (None, member_id):
+            return member_id, member_url
     raise ConfigurationError(f"{text!r} is not a member; the members are {describe_peers(members)}")
