@@ -91,7 +91,7 @@ class Cluster(SimulatedCluster):
 
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
-    monkeypatch.setattr("zmqraft.replicated.leader.leader.BATCH_SIZE", VALUE_SIZE)
+    monkeypatch.setattr("zmqraft.replicated.leader.reads.BATCH_SIZE", VALUE_SIZE)
     monkeypatch.setattr("zmqraft.replicated.store.records._PART_SIZE", VALUE_SIZE)
     yield (cluster := Cluster())
     for process in cluster.processes:

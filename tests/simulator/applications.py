@@ -293,7 +293,7 @@ class Applications:
             is_next = replica.failure is None and batch.first_index <= position.log_index + 1 <= batch.last_index
             is_due = is_next and batch.last_index < len(stores) and stores[batch.last_index].entry_id != store.entry_id
             # The only member has nobody to copy the state from, so it refuses all requests until it is restarted.
-            is_alone = peer is not None and len(peer.engine.raft.configuration.urls) == 1
+            is_alone = peer is not None and len(peer.cluster().configuration.urls) == 1
             if is_due and not known and not is_alone:
                 del replica.apply
                 spaces = store.spaces | {_CORRUPTION: EMPTY.write(b"key", b"value")}

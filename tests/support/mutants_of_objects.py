@@ -12,9 +12,11 @@ from zmqraft.replicated.leader import executor, migration, scheduler
 from zmqraft.replicated.leader.clock import LeaderClock
 from zmqraft.replicated.leader.executor import Executor
 from zmqraft.replicated.leader.invoker import Invoker
-from zmqraft.replicated.leader.leader import Leader
+from zmqraft.replicated.leader.leadership import Leadership
+from zmqraft.replicated.leader.reads import Reads, ReadWorker
 from zmqraft.replicated.leader.waiters import Waiters
 from zmqraft.replicated.leader.watches import Watches
+from zmqraft.replicated.leader.writes import Writes
 from zmqraft.replicated.messages import Status
 from zmqraft.replicated.node.member import Member
 from zmqraft.replicated.node.node import Node
@@ -36,8 +38,8 @@ OBJECTS = (
         "objects: the executor starts before an entry of its term is applied",
         "",
         both(
-            changed(Member, "_update", " and state.position.term == raft.current_term", ""),
-            changed(Leader, "__init__", "self.term = state.position.term", "self.term = peer.engine.raft.current_term"),
+            changed(Member, "_update", " and state.position.term == cluster.term", ""),
+            changed(Leadership, "__init__", "self.term = state.position.term", "self.term = host.cluster().term"),
         ),
     ),
     RareMutant(
@@ -45,12 +47,12 @@ OBJECTS = (
         "",
         both(
             changed(
-                Leader,
+                Writes,
                 "on_refusal",
                 "self._proposed.clear()",
                 "self._refused = [*self._proposed]; self._proposed.clear()",
             ),
-            changed(Leader, "_start_executor", "values()]", "values()] + vars(self).pop('_refused', [])"),
+            changed(Writes, "_start_executor", "values()]", "values()] + vars(self).pop('_refused', [])"),
         ),
         "simulation/test_objects.py::test_call_runs_again_after_refusal",
     ),
@@ -62,7 +64,7 @@ OBJECTS = (
     RareMutant(
         "objects: an observer keeps the history that a recovery has discarded",
         "",
-        changed(Leader, "_poll", "log.term_at(index) != term", "log.term_at(index) is None"),
+        changed(Reads, "_poll", "log.term_at(index) != term", "log.term_at(index) is None"),
         "simulation/test_objects.py::test_observer_drops_history_that_recovery_discards",
     ),
     # Nothing uncommitted is visible.
@@ -75,10 +77,11 @@ OBJECTS = (
         "objects: a query reads the speculative state",
         "",
         changed(
-            Leader,
+            ReadWorker,
             "_serve_queries",
             "self._replica.state",
-            "self._replica.state._replace(store=[self._replica.state.store, *self.collect_appended().values()][-1])",
+            "self._replica.state._replace(store=[self._replica.state.store, "
+            "*self._host.machine._leader.writes.collect_appended().values()][-1])",
         ),
     ),
     RareMutant(
@@ -90,7 +93,7 @@ OBJECTS = (
     Mutant(
         "objects: a query does not wait for its read index to be applied",
         "",
-        changed(Leader, "_take_queries", "self._unapplied[0].read_index <= position.log_index and ", ""),
+        changed(ReadWorker, "_take_queries", "self._unapplied[0].read_index <= position.log_index and ", ""),
     ),
     # `Member` closes the queue when the term ends, so this check is the second line of defense.
     UnsimulatedMutant(

@@ -101,6 +101,44 @@ if TYPE_CHECKING:
     assert not points_down("zmqraft.storage.memory", "zmqraft.client.clients")
 
 
+#: The modules of the engine that hold only data structures, which the host and its state machine share.
+SHARED_WITH_ENGINE = {"zmqraft.server.engine.queues", "zmqraft.server.engine.clients.read_budget"}
+
+
+def uses_of_engine(source: str, package: str) -> set[str]:
+    """Return the imports and attributes by which some source code could reach `Engine` or `Raft`."""
+    modules = set(imports(source, package)) - SHARED_WITH_ENGINE
+    found = {name for name in modules if name.startswith(("zmqraft.server.engine", "zmqraft.core.raft"))}
+    for node in ast.walk(ast.parse(source)):
+        match node:
+            case ast.Attribute(_, "engine" | "raft" as name) | ast.alias("Engine" | "Raft" | "Host" as name):
+                found.add(name)
+    return found
+
+
+def test_objects_reach_the_peer_only_through_the_interface() -> None:
+    """See `zmqraft.server.runtime.interface`."""
+    found = {
+        module: uses_of_engine(path.read_text(encoding="utf-8"), module_name(path.with_name("__init__.py")))
+        for module, path in MODULES.items()
+        if module.startswith("zmqraft.replicated")
+    }
+    assert "zmqraft.replicated.node.member" in found
+    assert {module: names for module, names in found.items() if names} == {}
+
+
+def test_detects_uses_of_the_engine() -> None:
+    source = """
+from zmqraft.core import raft
+from zmqraft.server.engine.queues import Wakeup
+from zmqraft.server.engine.status import planned
+from zmqraft.server.runtime.host import Host, HostedMachine
+host.engine.log
+"""
+    found = uses_of_engine(source, "zmqraft.replicated")
+    assert found == {"zmqraft.core.raft", "zmqraft.server.engine.status", "Host", "engine"}
+
+
 #: The names with an underscore that the standard library documents.
 DOCUMENTED = {"_asdict", "_current_frames", "_exit", "_field_defaults", "_fields", "_make", "_replace"}
 

@@ -182,4 +182,4 @@ def test_reader_cannot_force_snapshots(single: Cluster) -> None:
     (loader := SnapshotLoader()).feed(data)
     assert is_last
     assert loader.finish().revision == shop.revision
-    assert len(member._leader._transfers) <= 4
+    assert len(member._leader.reads._transfers) <= 4

@@ -54,7 +54,7 @@ class Inbox(Replicated):
 
 def waiting(peer: Peer) -> int:
     leader = peer._node.member._leader
-    return 0 if leader is None else len(leader._waiters._polls)
+    return 0 if leader is None else len(leader.reads._waiters._polls)
 
 
 def empty_executions(peer: Peer, name: str) -> int:
@@ -92,7 +92,7 @@ def test_idle_waiters_write_nothing(single: Cluster, monkeypatch: pytest.MonkeyP
     """Afterward, each gets one item, unless it was cancelled."""
     monkeypatch.setattr("zmqraft.replicated.leader.waiters.WAKEUP_TIMEOUT", WAIT_TIMEOUT_S)
     peer, _ = single.start(Inbox)
-    waiters, polls = peer._node.member._leader._waiters, Counter[int]()
+    waiters, polls = peer._node.member._leader.reads._waiters, Counter[int]()
     add = waiters.add
     waiters.add = lambda request, wait, *rest: (polls.update([wait.waiter_id]), add(request, wait, *rest))
 

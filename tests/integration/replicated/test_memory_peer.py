@@ -189,7 +189,9 @@ def test_former_leader_is_freed_without_garbage_collection() -> None:
                 peer.apply(store.put, "key", value)
                 next(watch)
             leader = peer._node.member._leader
-            parts = [weakref.ref(each) for each in (leader, leader.executor, leader._watches)]
+            parts = [
+                weakref.ref(each) for each in (leader, leader.reads, leader.writes.executor, leader.reads._watches)
+            ]
             del leader
             peer.deploy(KeyValue())
             wait_for(lambda: not any(each() for each in parts), "the end of the leader")

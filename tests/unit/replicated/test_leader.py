@@ -35,6 +35,7 @@ from zmqraft.replicated.replica import State
 from zmqraft.replicated.store.keys import encode_key
 from zmqraft.replicated.store.records import WriteSet
 from zmqraft.server.engine.queues import Wakeup
+from zmqraft.server.runtime.interface import MachineHost
 
 TERM = 1
 ENTRY = LogEntry(3, TERM, EntryType.STATE, REQUEST_ID_NONE, b"data")
@@ -45,15 +46,20 @@ class Harness:
 
     def __init__(self) -> None:
         inline = executors.Leader(KeyValue())
-        self.peer, self.start_worker = Mock(wakeup=Wakeup(), call_soon=lambda function: function()), Mock()
+        self.start_worker = Mock()
         self.start_worker.return_value.wakeup = Wakeup()
-        self.engine = self.peer.engine
-        self.engine.spare_size = math.inf
-        self.engine.raft.configuration.urls, self.engine.dropped = ["a"], Counter()
-        self.engine.clients.rejection_reason, self.engine.written_at = None, {}
-        self.engine.log.term_at.return_value, self.engine.log.read.return_value = TERM, EntryBatch.from_entries([ENTRY])
+        self.dropped = Counter[str]()
+        self.host = Mock(MachineHost, wakeup=Wakeup(), written_at={}, settings=Mock(), log=Mock())
+        self.host.call_soon = lambda function: function()
+        self.host.count_dropped = lambda reason: self.dropped.update([reason])
+        self.host.spare_size.return_value = math.inf
+        self.host.disk_shortage.return_value = None
+        self.host.cluster.return_value.configuration.urls = ["a"]
+        self.host.log.term_at.return_value = TERM
+        self.host.log.read.return_value = EntryBatch.from_entries([ENTRY])
         self.replica = Mock(state=State(Position(inline.store.origin, TERM, 1), inline.store))
-        self.leader = Leader(inline.services, self.peer, self.start_worker, self.replica)
+        self.leader = Leader(inline.services, self.host, self.start_worker, self.replica)
+        self.commands, self.reads = self.host.open_queues.call_args.args
 
     def steps(self, name: str) -> Steps[None]:
         """Return what the worker with this name would run."""
@@ -63,7 +69,7 @@ class Harness:
         position, store = self.replica.state
         self.replica.state = State(position._replace(log_index=index), store)
         if self.leader.on_applied(self.replica.state):
-            self.leader.on_new_state()
+            self.leader.reads.on_new_state()
 
 
 def test_poll_sees_the_entry_that_is_applied_while_it_awaits_read_index() -> None:
@@ -71,7 +77,7 @@ def test_poll_sees_the_entry_that_is_applied_while_it_awaits_read_index() -> Non
     harness.leader.receive(PendingRequest(ReadEntries(2, TERM), executors.WRITER, None, frames.append, 0))
     harness.apply(2)
     harness.apply(3)
-    (confirm,) = harness.engine.begin_read.call_args.args
+    (confirm,) = harness.host.begin_read.call_args.args
     confirm(2)
     assert [decode_response([frame]).position.log_index for frame in frames] == [3]
 
@@ -79,31 +85,31 @@ def test_poll_sees_the_entry_that_is_applied_while_it_awaits_read_index() -> Non
 def test_pending_read_of_revoked_key_gets_no_data() -> None:
     harness, frames = Harness(), list[bytes]()
     harness.leader.receive(PendingRequest(ReadEntries(1, TERM), executors.WRITER, (b"client", b"1"), frames.append, 0))
-    harness.peer.identify.return_value = None
+    harness.host.identify.return_value = None
     harness.apply(2)
     assert [decode_response([frame]).status for frame in frames] == [Status.REFUSED]
 
 
 def test_drops_queued_command_of_downgraded_key(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmqraft.replicated.leader.leader.decode_request", Mock(return_value=OpenSession()))
+    monkeypatch.setattr("zmqraft.replicated.leader.writes.decode_request", Mock(return_value=OpenSession()))
     harness = Harness()
-    harness.engine.commands.add(b"client", b"1", b"", b"header", b"", 0.0)
-    harness.peer.identify.return_value = executors.WRITER._replace(role=KeyRole.READER)
+    harness.commands.add(b"client", b"1", b"", b"header", b"", 0.0)
+    harness.host.identify.return_value = executors.WRITER._replace(role=KeyRole.READER)
     next(harness.steps("commands"))
-    assert harness.engine.dropped == {"not allowed": 1}
+    assert harness.dropped == {"not allowed": 1}
 
 
 def test_refuses_a_command_after_any_decoding_error(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise, the client would stop each leader in turn."""
     decode = Mock(side_effect=[OverflowError, OpenSession()])
-    monkeypatch.setattr("zmqraft.replicated.leader.leader.decode_request", decode)
+    monkeypatch.setattr("zmqraft.replicated.leader.writes.decode_request", decode)
     harness = Harness()
-    harness.peer.identify.return_value = executors.WRITER
+    harness.host.identify.return_value = executors.WRITER
     for message_id in (b"hostile", b"valid"):
-        harness.engine.commands.add(b"client", message_id, b"", b"header", b"", 0.0)
+        harness.commands.add(b"client", message_id, b"", b"header", b"", 0.0)
     next(harness.steps("commands"))
-    assert harness.engine.dropped == {"malformed message": 1}
-    assert harness.engine.commands.next_proposal() is not None
+    assert harness.dropped == {"malformed message": 1}
+    assert harness.commands.next_proposal() is not None
 
 
 def remote(operation: Operation, key: str, number: int, reply: Callable[[bytes], None]) -> PendingRequest:
@@ -111,12 +117,12 @@ def remote(operation: Operation, key: str, number: int, reply: Callable[[bytes],
 
 
 def test_pending_reads_of_one_key_leave_room_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmqraft.replicated.leader.leader._PENDING_COUNT_MAX", 4)
+    monkeypatch.setattr("zmqraft.replicated.leader.reads.PENDING_COUNT_MAX", 4)
     harness, frames = Harness(), list[bytes]()
     for number, key in enumerate("aaaaab"):
         harness.leader.receive(remote(ReadEntries(1, TERM), key, number, frames.append))
     harness.apply(3)
-    assert (len(frames), harness.engine.dropped) == (5, {"too many pending calls": 1})
+    assert (len(frames), harness.dropped) == (5, {"too many pending calls": 1})
 
 
 def test_reader_cannot_wait_for_a_queue() -> None:
@@ -126,29 +132,29 @@ def test_reader_cannot_wait_for_a_queue() -> None:
 
 
 def test_waiters_leave_room_for_reads(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmqraft.replicated.leader.leader._PENDING_COUNT_MAX", 2)
+    monkeypatch.setattr("zmqraft.replicated.leader.reads.PENDING_COUNT_MAX", 2)
     harness, frames = Harness(), list[bytes]()
-    harness.engine.raft.commit_index = 2
+    harness.host.commit_index = 2
     for number, operation in enumerate([*[Wait(("Inbox.items",), each) for each in range(3)], ReadEntries(0, TERM)]):
         harness.leader.receive(
             PendingRequest(operation, executors.WRITER, (b"client", b"%d" % number), frames.append, 0)
         )
-    assert (len(frames), harness.engine.dropped) == (1, {"too many pending calls": 1})
+    assert (len(frames), harness.dropped) == (1, {"too many pending calls": 1})
 
 
 def test_entries_are_not_read_for_a_caller_that_reads_no_replies() -> None:
     harness = Harness()
-    harness.engine.unread.has_capacity.return_value = False
+    harness.host.admit_reply.return_value = False
     harness.leader.receive(remote(ReadEntries(0, TERM), "a", 0, Mock()))
-    harness.engine.log.read.assert_not_called()
+    harness.host.log.read.assert_not_called()
 
 
 def test_keys_take_turns_on_the_worker_and_one_in_debt_waits() -> None:
     harness, served = Harness(), list[str]()
-    harness.engine.begin_read = lambda confirm: confirm(1)
+    harness.host.begin_read = lambda confirm: confirm(1)
     now = harness.leader._services.now()
-    harness.engine.written_at["writer"] = now
-    harness.leader._budget.charge(Caller("c", "c", KeyRole.READER), 1.0, now)
+    harness.host.written_at["writer"] = now
+    harness.leader._leadership.budget.charge(Caller("c", "c", KeyRole.READER), 1.0, now)
     for number, key in enumerate("caaab"):
         reply = partial(lambda key, _: served.append(key), key)
         harness.leader.receive(remote(ReadTable("KeyValue._items", b"", None), key, number, reply))
@@ -158,25 +164,25 @@ def test_keys_take_turns_on_the_worker_and_one_in_debt_waits() -> None:
 
 
 def test_worker_waits_until_its_responses_are_taken(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmqraft.replicated.leader.leader._UNSENT_SIZE_MAX", 1)
+    monkeypatch.setattr("zmqraft.replicated.leader.reads._UNSENT_SIZE_MAX", 1)
     harness = Harness()
-    harness.engine.begin_read, harness.peer.call_soon = lambda confirm: confirm(1), Mock()
+    harness.host.begin_read, harness.host.call_soon = lambda confirm: confirm(1), Mock()
     for number in range(3):
         harness.leader.receive(remote(ReadTable("KeyValue._items", b"", None), "a", number, Mock()))
     steps = harness.steps("queries")
     for count in (1, 2, 3):
         next(steps)
-        assert harness.peer.call_soon.call_count == count
-        harness.peer.call_soon.call_args.args[0]()
+        assert harness.host.call_soon.call_count == count
+        harness.host.call_soon.call_args.args[0]()
 
 
 def test_command_counts_as_a_write_of_its_key(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmqraft.replicated.leader.leader.decode_request", Mock(return_value=OpenSession()))
+    monkeypatch.setattr("zmqraft.replicated.leader.writes.decode_request", Mock(return_value=OpenSession()))
     harness = Harness()
-    harness.peer.identify.return_value = executors.WRITER
-    harness.engine.commands.add(b"client", b"id", b"", b"header", b"", 0.0)
+    harness.host.identify.return_value = executors.WRITER
+    harness.commands.add(b"client", b"id", b"", b"header", b"", 0.0)
     next(harness.start_worker.call_args.args[1])
-    assert [*harness.engine.written_at] == [executors.WRITER.key]
+    assert [*harness.host.written_at] == [executors.WRITER.key]
 
 
 def test_values_of_a_query_are_freed_without_garbage_collection() -> None:
@@ -187,8 +193,8 @@ def test_values_of_a_query_are_freed_without_garbage_collection() -> None:
     writes.put("KeyValue._items", encode_key("key"), codec.encode((["unique marker"], 1)))
     harness.replica.state = State(position, store._replace(spaces=writes.spaces))
     _, query = encode_request(Queries([("KeyValue.items", None, codec.encode({}), b"")]))
-    harness.peer.identify.return_value = executors.WRITER
-    harness.engine.reads.add([b"client", b"1", b"", *query], 1, 1, harness.leader._services.now())
+    harness.host.identify.return_value = executors.WRITER
+    harness.reads.add([b"client", b"1", b"", *query], 1, 1, harness.leader._services.now())
     steps = harness.steps("queries")
     gc.collect()
     gc.disable()
@@ -197,5 +203,5 @@ def test_values_of_a_query_are_freed_without_garbage_collection() -> None:
         leftovers = [each for each in gc.get_objects(0) if type(each) is list and repr(each[:1]) == "['unique marker']"]
     finally:
         gc.enable()
-    assert b"unique marker" in harness.engine.reads.release(1)[0][2]
+    assert b"unique marker" in harness.reads.release(1)[0][2]
     assert not leftovers

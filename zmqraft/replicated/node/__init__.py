@@ -7,9 +7,12 @@ that also holds a copy of the state has a `Node`, which owns these parts::
       Replica           the committed state
       Member            only in a voting peer: the state machine that Raft drives
         Leader          only while that peer leads: routes each request
-          Executor      runs commands, timers and migrations, and proposes their writes to the log
-          Watches       sends the changes of tables
-          Waiters       wakes the callers that wait for an item of a queue
+          Writes        feeds the executor, and follows its proposals into the log
+            Executor    runs commands, timers and migrations, and proposes their writes to the log
+          ReadWorker    runs queries, and builds large responses
+          Reads         holds all other reads until they can be answered
+            Watches     sends the changes of tables
+            Waiters     wakes the callers that wait for an item of a queue
 
 The *peer's thread* runs Raft, so it must never block. Slow work and application code run on `worker` threads, as
 generators. Clocks, threads and sockets are passed in, so the simulator runs the same code in virtual time.

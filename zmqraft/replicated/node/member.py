@@ -37,7 +37,8 @@ from zmqraft.replicated.caller.session import Routing
 from zmqraft.replicated.leader import migration, sessions
 from zmqraft.replicated.leader.executor import Executor, PendingRequest, Services, describe_largest, state_size
 from zmqraft.replicated.leader.invoker import Invoker
-from zmqraft.replicated.leader.leader import POLL_TIMEOUT, Leader
+from zmqraft.replicated.leader.leader import Leader
+from zmqraft.replicated.leader.reads import POLL_TIMEOUT
 from zmqraft.replicated.leader.worker import Steps, Worker
 from zmqraft.replicated.messages import (
     Commands,
@@ -59,8 +60,8 @@ from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import QUEUE, SNAPSHOT_MAGIC, TABLE, SnapshotLoader, Store
 from zmqraft.replicated.store.schema import read_schema
 from zmqraft.server.config.settings import ObjectLimits
-from zmqraft.server.engine.engine import Changes
-from zmqraft.server.runtime.host import Host, HostedMachine
+from zmqraft.server.runtime.host import HostedMachine
+from zmqraft.server.runtime.interface import Changes, ClusterView, MachineHost
 
 logger = get_logger(__name__)
 
@@ -86,7 +87,8 @@ class _HeldRequest(NamedTuple):
 
     deadline: float
     request: PendingRequest
-    #: Its response if this peer does not serve it. Only with NOT_LEADER has it never run, so that this peer may.
+    #: Its response if this peer does not serve it. This peer may serve it only with NOT_LEADER, which means that it
+    #: has never run.
     status: Status
 
 
@@ -131,7 +133,8 @@ class Member(HostedMachine):
         self.is_verified = False
         #: Why this leader of a restored cluster serves no requests yet, or None.
         self.restore_wait: str | None = None
-        self.peer: Host | None = None
+        #: None until the peer has started.
+        self.peer: MachineHost | None = None
         self._id = peer_id
         self._catalog = catalog
         self._limits = limits
@@ -168,28 +171,29 @@ class Member(HostedMachine):
     @property
     def executor(self) -> Executor | None:
         """The running executor, if this peer leads."""
-        return None if (leader := self._leader) is None else leader.executor
+        leader = self._leader
+        return None if leader is None else leader.writes.executor
 
     def submit(self, operation: Operation, reply: Callable[[bytes], None]) -> None:
         """Handle a request from this process. Thread-safe."""
         request = PendingRequest(operation, self._own_caller, None, reply, 0)
         leader = self._leader
         if leader is None or not isinstance(operation, (Commands, Queries)) or not leader.submit(request):
-            self._peer.call_soon(partial(self._dispatch, request))
+            self._host.call_soon(partial(self._dispatch, request))
 
     def fail(self, error: BaseException) -> None:
         """Stop the peer. Thread-safe."""
-        self._peer.fail(error)
+        self._host.fail(error)
 
     def resume_from(self, state: State) -> None:
         """Repair the replica with a copy of the leader's state. Thread-safe."""
         self.replica.replace(state, force=False)
         self._transfer_count = 0
-        self._peer.call_soon(self._apply_missed)
+        self._host.call_soon(self._apply_missed)
 
     def _apply_missed(self) -> None:
         """Apply the entries that were delivered during a repair. The leader may be gone, or be this peer by now."""
-        log = self._peer.engine.log
+        log = self._host.log
         index = self.replica.state.position.log_index
         last = self._delivered_index
         if self.has_failed or index >= last:
@@ -198,7 +202,7 @@ class Member(HostedMachine):
             self.replica.fail("the copy from the leader is older than the local log")
         else:
             self.replica.apply(log.read(index + 1, last, _MISSED_SIZE_MAX))
-            self._peer.call_soon(self._apply_missed)
+            self._host.call_soon(self._apply_missed)
 
     # --- the log ------------------------------------------------------------------------------------------------------
 
@@ -210,7 +214,7 @@ class Member(HostedMachine):
         self._delivered_index = entries.last_index
         leader = self._leader
         try:
-            self.replica.apply(entries, {} if leader is None else leader.collect_appended())
+            self.replica.apply(entries, {} if leader is None else leader.writes.collect_appended())
             if not self._can_snapshot:
                 # The replica has skipped entries, and its repair ends with a compaction that deletes them.
                 for offset in range(len(entries)):
@@ -250,27 +254,30 @@ class Member(HostedMachine):
         return True
 
     def wants_snapshot(self) -> bool:
-        return self._can_snapshot and self._history.wants_snapshot(self.replica.state, self._peer.wall_seconds())
+        return self._can_snapshot and self._history.wants_snapshot(self.replica.state, self._host.wall_seconds())
 
     def snapshot_size(self) -> int:
         spaces = self.replica.state.store.spaces.values()
-        return sum(space.size + space.length * _RECORD_OVERHEAD for space in spaces) if self._can_snapshot else 0
+        if not self._can_snapshot:
+            return 0
+        return sum(space.size + space.length * _RECORD_OVERHEAD for space in spaces)
 
     def retention_reason(self, index: int) -> str | None:
         position, store = self.replica.state
         # After a repair, the replica can be ahead of the local log.
         state = State(position._replace(log_index=min(position.log_index, self._delivered_index)), store)
-        is_retained = self._history.retains(index, state, self._peer.wall_seconds())
-        return f"the entries up to {index} are part of the retained history" if is_retained else None
+        if self._history.retains(index, state, self._host.wall_seconds()):
+            return f"the entries up to {index} are part of the retained history"
+        return None
 
     # --- the peer's thread --------------------------------------------------------------------------------------------
 
-    def start(self, peer: Host) -> None:
-        settings = peer.settings
+    def start(self, host: MachineHost) -> None:
+        settings = host.settings
         random = self._threads.random
         self._own_caller = Caller("" if settings.keys is None else settings.keys.public, self._id, KeyRole.PEER)
-        self._invoker = Invoker(self._id, self._limits, peer.now)
-        self._history = History(peer.engine.log, self._limits, random.random())
+        self._invoker = Invoker(self._id, self._limits, host.now)
+        self._history = History(host.log, self._limits, random.random())
         self._services = Services(
             self._id,
             self._catalog,
@@ -278,30 +285,28 @@ class Member(HostedMachine):
             self._limits,
             self._invoker,
             random,
-            peer.now,
+            host.now,
             self._threads.wall_seconds,
             settings.max_log_entry_data_size,
             self._verify,
             self._threads.is_time_frozen,
             self._threads.skip_idle_time,
         )
-        self._may_create_cluster = peer.engine.log.last_index == 0 and not settings.local
-        self.peer = self._peer = peer
+        self._may_create_cluster = host.log.last_index == 0 and not settings.local
+        self._host = host
+        self.peer = host
         self._update_routing()
 
     def replace_code(self, catalog: Catalog) -> None:
         """Let a test peer lead a new term with other code. To its callers, that is a failover. Thread-safe."""
 
         def switch() -> None:
-            self._catalog, self.manifest = catalog, manifests.encode(catalog)
+            self.manifest = manifests.encode(catalog)
+            self._catalog = catalog
             self._services = replace(self._services, catalog=catalog, manifest=self.manifest)
-            raft = self._peer.engine.raft
-            now = self._peer.now()
-            reason = "the code was replaced"
-            raft.step_down(now, reason)
-            raft.become_candidate(now, reason)
+            self._host.start_new_term("the code was replaced")
 
-        self._peer.call_soon(switch)
+        self._host.call_soon(switch)
 
     def _verify(self, store: Store) -> None:
         """Run the startup check now, if this peer is elected before `Node` has run it."""
@@ -322,40 +327,39 @@ class Member(HostedMachine):
         try:
             operation = decode_request(message_type, frames)
         except RemoteProtocolError as error:
-            self._peer.engine.dropped["malformed message"] += 1
-            self._peer.send(route, [Response(Status.REFUSED, not_understood(error)).encode()])
+            self._host.count_dropped("malformed message")
+            self._host.send(route, [Response(Status.REFUSED, not_understood(error)).encode()])
             return
         size = sum(map(len, frames))
         if isinstance(operation, (Commands, Queries)):
             size += len(operation.calls) * _CALL_SIZE
-        self._dispatch(PendingRequest(operation, caller, route, lambda frame: self._peer.send(route, [frame]), size))
+        self._dispatch(PendingRequest(operation, caller, route, lambda frame: self._host.send(route, [frame]), size))
 
-    def on_refusal(self) -> None:
+    def on_refusal(self, disk_error: str | None) -> None:
         if self._leader is not None:
-            self._leader.on_refusal()
+            self._leader.writes.on_refusal(disk_error)
 
     def on_changes(self, changes: Changes) -> None:
         self._update_routing()
 
     def _update_routing(self) -> None:
-        engine = self._peer.engine
-        raft = self._peer.engine.raft
-        urls = {key: url for key, url in self._peer.settings.link_urls(engine.known_urls).items() if key != self._id}
-        self._log_new_cluster()
-        submit = self.submit if raft.is_leader else None
-        is_voter = self._id in raft.configuration
+        cluster = self._host.cluster()
+        urls = {peer_id: url for peer_id, url in self._host.link_urls().items() if peer_id != self._id}
+        self._log_new_cluster(cluster)
+        submit = self.submit if cluster.is_leader else None
+        is_voter = self._id in cluster.configuration
         self.routing = Routing(
-            raft.known_leader_id, raft.leader_change_reason, urls, engine.cluster_id, is_voter, submit
+            cluster.leader_id, cluster.leader_change_reason, urls, cluster.cluster_id, is_voter, submit
         )
         self._on_change()
         self._update()
         if self._leader is not None:
             self._leader.on_members()
 
-    def _log_new_cluster(self) -> None:
+    def _log_new_cluster(self, cluster: ClusterView) -> None:
         """Log once if this process has started without data, and has bootstrapped the cluster."""
-        is_alone = [each.id for each in self._peer.settings.peers] == [self._id]
-        if self._may_create_cluster and (is_alone or self._peer.engine.admission.record.founders):
+        is_alone = [each.id for each in self._host.settings.peers] == [self._id]
+        if self._may_create_cluster and (is_alone or cluster.is_founder):
             self._may_create_cluster = False
             # A warning, because servers hide lower levels, and a service that has lost its data looks healthy.
             logger.warning("%s: created a new, empty cluster, as is normal on the first start", self._id)
@@ -370,34 +374,35 @@ class Member(HostedMachine):
         """Pass a new state to the leader, and return whether the peer's thread must see it, too."""
         if (leader := self._leader) is not None:
             return leader.on_applied(self.replica.state) or self.replica.failure is not None
-        return self._peer.engine.raft.is_leader
+        return self._host.is_leader
 
     def _update(self) -> None:
         """Start or stop the leader, and pass on the state."""
-        raft = self._peer.engine.raft
+        cluster = self._host.cluster()
         state = self.replica.state
         # Once an entry of this term is applied, the state includes everything that any earlier leader has committed.
-        may_lead = raft.is_leader and self.replica.failure is None and state.position.term == raft.current_term
-        if self._leader is not None and not (may_lead and self._leader.term == raft.current_term):
+        may_lead = cluster.is_leader and self.replica.failure is None and state.position.term == cluster.term
+        if self._leader is not None and not (may_lead and self._leader.term == cluster.term):
             leader = self._leader
             self._leader = None
             for request in leader.close():
                 self._hold(request, Status.LEADERSHIP_LOST)
         # After a restore, a majority must have left the old cluster before this one serves.
-        is_restored = may_lead and self._leader is None and state.store.entry_id == RESTORED
-        reason = explain_wait(self._peer.engine, self._peer.now()) if is_restored else None
+        reason = None
+        if may_lead and self._leader is None and state.store.entry_id == RESTORED:
+            reason = explain_wait(self._host, self._host.now())
         if reason not in (None, self.restore_wait):
             logger.warning("%s: %s", self._id, reason)
         self.restore_wait = reason
         if self._leader is not None:
-            self._leader.on_new_state()
+            self._leader.reads.on_new_state()
         elif may_lead and reason is None:
-            self._leader = Leader(self._services, self._peer, self._start_worker, self.replica)
+            self._leader = Leader(self._services, self._host, self._start_worker, self.replica)
         if self._held and self._is_settled:
             self._release(math.inf)
 
     def _start_worker(self, name: str, steps: Steps[None]) -> Worker:
-        worker = self._threads.start_worker(f"zmqraft {self._id} {name}", steps, self._peer.fail)
+        worker = self._threads.start_worker(f"zmqraft {self._id} {name}", steps, self._host.fail)
         self._workers.append(worker)
         return worker
 
@@ -405,7 +410,7 @@ class Member(HostedMachine):
     def _is_settled(self) -> bool:
         """Whether a request can be served, postponed or redirected."""
         is_leading = self._leader is not None or self.restore_wait is not None
-        return is_leading or self._peer.engine.raft.known_leader_id not in (None, self._id)
+        return is_leading or self._host.cluster().leader_id not in (None, self._id)
 
     def _dispatch(self, request: PendingRequest) -> None:
         if self._leader is not None:
@@ -420,7 +425,7 @@ class Member(HostedMachine):
         if request.route is not None and (len(self._held) >= _HELD_COUNT_MAX or self._held_size >= _HELD_SIZE_MAX):
             self._reject(request, status)
         else:
-            self._held.append(_HeldRequest(self._peer.now() + POLL_TIMEOUT, request, status))
+            self._held.append(_HeldRequest(self._host.now() + POLL_TIMEOUT, request, status))
             self._held_size += request.size
 
     def _release(self, now: float) -> None:
@@ -434,9 +439,10 @@ class Member(HostedMachine):
                 self._reject(request, status)
 
     def _reject(self, request: PendingRequest, status: Status) -> None:
-        raft = self._peer.engine.raft
+        cluster = self._host.cluster()
         failure = self.replica.failure
-        if status is Status.NOT_LEADER and raft.is_leader and failure is not None and len(raft.configuration.urls) == 1:
+        leads_alone = cluster.is_leader and len(cluster.configuration.urls) == 1
+        if status is Status.NOT_LEADER and leads_alone and failure is not None:
             error = ReplicaFailedError(
                 f"the only member has failed: {failure}. Restart it. If it fails again, restore a backup"
             )
@@ -446,26 +452,17 @@ class Member(HostedMachine):
             status = Status.SESSION_EXPIRED if isinstance(request.operation, Commands) else Status.POSTPONED
             request.reply(Response(status, self.restore_wait).encode())
         else:
-            request.reply(Response(status, raft.known_leader_id).encode())
+            request.reply(Response(status, cluster.leader_id).encode())
 
     def tick(self, now: float) -> float | None:
-        engine = self._peer.engine
         deadline = math.inf
         if self.restore_wait is not None:
             self._update()
             deadline = now + _RESTORE_INTERVAL
-        if not engine.raft.is_admitted and (split := explain_split(engine, now)) not in (None, self._logged_split):
-            self._logged_split = split
-            logger.warning("%s: %s", self._id, split)
         if self._leader is not None:
             deadline = self._leader.tick(now)
-        elif engine.raft.is_leader and self.replica.failure is not None and now >= self._transfer_at:
-            self._transfer_at = now + _TRANSFER_INTERVAL
-            if others := [peer_id for peer_id, _ in engine.raft.configuration.peers if peer_id != self._id]:
-                # The default target may have failed too, and hand leadership back. Then try each member in turn.
-                target = others[(self._transfer_count - 1) % len(others)] if self._transfer_count else None
-                self._transfer_count += 1
-                engine.transfer.begin(target, now, f"the replica of {self._id} has failed", force=False)
+        else:
+            self._tick_without_leader(now)
         # The workers of an earlier term stay in the list until their application code has ended or was aborted.
         for worker in self._workers:
             if (check_at := worker.check(now)) is None:
@@ -474,7 +471,32 @@ class Member(HostedMachine):
                 deadline = min(deadline, check_at)
         if self._held:
             self._release(now)
-        return min(deadline, self._held[0].deadline) if self._held else deadline
+        if self._held:
+            deadline = min(deadline, self._held[0].deadline)
+        return deadline
+
+    def _tick_without_leader(self, now: float) -> None:
+        """Explain a blocked admission, or hand over if this peer is elected, but its replica has failed."""
+        cluster = self._host.cluster()
+        if not cluster.is_admitted:
+            split = explain_split(self._host, now)
+            if split not in (None, self._logged_split):
+                self._logged_split = split
+                logger.warning("%s: %s", self._id, split)
+        if cluster.is_leader and self.replica.failure is not None and now >= self._transfer_at:
+            self._transfer_at = now + _TRANSFER_INTERVAL
+            self._hand_over(cluster, now)
+
+    def _hand_over(self, cluster: ClusterView, now: float) -> None:
+        others = [peer_id for peer_id, _ in cluster.configuration.peers if peer_id != self._id]
+        if not others:
+            return
+        target = None
+        if self._transfer_count:
+            # The default target may have failed too, and have handed leadership back. So try each member in turn.
+            target = others[(self._transfer_count - 1) % len(others)]
+        self._transfer_count += 1
+        self._host.transfer_leadership(target, now, f"the replica of {self._id} has failed", is_planned=False)
 
     def status(self) -> dict[str, Any]:
         """Return the fields in docs/monitoring.md, "Status". They must not contain application data."""
@@ -572,7 +594,8 @@ def _load(snapshot: SnapshotBase) -> State:
     """Return the state in a snapshot. Raises CorruptionError, or NotSupportedError for another format."""
     loader = SnapshotLoader()
     chunks = iter(snapshot.chunks())
-    if not (first := next(chunks, b"")).startswith(SNAPSHOT_MAGIC):
+    first = next(chunks, b"")
+    if not first.startswith(SNAPSHOT_MAGIC):
         formats.check(first, f"the snapshot up to entry {snapshot.index}")
         raise CorruptionError("it does not contain replicated objects")
     for chunk in itertools.chain([first[len(SNAPSHOT_MAGIC) :]], chunks):

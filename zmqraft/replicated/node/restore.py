@@ -8,22 +8,22 @@ from __future__ import annotations
 
 from typing import Final
 
-from zmqraft.server.engine.engine import Engine
+from zmqraft.server.runtime.interface import MachineHost
 
 #: The `Store.entry_id` of a restored state. It survives restarts and snapshots, until the first entry replaces it.
 RESTORED: Final = b"restored"
 
 
-def explain_wait(engine: Engine, now: float) -> str | None:
+def explain_wait(host: MachineHost, now: float) -> str | None:
     """Return why the leader of a restored state must not serve requests yet, or None if it may."""
-    raft = engine.raft
-    listed = {peer.id for peer in engine.settings.peers}
+    survey = host.survey(now)
+    listed = {peer.id for peer in host.settings.peers}
     # An operator can add a member that has its old data, but that one never acknowledges an entry.
-    missing = listed - {raft.id, *(peer_id for peer_id, progress in raft.progress.items() if progress.match)}
+    missing = listed - {host.settings.id, *survey.acknowledged}
     if not missing or 2 * len(missing) < len(listed):
         return None
     reason = f"the restored cluster serves no requests until a majority of {', '.join(sorted(listed))} have joined"
-    if old := sorted(missing & engine.peers_of_other_clusters(now)):
+    if old := sorted(missing & survey.foreign):
         return (
             f"{reason}, but the data of another cluster is on {', '.join(old)}. To keep the restore, stop ALL of "
             "those peers, move their data directories away, and start them again. To abandon it, do that with "
@@ -32,10 +32,10 @@ def explain_wait(engine: Engine, now: float) -> str | None:
     return f"{reason}; waiting for {', '.join(sorted(missing))} to start with an empty data directory and catch up"
 
 
-def explain_split(engine: Engine, now: float) -> str | None:
+def explain_split(host: MachineHost, now: float) -> str | None:
     """Return the cause and the remedy if a peer that is not admitted waits for a peer of another cluster."""
-    others = engine.peers_of_other_clusters(now)
-    if not others or not (awaited := others.intersection(engine.admission.status(now)["waitingFor"])):
+    awaited = host.survey(now).awaited_foreign
+    if not awaited:
         return None
     ids = ", ".join(sorted(awaited))
     return (

@@ -2,6 +2,7 @@
 
 The host does no I/O and starts no threads. It gets both from a `Platform`, so a real peer and the simulator run the
 same host. It knows one kind of state machine, `HostedMachine`; `MachineAdapter` fits a `StateMachineBase` to that.
+In the other direction, `interface.MachineHost` is what a state machine may use of the host.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from zmqraft._logging import get_logger
 from zmqraft.api import LogBase, PersistenceBase, SnapshotBase
 from zmqraft.api.state_machine import Route as Route
 from zmqraft.constants import CUSTOM_ID_PREFIX, FAILED
+from zmqraft.core.raft import Role
 from zmqraft.errors import ConfigurationError, PeerFailedError, RemoteProtocolError, StorageError, ZmqRaftError, shown
 from zmqraft.protocol import EntryBatch, Protocols
 from zmqraft.protocol.keys import Caller
@@ -33,9 +35,10 @@ from zmqraft.server.engine.log_writer import BackgroundSync
 from zmqraft.server.engine.peers import remote_peer
 from zmqraft.server.engine.peers.outbound import LinkAction
 from zmqraft.server.engine.peers.polling import AdmissionRecord
-from zmqraft.server.engine.queues import ApplyQueue, Wakeup
+from zmqraft.server.engine.queues import ApplyQueue, CommandQueue, ReadQueue, Wakeup
 from zmqraft.server.engine.status import SECONDS, Histogram, planned
 from zmqraft.server.runtime.compaction import CapturedState, Compactor
+from zmqraft.server.runtime.interface import ClusterView, PeerSurvey
 from zmqraft.server.runtime.local_updates import InternalClientBase, LocalUpdates
 from zmqraft.server.runtime.results import ResultCache, fitting
 from zmqraft.storage import FileLog
@@ -47,13 +50,19 @@ logger = get_logger(__name__)
 _APPLY_QUEUE_SIZE_MAX = 16 * 1024 * 1024
 #: Minimum delay of an iteration, in seconds, that counts as a stall of the application, the disk or the machine.
 _STALL_THRESHOLD = 0.05
-#: Seconds between maintenance runs while the log grows, and otherwise. These do not wake the peer, but the last does.
-_BUSY_INTERVAL, _IDLE_INTERVAL, _INTERVAL_MAX = 0.1, 0.5, 1.0
+#: Seconds between maintenance runs while the log grows. A run that is due by this interval does not wake the peer.
+_BUSY_INTERVAL = 0.1
+#: Likewise, while the log does not grow.
+_IDLE_INTERVAL = 0.5
+#: Seconds after which the peer wakes up just for maintenance.
+_INTERVAL_MAX = 1.0
 #: Seconds that a closing leader waits for the leadership transfer.
 _TRANSFER_TIMEOUT = 1.0
 
 #: The threads that a host has besides the peer's own and the applier.
 ThreadName = Literal["preallocation", "sync", "compaction"]
+#: Python 3.11 is slow to look up the members of an enum.
+_LEADER = Role.LEADER
 _Result = TypeVar("_Result")
 
 
@@ -139,7 +148,7 @@ class HostedMachine(ABC):
     """
 
     #: Whether this is the only writer of its log. Its entries are valid only after those from which they were computed,
-    #: so it proposes them through `Engine.commands`, and the peer refuses all other updates. See docs/protocol.md,
+    #: so it proposes them through a `CommandQueue`, and the peer refuses all other updates. See docs/protocol.md,
     #: "Exclusive state machines".
     is_exclusive = True
     #: Whether it runs in the peer's thread instead of the applier thread.
@@ -214,11 +223,14 @@ class HostedMachine(ABC):
     def on_request(self, route: Route, message_type: bytes, frames: Sequence[bytes], caller: Caller) -> None:
         """Handle a message of `constants.OBJECT_TYPES`, if `is_exclusive`. There are one or two ``frames``.
 
-        While the state machine has set `Engine.commands` and `Engine.reads`, calls and queries go there instead.
+        After `MachineHost.open_queues`, calls and queries go to those queues instead.
         """
 
-    def on_refusal(self) -> None:
-        """Handle the end of a generation of `Engine.commands`, because the log has refused a proposal."""
+    def on_refusal(self, disk_error: str | None) -> None:
+        """Handle the end of a generation of the `CommandQueue`, because the log has refused a proposal.
+
+        ``disk_error`` is the explanation for clients if there is no disk space even for deletes.
+        """
 
     def on_changes(self, changes: Changes) -> None:
         """Handle a change of the role, the term, the known leader, the configuration or the links."""
@@ -242,8 +254,8 @@ class Host:
     is split so that the simulator can advance time in between, to model a slow disk. With `use_commit_loop`,
     one call of `begin` may run many iterations.
 
-    Other threads may use only `call_soon`, `send`, `fail`, `commit_index`, `local_updates`, and `Compactor.request`,
-    which needs a `Platform.wake`. The caller closes the log, the persistence and the state machine.
+    Other threads may use only what `MachineHost` allows them, `local_updates`, and `Compactor.request`, which needs a
+    `Platform.wake`. The caller closes the log, the persistence and the state machine.
 
     Raises:
         ConfigurationError: The stored data does not match the settings or the state machine.
@@ -259,9 +271,16 @@ class Host:
         platform: Platform,
         limits: Limits | None = None,
     ) -> None:
-        self.settings, self.id, self.secret = settings, settings.id, settings.secret
-        self.now, self.wall_seconds, self.in_peer_thread = platform.now, platform.wall_seconds, platform.in_peer_thread
-        self.hurry, self.identify, self.wakeup = platform.hurry, platform.identify, platform.peer_wakeup
+        self.settings = settings
+        self.id = settings.id
+        self.secret = settings.secret
+        self.log = log
+        self.now = platform.now
+        self.wall_seconds = platform.wall_seconds
+        self.in_peer_thread = platform.in_peer_thread
+        self.hurry = platform.hurry
+        self.identify = platform.identify
+        self.wakeup = platform.peer_wakeup
         self._platform = platform
         self.applier_wakeup = platform.applier_wakeup
         self.machine = machine
@@ -281,6 +300,10 @@ class Host:
             on_request=self._on_message if machine.is_exclusive else None,
             limits=limits,
         )
+        self.written_at = engine.written_at
+        # The executor calls these two in every round. Unlike methods, they add no Python call.
+        self.disk_shortage: Callable[[], str | None] = partial(getattr, engine.clients, "rejection_reason")
+        self.spare_size: Callable[[], float] = partial(getattr, engine, "spare_size")
         self.compactor = Compactor(engine, self, machine, deferred)
         self._results = ResultCache()
         self.local_updates = LocalUpdates(
@@ -294,17 +317,23 @@ class Host:
         # Unsent replies from the state machine.
         self._messages: list[list[bytes]] = []
         self.apply_queue = ApplyQueue(engine.last_applied, platform.applier_wakeup, platform.peer_wakeup)
-        self._has_applier_failed = self.is_preallocating = False
+        self._has_applier_failed = False
+        self.is_preallocating = False
         self._apply_seconds = Histogram(SECONDS)
         #: The compiled `CommitLoop`, if any.
         self.loop: Any = None
         #: When the current iteration began.
         self.started_at = -math.inf
-        #: Maintenance is due from `idle_at` on, or from `busy_at` on if entries were appended or applied.
-        self.idle_at = self.busy_at = -math.inf
+        #: When maintenance is due at the latest.
+        self.idle_at = -math.inf
+        #: When it is due if entries were appended or applied since the last run.
+        self.busy_at = -math.inf
+        #: The sum of the last index and the applied index at the last run.
         self.maintained_progress = 0
-        # The deadlines of the state machine, of maintenance, and of the platform.
-        self._tick_at = self._maintain_at = self._platform_at = -math.inf
+        # When the peer must wake up for the state machine, for maintenance, and for the platform.
+        self._tick_at = -math.inf
+        self._maintain_at = -math.inf
+        self._platform_at = -math.inf
         self._stop_deadline: float | None = None
 
     def _call_machine(self, function: Callable[[], _Result]) -> _Result:
@@ -328,8 +357,10 @@ class Host:
         try:
             deferred = log.find_snapshot()
             # With the same term, the log has the same entries up to there (Log Matching Property).
-            if deferred is not None and log.term_at(deferred.index) == deferred.term:
-                return deferred if self.machine.on_deferred_snapshot(deferred) else None
+            if deferred is None or log.term_at(deferred.index) != deferred.term:
+                return None
+            if self.machine.on_deferred_snapshot(deferred):
+                return deferred
         except StorageError as error:
             logger.warning("%s: replaying the log, because its newest snapshot is unreadable: %s", self.id, error)
         return None
@@ -381,7 +412,9 @@ class Host:
     @property
     def commit_index(self) -> int:
         """The commit index. The engine's copy is older while the commit loop runs."""
-        return max(self.engine.raft.commit_index, 0 if self.loop is None else int(self.loop.commit_index))
+        if self.loop is None:
+            return self.engine.raft.commit_index
+        return max(self.engine.raft.commit_index, int(self.loop.commit_index))
 
     @property
     def last_applied(self) -> int:
@@ -432,7 +465,7 @@ class Host:
         """Append what the state machine's executor has proposed. Every iteration does this."""
         if not self.engine.accept_proposals():
             self._tick_at = -math.inf
-            self.machine.on_refusal()
+            self.machine.on_refusal(self.engine.append_refusal)
 
     def finish(self) -> None:
         """Write and sync, then reply, apply committed entries, and send messages to other peers."""
@@ -494,7 +527,7 @@ class Host:
             news = "no leader" if leader_id is None else f"{leader_id} is the leader"
             logger.info("%s: %s in term %d: %s", self.id, news, term, reason, extra=extra)
         if changes.leader or changes.configuration or changes.links:
-            self.local_updates.on_cluster_change(leader_id, self.settings.link_urls(engine.known_urls))
+            self.local_updates.on_cluster_change(leader_id, self.link_urls())
         platform.on_changes(changes)
         self.machine.on_changes(changes)
         if changes.leader:
@@ -514,11 +547,13 @@ class Host:
             self._platform.submit("preallocation", log.preallocate, self._on_preallocated, self._on_preallocated)
         self._platform_at = self._platform.maintain(now)
         progress = log.last_index + engine.last_applied
-        if now >= min(self._maintain_at, self.idle_at) or (
-            now >= self.busy_at and progress != self.maintained_progress
-        ):
-            self.maintained_progress, self.prune_index = progress, log.prune_index
-            self.busy_at, self.idle_at, self._tick_at = now + _BUSY_INTERVAL, now + _IDLE_INTERVAL, now
+        is_busy = now >= self.busy_at and progress != self.maintained_progress
+        if is_busy or now >= min(self._maintain_at, self.idle_at):
+            self.maintained_progress = progress
+            self.prune_index = log.prune_index
+            self.busy_at = now + _BUSY_INTERVAL
+            self.idle_at = now + _IDLE_INTERVAL
+            self._tick_at = now
             log.maintain()
             engine.check_disk(now, self.compactor.reserved_size)
             if actions := engine.check_state_machine(now, self.machine.busy_since, self.machine.fail_running_call):
@@ -553,7 +588,8 @@ class Host:
 
     def on_wake(self) -> None:
         """Run the scheduled callbacks."""
-        self._maintain_at, count = -math.inf, len(self._calls)
+        self._maintain_at = -math.inf
+        count = len(self._calls)
         # A callback from the applier thread expects the entries before it to count as applied.
         self.engine.on_apply(self.apply_queue.applied_index)
         for _ in range(count):
@@ -588,13 +624,14 @@ class Host:
         """Reply to the calls that are committed, and to the queries that are confirmed."""
         if self.engine.commands is not None and len(replies := self.engine.take_committed_replies()):
             self._platform.reply(replies)
-        for frames in () if self.engine.reads is None else self.engine.take_confirmed_reads():
-            self.reply_to_read(frames)
+        if self.engine.reads is not None:
+            for frames in self.engine.take_confirmed_reads():
+                self.reply_to_read(frames)
 
     def reply_to_read(self, frames: list[bytes]) -> None:
         """Deliver a reply from `Engine.reads`. The commit loop calls this for those that are large or local."""
         engine = self.engine
-        (identity, message_id, reply) = frames
+        identity, message_id, reply = frames
         if not identity:
             assert engine.reads is not None
             assert engine.reads.on_local_reply is not None
@@ -727,6 +764,83 @@ class Host:
         self._catch_up_with(snapshot)
         self.local_updates.on_restore(snapshot.index)
         self._platform.on_applied(snapshot.index, None)
+
+    # --- `MachineHost`, which documents these -------------------------------------------------------------------------
+
+    @property
+    def is_leader(self) -> bool:
+        return self.engine.raft.role is _LEADER
+
+    def cluster(self) -> ClusterView:
+        engine = self.engine
+        raft = engine.raft
+        return ClusterView(
+            term=raft.current_term,
+            is_leader=raft.role is _LEADER,
+            leader_id=raft.known_leader_id,
+            leader_change_reason=raft.leader_change_reason,
+            configuration=raft.configuration,
+            cluster_id=engine.cluster_id,
+            is_admitted=raft.is_admitted,
+            is_founder=bool(engine.admission.record.founders),
+            is_transferring=engine.transfer.in_progress,
+        )
+
+    def survey(self, now: float) -> PeerSurvey:
+        engine = self.engine
+        acknowledged = frozenset(peer_id for peer_id, progress in engine.raft.progress.items() if progress.match)
+        foreign = frozenset(engine.peers_of_other_clusters(now))
+        awaited_foreign = frozenset[str]()
+        if foreign and not engine.raft.is_admitted:
+            awaited_foreign = foreign.intersection(engine.admission.status(now)["waitingFor"])
+        return PeerSurvey(acknowledged, foreign, awaited_foreign)
+
+    def link_urls(self) -> dict[str, str]:
+        return self.settings.link_urls(self.engine.known_urls)
+
+    def open_queues(self, commands: CommandQueue, reads: ReadQueue) -> None:
+        self.engine.commands = commands
+        self.engine.reads = reads
+
+    def close_queues(self) -> None:
+        self.engine.commands = None
+        self.engine.reads = None
+
+    def enqueue(
+        self, route: Route, message_type: bytes, frames: Sequence[bytes], caller: Caller, *, is_read: bool
+    ) -> None:
+        if is_read:
+            self.engine.queue_read(route, message_type, frames, caller, self.now())
+        else:
+            self.engine.queue_call(route, message_type, frames, caller, self.now())
+        self.engine.needs_iteration = True
+
+    def begin_read(self, callback: Callable[[int | None], None]) -> None:
+        self.engine.begin_read(callback)
+
+    def admit_reply(self, route: Route, size: int = COUNTED_SIZE_MIN) -> bool:
+        identity, _ = route
+        if self.engine.unread.has_capacity(identity, size):
+            return True
+        self.count_dropped("too many unread replies")
+        return False
+
+    def count_dropped(self, reason: str) -> None:
+        self.engine.dropped[reason] += 1
+
+    def retain_log(self, route: Route, name: str, index: int, *, is_copying: bool) -> None:
+        identity, _ = route
+        self.engine.clients.log_readers.record(identity, name, index, self.now(), is_copying=is_copying)
+
+    def transfer_leadership(self, target_id: str | None, now: float, reason: str, *, is_planned: bool) -> None:
+        if is_planned:
+            reason = planned(reason)
+        self.engine.transfer.begin(target_id, now, reason, force=False)
+
+    def start_new_term(self, reason: str) -> None:
+        now = self.now()
+        self.engine.raft.step_down(now, reason)
+        self.engine.raft.become_candidate(now, reason)
 
     # --- `CompactionHost` ---------------------------------------------------------------------------------------------
 

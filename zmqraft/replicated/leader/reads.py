@@ -1,0 +1,544 @@
+"""The reads of a leader: queries, pages of tables, watches, waits for queues, and the state and entries for replicas.
+
+`Reads` holds requests in the peer's thread until they can be answered. What takes long runs in the `ReadWorker`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict, deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from itertools import groupby
+from operator import itemgetter
+from typing import Any, Final, NamedTuple
+
+from zmqraft.constants import OBJECT_QUERY
+from zmqraft.errors import AccessDeniedError
+from zmqraft.protocol.keys import Caller, KeyRole
+from zmqraft.protocol.packing import pack
+from zmqraft.replicated.leader.executor import PendingRequest, reject
+from zmqraft.replicated.leader.invoker import Series
+from zmqraft.replicated.leader.leadership import PENDING_COUNT_MAX, PENDING_SIZE_MAX, Leadership
+from zmqraft.replicated.leader.waiters import Waiters
+from zmqraft.replicated.leader.watches import Watches, read_table
+from zmqraft.replicated.leader.worker import Steps
+from zmqraft.replicated.messages import (
+    BATCH_SIZE,
+    REFRESH,
+    RETURNED,
+    SKIPPED,
+    Queries,
+    ReadEntries,
+    ReadState,
+    ReadTable,
+    Response,
+    Status,
+    Wait,
+    WatchTable,
+    decode_request,
+    encode_request,
+    encode_without_index,
+    header_start,
+    not_understood,
+    refusal,
+)
+from zmqraft.replicated.replica import State
+from zmqraft.replicated.store.view import QueryView
+from zmqraft.server.engine.clients.read_budget import FairQueue, transfer_seconds
+from zmqraft.server.engine.queues import ReadQueue
+
+#: Seconds for which a request for entries waits for new ones. Clients retransmit after 0.5 s.
+POLL_TIMEOUT: Final = 0.4
+#: Seconds after which the rest of a batch of queries must let others go first.
+_SLICE_SECONDS: Final = 0.05
+#: Seconds after which the peer's thread leaves the remaining requests for entries to its next iteration.
+_POLL_SLICE_SECONDS: Final = 0.005
+#: The worker builds no more responses while the peer's thread has yet to take this many bytes of them.
+_UNSENT_SIZE_MAX: Final = 4 * 1024 * 1024
+#: After a job of this many seconds, the worker pauses. While it runs, the peer's thread must wait for the GIL after
+#: every system call, so consecutive long jobs could delay the heartbeats until the followers time out.
+_LONG_JOB_SECONDS: Final = 0.02
+#: The seconds of that pause.
+_JOB_PAUSE: Final = 0.003
+#: The estimated seconds by which confirming the leadership for a read delays the replication of writes.
+_CONFIRMATION_SECONDS: Final = 0.0004
+#: The number of states that are kept for replicas that are copying them, and for how many idle seconds.
+_TRANSFERS_MAX: Final = 4
+_TRANSFER_TTL: Final = 30.0
+#: The idle seconds after the last part, which may have to be sent again. Meanwhile, the state keeps replaced records.
+_FINISHED_TRANSFER_TTL: Final = 2.0
+#: Seconds after which the reads see a newer state even if none is waiting, so that the old one is freed.
+_STATE_RELEASE_INTERVAL: Final = 0.25
+
+_REVOKED: Final = Response(
+    Status.REFUSED, refusal(AccessDeniedError("the key of this client was removed from the authorized keys"))
+)
+
+#: Refreshes are frequent and all the same, so they are encoded only once.
+ENCODED_REFRESH: Final = encode_request(REFRESH)
+#: The `ReadQueue` recognizes a request by its header, without decoding it.
+_, (_REFRESH_HEADER, _) = ENCODED_REFRESH
+_QUERIES_START: Final = header_start(REFRESH)
+
+#: The caller of the queries of this process.
+_SELF: Final = Caller("#self", "", KeyRole.PEER)
+
+#: Consecutive queries form a `Series` if these fields of their `Invocation` are equal.
+_name_and_code = itemgetter(0, 3)
+
+
+class _ReadJob(NamedTuple):
+    """Work for the read worker. It takes the state when it starts, because an old state would pin deleted records."""
+
+    caller: Caller
+    #: Returns the encoded response.
+    run: Callable[[], Steps[bytes]]
+    finish: Callable[[bytes], None]
+    #: The index that must be applied first.
+    read_index: int = 0
+
+
+@dataclass(slots=True)
+class _StateCopy:
+    """A state that is kept while replicas copy it, part by part."""
+
+    state: State
+    expires_at: float = math.inf
+
+
+class _PendingTable:
+    """Requests that await a response, with a limit for each key. Commands and queries are in their queues instead."""
+
+    def __init__(self) -> None:
+        #: By route. A local request has none, so it is its own key.
+        self.requests: dict[object, PendingRequest] = {}
+        self._size = 0
+        # The number and the bytes of the requests of each key.
+        self._counts = defaultdict[str, int](int)
+        self._sizes = defaultdict[str, int](int)
+
+    def add(self, request: PendingRequest) -> str | None:
+        """Add a request, or return why it must be dropped. A retransmission gets the response of the original."""
+        key = request.caller.key
+        if request.route is not None:
+            if request.route in self.requests:
+                return "retransmitted call"
+            # All keys together may have twice as much as one.
+            count = max(self._counts[key], len(self.requests) // 2)
+            size = max(self._sizes[key], self._size // 2)
+            if count >= PENDING_COUNT_MAX or size >= PENDING_SIZE_MAX:
+                return "too many pending calls"
+        self.requests[request.route or request] = request
+        self._size += request.size
+        self._counts[key] += 1
+        self._sizes[key] += request.size
+        return None
+
+    def __contains__(self, request: PendingRequest) -> bool:
+        return self.requests.get(request.route or request) is request
+
+    def remove(self, request: PendingRequest) -> None:
+        """Remove a pending request."""
+        del self.requests[request.route or request]
+        self._size -= request.size
+        self._counts[request.caller.key] -= 1
+        self._sizes[request.caller.key] -= request.size
+
+
+class ReadWorker:
+    """The thread that runs queries and builds large responses. Its jobs take turns by the keys of their callers."""
+
+    def __init__(self, leadership: Leadership) -> None:
+        self._leadership = leadership
+        self._host = leadership.host
+        self._services = leadership.services
+        self._replica = leadership.replica
+        self._term = leadership.term
+        # The queries whose read index is not applied yet.
+        self._unapplied: deque[_ReadJob] = deque()
+        # The jobs that may run. Only the worker may use _jobs, so they pass through _new_jobs.
+        self._new_jobs: deque[_ReadJob] = deque()
+        self._jobs = FairQueue[_ReadJob](leadership.budget)
+        # The total bytes of the responses that the worker has built, and that the peer's thread has taken.
+        self._built_size = 0
+        self._taken_size = 0
+        limits = PENDING_COUNT_MAX, PENDING_SIZE_MAX, _UNSENT_SIZE_MAX
+        self.queue = ReadQueue(self._term, self._host.wakeup, (_QUERIES_START, _REFRESH_HEADER), limits)
+        self._worker = leadership.start_worker("queries", self._run_read_jobs())
+        self.queue.worker = self._worker.wakeup
+        self.queue.on_local_reply = leadership.reply_locally
+
+    def on_applied(self) -> None:
+        """Wake the worker if queries wait for an entry. Runs in any thread."""
+        if self._unapplied:
+            self._worker.wake()
+
+    # --- the peer's thread --------------------------------------------------------------------------------------------
+
+    def stop(self) -> None:
+        """Run no more jobs."""
+        self._worker.stop()
+        self.queue.on_local_reply = lambda *_: None
+
+    def answer_refreshes(self, origin: bytes) -> None:
+        """Let the queue answer each `REFRESH`. That needs the origin, which a new cluster gets with an entry."""
+        if origin:
+            self.queue.answer_refreshes(encode_without_index(Status.OK, [RETURNED], origin, self._term))
+
+    def submit(self, request: PendingRequest, build: Callable[[], Response], send: Callable[[bytes], None]) -> None:
+        """Let the worker build a large response, and then call ``send`` with it in the peer's thread."""
+
+        def run() -> Steps[bytes]:
+            yield from ()  # Unlike a query, this runs no application code.
+            if self._leadership.is_revoked(request):
+                return _REVOKED.encode()
+            return build().encode()
+
+        def finish(frame: bytes) -> None:
+            self._built_size += len(frame)
+            self._host.call_soon(partial(self._send_built, send, frame))
+
+        self._new_jobs.append(_ReadJob(request.caller, run, finish))
+        self._worker.wake()
+
+    def _send_built(self, send: Callable[[bytes], None], frame: bytes) -> None:
+        send(frame)
+        self._taken_size += len(frame)
+        if self._jobs.by_key:
+            self._worker.wake()
+
+    # --- the worker's thread ------------------------------------------------------------------------------------------
+
+    def _run_read_jobs(self) -> Steps[None]:
+        """The main loop of the read worker."""
+        jobs = self._jobs
+        budget = self._leadership.budget
+        now = self._services.now
+        while True:
+            self._take_queries()
+            while self._new_jobs:
+                jobs.put(self._new_jobs[0].caller.key, self._new_jobs.popleft())
+            started_at = now()
+            if not jobs.by_key or self._built_size - self._taken_size >= _UNSENT_SIZE_MAX or self.queue.is_full:
+                yield math.inf
+            elif (job := jobs.take(started_at)) is None:
+                yield jobs.ready_at()
+            else:
+                job.finish((yield from job.run()))
+                ended_at = now()
+                budget.charge(job.caller, ended_at - started_at, ended_at)
+                del job  # Its request may be large.
+                while ended_at >= started_at + _LONG_JOB_SECONDS and now() < ended_at + _JOB_PAUSE:
+                    yield ended_at + _JOB_PAUSE
+
+    def _take_queries(self) -> None:
+        """Turn the new queries into jobs, once their read index is applied. Runs in the worker's thread."""
+        for serial, index, key, header, body, received_at in self.queue.take():
+            caller = _SELF if key is None else self._host.identify(key.decode())
+            if caller is None:
+                self.queue.answer(serial, _REVOKED.encode())
+            else:
+                run = partial(self._serve_queries, caller, (header, body), received_at)
+                self._unapplied.append(_ReadJob(caller, run, partial(self.queue.answer, serial), index))
+        # Read the position after filling _unapplied. An entry is then either seen here, or `on_applied` wakes us.
+        position = self._replica.state.position
+        while self._unapplied and self._unapplied[0].read_index <= position.log_index and position.origin:
+            self._new_jobs.append(self._unapplied.popleft())
+        if self._unapplied:
+            self._host.hurry()
+
+    def _serve_queries(self, caller: Caller, frames: tuple[bytes, bytes], received_at: float) -> Steps[bytes]:
+        try:
+            queries = decode_request(OBJECT_QUERY, frames)
+        except Exception as error:
+            # If any error escaped, a client with the secret could stop each leader in turn.
+            self._leadership.count_dropped_soon("malformed message")
+            return Response(Status.REFUSED, not_understood(error)).encode()
+        assert isinstance(queries, Queries)
+        response = _REVOKED
+        if caller is _SELF or self._host.identify(caller.key) is not None:
+            response = yield from self._run_queries(queries, self._replica.state, received_at + queries.wait_max)
+        frame = response.encode()
+        self._leadership.budget.charge(
+            caller, _CONFIRMATION_SECONDS + transfer_seconds(len(frame)), self._services.now()
+        )
+        # The key may have been revoked while the queries ran.
+        if caller is not _SELF and self._host.identify(caller.key) is None:
+            return _REVOKED.encode()
+        return frame
+
+    def _run_queries(self, queries: Queries, state: State, expires_at: float) -> Steps[Response]:
+        services = self._services
+        size = 0
+        now = self._services.now()
+        if now > expires_at:
+            return Response(Status.OK, [SKIPPED] * len(queries.calls), state.position)
+        results: list[bytes] = []
+        deadline = now + _SLICE_SECONDS
+        time = self._leadership.read_time()
+        spaces = state.store.spaces
+        for (name, code), group in groupby(queries.calls, _name_and_code):
+            calls = [arguments for _, _, arguments, _ in group]
+            target = services.catalog.queries.get(name)
+            while calls:
+                if not name:  # a refresh
+                    new = [RETURNED] * len(calls)
+                elif results and (size >= BATCH_SIZE or services.now() >= deadline):
+                    new = [SKIPPED] * len(calls)
+                elif target is None or not target.definition.may_access(spaces, code):
+                    result, successor = reject(
+                        services, self._leadership.clock, self._leadership.members, spaces, name, target, code
+                    )
+                    if successor is not None:
+                        self._host.call_soon(partial(self._leadership.transfer, successor))
+                    new = [result] * len(calls)
+                else:
+                    series = Series(name, target, calls)
+                    view = QueryView(services.catalog, state.store, lambda: time, code)
+                    new = yield from services.invoker.query_series(series, view, deadline, BATCH_SIZE - size)
+                results += new
+                size += sum(map(len, new))
+                calls = calls[len(new) :]
+        return Response(Status.OK, results or [RETURNED], state.position)
+
+
+class Reads:
+    """The pending reads of one term, except for queries. Methods run in the peer's thread, except where noted."""
+
+    def __init__(self, leadership: Leadership, worker: ReadWorker, state: State) -> None:
+        self._leadership = leadership
+        self._worker = worker
+        self._host = leadership.host
+        self._services = leadership.services
+        self._replica = leadership.replica
+        self._term = leadership.term
+        #: The replica's state as the peer's thread has last seen it; see `on_new_state`.
+        self.state = state
+        self._release_state_at = -math.inf
+        self._reads = _PendingTable()
+        # `Wait` requests have limits of their own, so that idle workers leave room for reads.
+        self._waits = _PendingTable()
+        self._waiters = Waiters(self._term, self._respond_to_wait)
+        # Confirmed reads that wait for their index to be applied.
+        self._confirmed: deque[tuple[int, Callable[[], None]]] = deque()
+        # The `ReadEntries` requests that wait for a new entry.
+        self._polls: deque[PendingRequest] = deque()
+        # The states that replicas are copying, by log index.
+        self._transfers: dict[int, _StateCopy] = {}
+        worker.answer_refreshes(state.store.origin)
+        self._watches = Watches(
+            self._host.log,
+            state,
+            leadership.budget,
+            self._services.now,
+            self._host.call_soon,
+            self._respond,
+            leadership.start_worker,
+        )
+
+    def close(self) -> list[PendingRequest]:
+        """Stop the watches, and return the requests without a response."""
+        self._watches.close()
+        requests = [*self._reads.requests.values(), *self._waits.requests.values()]
+        self._reads = _PendingTable()
+        self._waits = _PendingTable()
+        # Break the reference cycles, or this object would pin its state until the next full garbage collection.
+        self._waiters = Waiters(self._term, lambda *_: None)
+        self._confirmed.clear()
+        return requests
+
+    def receive(self, request: PendingRequest) -> None:
+        """Serve a read now or later, or drop it if too many are pending."""
+        operation = request.operation
+        if (reason := self._table_of(request).add(request)) is not None:
+            self._host.count_dropped(reason)
+        elif isinstance(operation, ReadState):
+            self._when_confirmed(request, partial(self._send_state, request, operation))
+        elif isinstance(operation, ReadTable):
+            self._when_confirmed(request, partial(self._send_page, request, operation))
+        elif isinstance(operation, Wait):
+            self._wait(request, operation)
+        elif isinstance(operation, WatchTable):
+            watch = partial(self._watches.add, request, operation)
+            if self._watches.is_ahead(operation):
+                self._when_confirmed(request, watch)
+            else:
+                watch()
+        else:
+            assert isinstance(operation, ReadEntries)
+            if operation.log_index > self.state.position.log_index:
+                # Either this leader is deposed, or the cluster was recovered and has lost those entries.
+                self._when_confirmed(request, partial(self._poll, request))
+            else:
+                self._poll(request)
+
+    def needs_state(self, state: State) -> bool:
+        """Return whether the peer's thread must call `on_new_state` for a newly applied state. Runs in any thread."""
+        if self._reads.requests or self._confirmed or self._waiters.has_items(state.store):
+            self._host.hurry()
+            return True
+        return self._services.now() >= self._release_state_at
+
+    def on_new_state(self) -> None:
+        """Take over the replica's latest state, if it is new, and serve the requests that have waited for it."""
+        state = self._replica.state
+        if state.position.term != self._term or state is self.state or self._leadership.is_closed:
+            return
+        before = self.state
+        self.state = state
+        self._release_state_at = self._services.now() + _STATE_RELEASE_INTERVAL
+        self._watches.on_applied(state)
+        if not before.store.origin:
+            self._worker.answer_refreshes(state.store.origin)
+        while self._confirmed and state.store.origin:
+            read_index, serve = self._confirmed[0]
+            if read_index > state.position.log_index:
+                break
+            self._confirmed.popleft()
+            serve()
+        self._waiters.serve(state.store, self._services.now())
+        if self._polls:
+            polls = self._polls
+            self._polls = deque()
+            self._serve_polls(polls)
+
+    def tick(self, now: float) -> float:
+        """Run what is due, and return the next deadline."""
+        while self._polls and self._polls[0].expires_at <= now:
+            self._poll(self._polls.popleft(), may_wait=False)
+        if self._transfers:
+            self._transfers = {key: each for key, each in self._transfers.items() if now < each.expires_at}
+        if self._waiters.has_items(self.state.store):
+            self.on_new_state()  # In a newer state, those items may be gone.
+        deadline = self._waiters.serve(self.state.store, now)
+        if self._polls:
+            deadline = min(deadline, self._polls[0].expires_at)
+        return deadline
+
+    def _table_of(self, read: PendingRequest) -> _PendingTable:
+        return self._waits if isinstance(read.operation, Wait) else self._reads
+
+    def _respond(self, request: PendingRequest, response: Response | bytes, is_last: bool = True) -> None:
+        """Respond to a request in _reads or _waits. Without ``is_last``, it stays pending, as a stream does."""
+        table = self._table_of(request)
+        if request not in table:
+            return
+        if self._leadership.is_revoked(request):
+            response = _REVOKED
+            is_last = True
+        if is_last:
+            table.remove(request)
+        frame = response if isinstance(response, bytes) else response.encode()
+        if table is self._reads:
+            self._leadership.budget.charge(request.caller, transfer_seconds(len(frame)), self._services.now())
+        if request.route is None or self._host.admit_reply(request.route, len(frame)):
+            request.reply(frame)
+
+    def _respond_to_wait(self, request: PendingRequest, value: tuple[bool, bytes]) -> None:
+        self._respond(request, Response(Status.OK, value, self.state.position))
+
+    def _in_background(self, request: PendingRequest, build: Callable[[], Response]) -> None:
+        self._worker.submit(request, build, partial(self._respond, request))
+
+    def _when_confirmed(self, request: PendingRequest, serve: Callable[[], None]) -> None:
+        """Call ``serve`` once the state includes everything that was committed before now."""
+
+        def on_confirmed(index: int | None) -> None:
+            if self._leadership.is_closed:
+                return
+            if index is None:
+                self._respond(request, Response(Status.NOT_LEADER))
+            else:
+                self._when_applied(index, serve)
+
+        self._leadership.budget.charge(request.caller, _CONFIRMATION_SECONDS, self._services.now())
+        self._host.begin_read(on_confirmed)
+
+    def _when_applied(self, index: int, serve: Callable[[], None]) -> None:
+        if index <= self.state.position.log_index and self.state.store.origin:
+            serve()
+        else:
+            self._confirmed.append((index, serve))
+            self._host.hurry()
+            self.on_new_state()
+
+    def _wait(self, request: PendingRequest, wait: Wait) -> None:
+        if request.caller.role < KeyRole.WRITER:
+            # A reader cannot take an item, so waking it would only delay the others.
+            error = AccessDeniedError(f"the key {request.caller.name} needs the role writer to wait for a queue")
+            self._respond(request, Response(Status.REFUSED, refusal(error)))
+        else:
+            # An older state could still have the item that the caller has just taken or missed.
+            index = self._host.commit_index
+            now = self._services.now
+            self._when_applied(index, lambda: self._waiters.add(request, wait, self.state.store, now()))
+
+    def _send_page(self, request: PendingRequest, operation: ReadTable) -> None:
+        self._in_background(request, lambda: read_table(self.state, operation, self._leadership.read_time()))
+
+    def _send_state(self, request: PendingRequest, operation: ReadState) -> None:
+        """Send the next part of a state to a replica that is copying it. A request without a cursor begins a copy."""
+        index = operation.log_index
+        transfers = self._transfers
+        if operation.cursor is None:
+            # Each state that is kept pins old records, so replicas share the newest one when there are many.
+            index = max(transfers, default=0)
+            oldest_usable = max(operation.log_index, self._host.log.snapshot.index)
+            if len(transfers) < _TRANSFERS_MAX or index < oldest_usable:
+                if len(transfers) >= _TRANSFERS_MAX:
+                    del transfers[min(transfers)]
+                index = self.state.position.log_index
+                transfers[index] = _StateCopy(self.state)
+        if index in transfers:
+            transfers[index].expires_at = self._services.now() + _TRANSFER_TTL
+            self._retain_log(request, index)
+        self._in_background(request, partial(self._read_state, index, operation.cursor))
+
+    def _read_state(self, index: int, cursor: tuple[str, bytes] | None) -> Response:
+        if (copy := self._transfers.get(index)) is None:
+            return Response(Status.OK, None)  # It has expired, so the replica starts over.
+        data = bytearray()
+        for part in copy.state.store.parts(cursor):
+            data += part
+            if len(data) >= BATCH_SIZE:
+                return Response(Status.OK, (data, False), copy.state.position)
+        copy.expires_at = self._services.now() + _FINISHED_TRANSFER_TTL
+        return Response(Status.OK, (data, True), copy.state.position)
+
+    def _retain_log(self, request: PendingRequest, index: int) -> None:
+        if request.route is not None:
+            is_copying = isinstance(request.operation, ReadState)
+            self._host.retain_log(request.route, "an observer", index, is_copying=is_copying)
+
+    def _serve_polls(self, polls: deque[PendingRequest]) -> None:
+        """Respond to requests that have waited for entries. Thousands at once would delay the heartbeats."""
+        end = self._services.now() + _POLL_SLICE_SECONDS
+        while polls and not self._leadership.is_closed:
+            self._poll(polls.popleft())
+            if polls and self._services.now() >= end:
+                self._host.call_soon(partial(self._serve_polls, polls))
+                return
+
+    def _poll(self, request: PendingRequest, *, may_wait: bool = True) -> None:
+        """Respond with the entries that a replica lacks. If there are none, wait for some."""
+        assert isinstance(request.operation, ReadEntries)
+        index, term = request.operation
+        position = self.state.position
+        log = self._host.log
+        value: Any = ()  # no new entries
+        self._retain_log(request, index)
+        # The terms differ if a recovery has discarded the replica's last entry.
+        if index > position.log_index or log.term_at(index) != term:
+            value = None  # The replica must copy the state again.
+        elif index < position.log_index:
+            if request.route is not None and not self._host.admit_reply(request.route):
+                self._reads.remove(request)
+                return
+            value = pack(log.read(index + 1, position.log_index, BATCH_SIZE))
+        elif may_wait:
+            request.expires_at = min(request.expires_at, self._services.now() + POLL_TIMEOUT)
+            self._polls.append(request)
+            return
+        self._respond(request, Response(Status.OK, value, position))

@@ -1,0 +1,230 @@
+"""The writes of a leader: it feeds the executor from the `CommandQueue`, and follows its proposals into the log."""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections import deque
+from functools import partial
+from typing import Final
+
+from zmqraft.constants import OBJECT_ANNOUNCE, OBJECT_CALL
+from zmqraft.errors import DiskFullError
+from zmqraft.protocol.keys import KeyRole
+from zmqraft.replicated.leader.executor import Executor, ExecutorHost, PendingRequest, Proposal
+from zmqraft.replicated.leader.leadership import PENDING_COUNT_MAX, PENDING_SIZE_MAX, Leadership
+from zmqraft.replicated.messages import (
+    Announce,
+    Commands,
+    Position,
+    Response,
+    Status,
+    Undecodable,
+    decode_request,
+    encode_without_index,
+    header_start,
+    not_understood,
+    refusal,
+)
+from zmqraft.replicated.replica import State
+from zmqraft.replicated.store.records import Store
+from zmqraft.server.engine.queues import CommandQueue
+
+#: Seconds before a new executor starts after the log has refused a proposal.
+_RESTART_DELAY: Final = 0.02
+#: The `CommandQueue` keeps no message types, so an `Announce` is recognized by the start of its header.
+_ANNOUNCE_START: Final = header_start(Announce("", 0, b""))
+#: Stands in for the route of a remote command. The `CommandQueue` has the real one, and sends the reply.
+_IN_QUEUE: Final = (b"", b"")
+
+
+class Writes:
+    """Runs the executor of one term. Methods run in the peer's thread, except where noted."""
+
+    def __init__(self, leadership: Leadership) -> None:
+        self._leadership = leadership
+        self._host = leadership.host
+        self._services = leadership.services
+        self._replica = leadership.replica
+        self._term = leadership.term
+        self.queue = CommandQueue(self._term, self._host.wakeup, PENDING_COUNT_MAX, PENDING_SIZE_MAX)
+        # Protects _proposed, _appended and _speculative. Application threads never take it.
+        self._lock = threading.Lock()
+        # A proposal is in _proposed until the log has given it an index, and then in _appended until it is applied.
+        self._proposed: deque[Proposal] = deque()
+        self._appended: dict[int, Proposal] = {}
+        # The store after each proposal in _appended, by term and index.
+        self._speculative: dict[tuple[int, int], Store] = {}
+        #: None from a refused proposal until _restart_at.
+        self.executor: Executor | None = None
+        self._restart_at = math.inf
+        self._start_executor()
+
+    def stop(self) -> None:
+        """Stop the executor, and discard the proposals that are not in the log."""
+        self.queue.refuse()
+        self._stop_executor()
+
+    def forget_proposals(self) -> None:
+        """Free the proposals after `stop`."""
+        self.collect_appended()
+        with self._lock:
+            self._proposed.clear()
+            self._appended.clear()
+
+    def wake(self) -> None:
+        """Let the executor look for work."""
+        self._command_worker.wake()
+
+    def on_members(self) -> None:
+        """Tell the executor about a possible change of the members."""
+        if self.executor is not None:
+            self.executor.members = self._leadership.members
+            self._command_worker.wake()
+
+    def tick(self, now: float) -> float:
+        """Start a new executor if that is due, and return the next deadline."""
+        if now >= self._restart_at:
+            self._start_executor()
+        return self._restart_at
+
+    def collect_appended(self) -> dict[tuple[int, int], Store]:
+        """Match proposals with their new log indexes. Runs in any thread.
+
+        Returns:
+            The store after each entry that is not applied yet, by term and index, so the replica need not compute it.
+        """
+        with self._lock:
+            for index in self.queue.take_indexes():
+                proposal = self._proposed.popleft()
+                self._appended[index] = proposal
+                self._speculative[self._term, index] = proposal.store
+        return self._speculative
+
+    def on_applied(self, state: State) -> None:
+        """Reply to local commands once they are applied. The `CommandQueue` replies to remote ones at commit.
+
+        Runs in any thread.
+        """
+        responses = []
+        executor = self.executor
+        with self._lock:
+            while self._appended:
+                index = next(iter(self._appended))
+                if index > state.position.log_index:
+                    break
+                proposal = self._appended.pop(index)
+                del self._speculative[self._term, index]
+                proposal.executor.committed_cost += proposal.cost
+                for request, status, value in proposal.responses:
+                    if request.route is None:
+                        position = Position(proposal.store.origin, self._term, index)
+                        responses.append((request, Response(status, value, position)))
+        if executor is not None and executor.is_paused:
+            self._command_worker.wake()
+        for request, response in responses:
+            request.reply(response.encode())
+
+    def on_refusal(self, disk_error: str | None) -> None:
+        """Handle a proposal that the log has refused, as during a leadership transfer or on a full disk.
+
+        All later proposals were computed from its state. So they are discarded too, and a new executor runs the calls.
+        """
+        self._stop_executor()
+        self._restart_at = self._services.now() + _RESTART_DELAY
+        self.collect_appended()
+        with self._lock:
+            self._proposed.clear()
+        if disk_error is not None:
+            response = Response(Status.REFUSED, refusal(DiskFullError(f"the leader refused the call: {disk_error}")))
+            for request in self._leadership.requests_at(self.queue.withdraw(keeps_accepted=True)):
+                request.reply(response.encode())
+
+    def _start_executor(self) -> None:
+        """Start an executor on the state after the last log entry. It runs all requests that are not in the log yet."""
+        self.collect_appended()
+        with self._lock:
+            proposals = [*self._appended.values()]
+            store = proposals[-1].store if proposals else self._replica.state.store
+        # The queue ignores an earlier executor, whose thread may still be running, by its generation.
+        generation = self.queue.generation
+        host = ExecutorHost(
+            propose=partial(self._propose, generation),
+            refill=partial(self._refill, generation),
+            shortage=self._host.disk_shortage,
+            spare_size=self._host.spare_size,
+        )
+        executor = Executor(self._services, self._term, store, self._leadership.clock, host, self._leadership.members)
+        self._command_worker = self._leadership.start_worker("commands", executor.steps())
+        self.executor = executor
+        self.queue.executor = self._command_worker.wakeup
+        self._restart_at = math.inf
+        self._command_worker.wake()
+
+    def _stop_executor(self) -> None:
+        self._command_worker.stop()
+        self.executor = None
+        self.queue.executor = None
+
+    def _hand_over(self, generation: int, successor: str) -> None:
+        # The log would refuse the proposal once the transfer has begun.
+        self._host.accept_proposals()
+        if generation == self.queue.generation:
+            self._leadership.transfer(successor)
+
+    # --- the executor's thread ----------------------------------------------------------------------------------------
+
+    def _refill(self, generation: int, inbox: deque[PendingRequest]) -> bool:
+        """Move the new requests into the inbox, and return whether there were any. Runs in the executor's thread."""
+        for number, key, header, body, received_at in self.queue.take(generation):
+            if key is not None:
+                request = self._decode_write(number, key, header, body)
+            # The body of a local request is its message id.
+            elif (local := self._leadership.local_requests.get(body)) is not None:
+                reply = partial(self._leadership.reply_locally, body)
+                request = PendingRequest(local.operation, local.caller, None, reply, 0)
+            else:
+                self.queue.discard(number)
+                continue
+            if request is not None:
+                request.number = number
+                self._host.written_at[request.caller.key] = self._services.now()
+                if isinstance(request.operation, Commands):
+                    request.expires_at = received_at + request.operation.wait_max
+                inbox.append(request)
+        return bool(inbox)
+
+    def _decode_write(self, number: int, key: bytes, header: bytes, body: bytes) -> PendingRequest | None:
+        """Return a remote request, or drop it."""
+        caller = self._host.identify(key.decode())
+        is_announce = header.startswith(_ANNOUNCE_START)
+        role_min = KeyRole.PEER if is_announce else KeyRole.WRITER
+        if caller is None or caller.role < role_min:
+            self.queue.discard(number)
+            self._leadership.count_dropped_soon("not allowed")
+            return None
+        try:
+            operation = decode_request(OBJECT_ANNOUNCE if is_announce else OBJECT_CALL, (header, body))
+        except Exception as error:
+            # If any error escaped, a client with the secret could stop each leader in turn.
+            self._leadership.count_dropped_soon("malformed message")
+            operation = Undecodable(not_understood(error))
+        return PendingRequest(operation, caller, _IN_QUEUE, lambda _: None, 0)
+
+    def _propose(self, generation: int, proposal: Proposal) -> None:
+        """Queue a proposal for the log. Runs in the executor's thread."""
+        replies = []
+        member_ids = []
+        origin = proposal.store.origin
+        for request, status, value in proposal.responses:
+            assert request.number is not None
+            reply = b"" if request.route is None else encode_without_index(status, value, origin, self._term)
+            replies.append((request.number, reply))
+            if isinstance(request.operation, Commands) and request.operation.member_id is not None:
+                member_ids.append(request.operation.member_id.encode())
+        with self._lock:
+            if not self.queue.propose(generation, proposal.payloads, member_ids, replies):
+                return
+            self._proposed.append(proposal)
+        if proposal.successor is not None:
+            self._host.call_soon(partial(self._hand_over, generation, proposal.successor))
