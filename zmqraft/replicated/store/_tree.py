@@ -38,20 +38,28 @@ _LONG: Final = 255
 def get(tree: Tree, key: bytes) -> bytes | None:
     """Return the value of a key, or None if it is missing."""
     while not isinstance(tree, bytes):
-        tree = tree[1][bisect_right(tree[0], key)]
-    return _find(tree, key)[2]
+        keys, children = tree
+        tree = children[bisect_right(keys, key)]
+    _, _, value = _find(tree, key)
+    return value
 
 
 def put(tree: Tree, key: bytes, value: bytes) -> tuple[Tree, bytes | None]:
     """Return a tree in which the key has this value, and the previous value or None."""
     root, old, appended = _put(tree, key, value, True)
-    return _split(root, appended) if _is_overfull(root) else root, old
+    if _is_overfull(root):
+        root = _split(root, appended)
+    return root, old
 
 
 def delete(tree: Tree, key: bytes) -> tuple[Tree, bytes | None]:
     """Return a tree without the key, and the previous value. If the key is missing, return the same tree and None."""
     root, old = _delete(tree, key)
-    return root if isinstance(root, bytes) or root[0] else root[1][0], old
+    if not isinstance(root, bytes):
+        keys, children = root
+        if not keys:
+            root = children[0]
+    return root, old
 
 
 def items(
@@ -96,7 +104,9 @@ def build(keys: Sequence[bytes], nodes: Sequence[Tree]) -> Tree:
 
 
 def _pack(field: bytes) -> bytes:
-    return (len(field).to_bytes() if len(field) < _LONG else _LONG.to_bytes() + len(field).to_bytes(4)) + field
+    if len(field) < _LONG:
+        return len(field).to_bytes() + field
+    return _LONG.to_bytes() + len(field).to_bytes(4) + field
 
 
 def _read(leaf: bytes, offset: int) -> tuple[bytes, int]:
@@ -105,7 +115,8 @@ def _read(leaf: bytes, offset: int) -> tuple[bytes, int]:
     if size == _LONG:
         size = int.from_bytes(leaf[offset + 1 : offset + 5])
         offset += 4
-    if (end := offset + 1 + size) > len(leaf):
+    end = offset + 1 + size
+    if end > len(leaf):
         raise ValueError("the last item is incomplete")
     return leaf[offset + 1 : end], end
 
@@ -131,18 +142,23 @@ def _find(leaf: bytes, key: bytes) -> tuple[int, int, bytes | None]:
 def _is_overfull(node: Tree) -> bool:
     if isinstance(node, bytes):
         return len(node) > _LEAF_SIZE and next(_scan(node))[1] < len(node)
-    return len(node[1]) > _FANOUT
+    _, children = node
+    return len(children) > _FANOUT
 
 
 def _is_underfull(node: Tree) -> bool:
-    return len(node) < _LEAF_SIZE // 4 if isinstance(node, bytes) else len(node[1]) < _FANOUT // 4
+    if isinstance(node, bytes):
+        return len(node) < _LEAF_SIZE // 4
+    _, children = node
+    return len(children) < _FANOUT // 4
 
 
 def _put(node: Tree, key: bytes, value: bytes, rightmost: bool) -> tuple[Tree, bytes | None, bool]:
     """Return the new node, which may be overfull, the previous value, and whether the key is a new maximum."""
     if isinstance(node, bytes):
         low, high, old = _find(node, key)
-        return b"".join((node[:low], _pack(key), _pack(value), node[high:])), old, rightmost and low == len(node)
+        leaf = b"".join((node[:low], _pack(key), _pack(value), node[high:]))
+        return leaf, old, rightmost and low == len(node)
     keys, children = node
     index = bisect_right(keys, key)
     child, old, appended = _put(children[index], key, value, rightmost and index == len(keys))
@@ -155,7 +171,9 @@ def _delete(node: Tree, key: bytes) -> tuple[Tree, bytes | None]:
     """Return the new node, which may be underfull, and the previous value."""
     if isinstance(node, bytes):
         low, high, old = _find(node, key)
-        return node if old is None else node[:low] + node[high:], old
+        if old is None:
+            return node, None
+        return node[:low] + node[high:], old
     keys, children = node
     index = bisect_right(keys, key)
     child, old = _delete(children[index], key)
@@ -178,19 +196,30 @@ def _split(node: Tree, appended: bool) -> _Inner:
         raise AssertionError("an empty leaf is not overfull")
     keys, children = node
     count = len(children) - 2 if appended else len(children) // 2
-    return (keys[count - 1],), ((keys[: count - 1], children[:count]), (keys[count:], children[count:]))
+    left = (keys[: count - 1], children[:count])
+    right = (keys[count:], children[count:])
+    return (keys[count - 1],), (left, right)
 
 
 def _merge(left: Any, separator: bytes, right: Any) -> _Inner:
     """Return a parent of one node with the contents of two siblings, or of two nodes if one would be overfull."""
-    node = left + right if isinstance(left, bytes) else ((*left[0], separator, *right[0]), left[1] + right[1])
-    return _split(node, False) if _is_overfull(node) else ((), (node,))
+    node: Tree
+    if isinstance(left, bytes):
+        node = left + right
+    else:
+        left_keys, left_children = left
+        right_keys, right_children = right
+        node = ((*left_keys, separator, *right_keys), left_children + right_children)
+    if _is_overfull(node):
+        return _split(node, False)
+    return (), (node,)
 
 
 def _splice(node: _Inner, low: int, high: int, parent: _Inner) -> _Inner:
     """Return an inner node in which the children of ``parent`` replace the children from ``low`` up to ``high``."""
     keys, children = node
-    return keys[:low] + parent[0] + keys[high - 1 :], children[:low] + parent[1] + children[high:]
+    new_keys, new_children = parent
+    return keys[:low] + new_keys + keys[high - 1 :], children[:low] + new_children + children[high:]
 
 
 def _walk(node: Tree, start: bytes | None, stop: bytes | None, reverse: bool) -> Iterator[bytes]:
@@ -204,5 +233,8 @@ def _walk(node: Tree, start: bytes | None, stop: bytes | None, reverse: bool) ->
     keys, children = node
     low = 0 if start is None else bisect_right(keys, start)
     high = len(keys) if stop is None else bisect_left(keys, stop)
-    for index in range(high, low - 1, -1) if reverse else range(low, high + 1):
-        yield from _walk(children[index], start if index == low else None, stop if index == high else None, reverse)
+    indexes = range(low, high + 1)
+    for index in reversed(indexes) if reverse else indexes:
+        child_start = start if index == low else None
+        child_stop = stop if index == high else None
+        yield from _walk(children[index], child_start, child_stop, reverse)

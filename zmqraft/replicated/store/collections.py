@@ -60,7 +60,10 @@ def _range(table: Table[Any, Any], keys: KeyRange, reverse: bool) -> Iterator[tu
     items = table._items
     space = items.space
     for key, data in space.items(keys.start, keys.stop, reverse=reverse):
-        if (value := items.get(key, _MISSING, data if items.space is space else None)) is not _MISSING:
+        # After a key was added or deleted, the record from the old space may be outdated.
+        record = data if items.space is space else None
+        value = items.get(key, _MISSING, record)
+        if value is not _MISSING:
             yield decode_key(key), value
 
 
@@ -297,7 +300,8 @@ class Queue(MutableSequence[_V]):
         self.extend(items)
 
     def __len__(self) -> int:
-        if not (length := len(self._items)):
+        length = len(self._items)
+        if not length:
             _note_empty(self._items)
         return length
 
@@ -323,14 +327,15 @@ class Queue(MutableSequence[_V]):
         self._items.set(self._key(index), value)
 
     def __delitem__(self, index: int) -> None:  # type: ignore[override]
-        self._key(index)
+        self._key(index)  # Raises if the index is invalid.
         index %= len(self)
         step = -1 if index < len(self) // 2 else 1
         end = 0 if step < 0 else len(self) - 1
         for position in range(index, end, step):
             self[position] = self[position + step]
         self._items.delete(self._key(end))
-        self._first += step < 0
+        if step < 0:
+            self._first += 1
 
     def __iter__(self) -> Iterator[_V]:
         return map(self._items.get, keys_of(self._items))
@@ -367,7 +372,7 @@ class Queue(MutableSequence[_V]):
 
     def insert(self, index: int, value: _V) -> None:
         """Insert an item before a position."""
-        index = len(range(len(self))[:index])
+        index = len(range(len(self))[:index])  # Clamps the index as `list.insert` does.
         if index < len(self) // 2:
             self.appendleft(value)
             positions = range(index)
@@ -380,7 +385,9 @@ class Queue(MutableSequence[_V]):
 
     def rotate(self, steps: int = 1) -> None:
         """Move ``steps`` items from the right end to the left end, or the other way if ``steps`` is negative."""
-        for _ in range(abs(steps) % len(self) if self else 0):
+        if not self:
+            return
+        for _ in range(abs(steps) % len(self)):
             if steps > 0:
                 self.appendleft(self.pop())
             else:
@@ -415,7 +422,11 @@ def awaited_queues(error: IndexError) -> tuple[str, ...]:
 
 def as_result(value: Any) -> Any:
     """Copy a collection that a method returns, so that ``return self.seats`` survives a change to `Table`."""
-    return value.copy() if type(value) is Table else [*value] if type(value) is Queue else value
+    if type(value) is Table:
+        return value.copy()
+    if type(value) is Queue:
+        return [*value]
+    return value
 
 
 def items_of(collection: Table[Any, Any] | Queue[Any]) -> Items:
@@ -443,7 +454,8 @@ def detach(collection: Table[Any, Any] | Queue[Any], path: str) -> Callable[[], 
         f"this reference to {path} is from before the object was passed to a peer, so it is not replicated; "
         "read the attribute again"
     )
-    items, collection._items = collection._items, Unreadable(path, None, error)  # type: ignore[assignment]
+    items = collection._items
+    collection._items = Unreadable(path, None, error)  # type: ignore[assignment]
     return lambda: setattr(collection, "_items", items)
 
 

@@ -60,10 +60,16 @@ def encode(term: int, previous_id: bytes, store: Store, transactions: list[bytes
         return [data]
     # The first fragment is the short one, because a peer chooses the thread for an entry by its size.
     step = size_max - _FRAGMENT_HEADER_SIZE
-    return [
-        FRAGMENT_MAGIC + bytes([_FIRST * (end <= step) | _LAST * (end == len(data))]) + data[max(end - step, 0) : end]
-        for end in reversed(range(len(data), 0, -step))
-    ]
+    fragments = []
+    for end in reversed(range(len(data), 0, -step)):
+        start = max(end - step, 0)
+        flags = 0
+        if start == 0:
+            flags |= _FIRST
+        if end == len(data):
+            flags |= _LAST
+        fragments.append(FRAGMENT_MAGIC + bytes([flags]) + data[start:end])
+    return fragments
 
 
 def read_header(data: bytes) -> Header | None:
@@ -84,8 +90,12 @@ def assemble(fragments: tuple[bytes, ...], data: bytes) -> tuple[tuple[bytes, ..
     """Add a payload to the pending fragments. Return those that are still pending, and the entry if it is complete."""
     if not data.startswith(FRAGMENT_MAGIC):
         return (), data
-    fragments = (*(fragments if is_later_fragment(data) else ()), data[_FRAGMENT_HEADER_SIZE:])
-    return ((), b"".join(fragments)) if data[len(FRAGMENT_MAGIC)] & _LAST else (fragments, None)
+    if not is_later_fragment(data):
+        fragments = ()
+    fragments = (*fragments, data[_FRAGMENT_HEADER_SIZE:])
+    if data[len(FRAGMENT_MAGIC)] & _LAST:
+        return (), b"".join(fragments)
+    return fragments, None
 
 
 def decode(data: bytes) -> tuple[Header, Iterator[Committed]]:
@@ -123,7 +133,8 @@ def apply(store: Store, term: int, data: bytes) -> Store:
         spaces = store.spaces.copy()
         for revision, _, _, writes in transactions:
             apply_writes(spaces, writes, operator.index(revision))
-        after = Store(spaces, store.origin or header.entry_id, *header[2:6], term)
+        origin = store.origin or header.entry_id
+        after = Store(spaces, origin, header.entry_id, header.revision, header.time_us, header.uptime_us, term)
         checksum = after.checksum
     except (ValueError, TypeError, AttributeError, IndexError, OverflowError, msgpack.UnpackException) as error:
         raise ReplicaFailedError(f"the entry is malformed: {error}") from error

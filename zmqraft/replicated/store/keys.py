@@ -132,9 +132,10 @@ def lookup_key(key: object) -> bytes | None:
 
 def _refuse_enums(key: object, depth: int) -> None:
     if isinstance(key, Enum):
-        _encode(key, depth)
-    for element in key if isinstance(key, tuple) and depth < _DEPTH_MAX else ():
-        _refuse_enums(element, depth + 1)
+        _encode(key, depth)  # Raises the TypeError that has the remedy.
+    if isinstance(key, tuple) and depth < _DEPTH_MAX:
+        for element in key:
+            _refuse_enums(element, depth + 1)
 
 
 class Incomparable(NamedTuple):
@@ -162,8 +163,15 @@ class KeyRange(NamedTuple):
 
 def key_range(start: object, stop: object) -> KeyRange:
     """Encode the bounds of a range, where None is no bound. Raises the errors of `encode_key`."""
-    first, last = (b"" if bound is None else lookup_key(bound) or encode_key(bound) for bound in (start, stop))
+    first = _encode_bound(start)
+    last = _encode_bound(stop)
     return KeyRange(first, last or None, [*_incomparable(start, first), *_incomparable(stop, last)])
+
+
+def _encode_bound(bound: object) -> bytes:
+    if bound is None:
+        return b""
+    return lookup_key(bound) or encode_key(bound)
 
 
 def prefix_range(prefix: str | bytes | tuple[Any, ...]) -> KeyRange:
@@ -190,11 +198,14 @@ def prefix_range(prefix: str | bytes | tuple[Any, ...]) -> KeyRange:
 
 def _incomparable(bound: object, data: bytes, *, is_prefix: bool = False) -> Iterator[Incomparable]:
     """Yield the keys that equal an encoded bound up to one of its tags, and have another tag there."""
-    offset = count = 0
+    offset = 0
+    count = 0
     while offset < len(data):
         head = data[:offset]
         tag = data[offset : offset + 1]
-        if (count := count + (tag != _END)) > 1 + _BOUND_ELEMENTS_MAX:
+        if tag != _END:
+            count += 1
+        if count > 1 + _BOUND_ELEMENTS_MAX:
             raise ValueError(f"a bound or prefix has more than {_BOUND_ELEMENTS_MAX} elements: shorten it")
         # The elements of a prefix are only tested for equality, so an index may have an optional one.
         allows_none = is_prefix and offset > 0
@@ -203,7 +214,10 @@ def _incomparable(bound: object, data: bytes, *, is_prefix: bool = False) -> Ite
             yield Incomparable(head + bytes([tag[0] + 1]), head + b"\xff", bound)
         if not data.startswith(_TUPLE):
             return
-        offset = offset + 1 if tag in (_TUPLE, _END) else _decode(data, offset, 0)[1]
+        if tag in (_TUPLE, _END):
+            offset += 1
+        else:
+            _, offset = _decode(data, offset, 0)
 
 
 def _encode(key: Any, depth: int) -> bytes:
@@ -223,12 +237,8 @@ def _encode(key: Any, depth: int) -> bytes:
         return _NONE
     if kind is UUID:
         return _UUID + _encode_int(key.int)
-    if kind is datetime:
-        return _encode_datetime(key)
-    if kind is date:
-        return _DATE + _encode_int(key.toordinal())
-    if kind is timedelta:
-        return _TIMEDELTA + _encode_int(key // _MICROSECOND)
+    if kind in (datetime, date, timedelta):
+        return _encode_temporal(key)
     remedy = next(text for kinds, text in _REMEDIES if isinstance(key, kinds))
     raise TypeError(
         f"a table key cannot be or contain a value of type {kind.__name__}: {remedy}. "
@@ -241,10 +251,15 @@ def _encode_int(number: int) -> bytes:
     if size > _INT_BYTES_MAX:
         raise ValueError(f"an int in a table key has more than {8 * _INT_BYTES_MAX} bits: use bytes")
     # Adding a negative number borrows from the length byte, which makes it 0x7f - size.
-    return ((0x80 + (-size if number < 0 else size) << 8 * size) + number).to_bytes(size + 1)
+    length_byte = 0x80 - size if number < 0 else 0x80 + size
+    return ((length_byte << 8 * size) + number).to_bytes(size + 1)
 
 
-def _encode_datetime(key: datetime) -> bytes:
+def _encode_temporal(key: date | timedelta) -> bytes:
+    if isinstance(key, timedelta):
+        return _TIMEDELTA + _encode_int(key // _MICROSECOND)
+    if not isinstance(key, datetime):
+        return _DATE + _encode_int(key.toordinal())
     if key.tzinfo is None and not key.fold:
         return _NAIVE_DATETIME + _encode_int((key - _NAIVE_EPOCH) // _MICROSECOND)
     if key.tzinfo == UTC:
@@ -261,7 +276,9 @@ def _decode(data: bytes, offset: int, depth: int) -> tuple[Any, int]:
         while data.startswith(_ESCAPED_END, end):
             end = data.index(_END, end + 2)
         body = data[offset:end].replace(_ESCAPED_END, _END)
-        return body.decode("utf-8", "surrogatepass") if tag == _STR else body, end + 1
+        if tag == _STR:
+            return body.decode("utf-8", "surrogatepass"), end + 1
+        return body, end + 1
     if tag == _TUPLE and depth < _DEPTH_MAX:
         elements = []
         while data[offset]:
@@ -273,7 +290,10 @@ def _decode(data: bytes, offset: int, depth: int) -> tuple[Any, int]:
     negative = data[offset] < 0x80
     size = 0x7F - data[offset] if negative else data[offset] - 0x80
     end = offset + 1 + size
-    return _FROM_INT[tag](int.from_bytes(data[offset + 1 : end]) - (negative << 8 * size)), end
+    number = int.from_bytes(data[offset + 1 : end])
+    if negative:
+        number -= 1 << 8 * size
+    return _FROM_INT[tag](number), end
 
 
 def _to_plain(key: Any, depth: int) -> Any:

@@ -175,7 +175,8 @@ class Locks(Replicated):
         self._require_admin("break a lock")
         if (holder := self._holder(name)) is None:
             return None
-        self.requests[holder] = request = replace(self.requests[holder], is_broken=True)
+        request = replace(self.requests[holder], is_broken=True)
+        self.requests[holder] = request
         if force:
             # Otherwise, a revoked key's next request would take over. A live waiter simply queues again.
             if (record := self._lease(holder)) is not None and record.owner:
@@ -219,7 +220,8 @@ class Locks(Replicated):
         return cast(Transaction, source_of(self))
 
     def _require_admin(self, action: str) -> None:
-        if not (context := self._transaction().context).is_admin:
+        context = self._transaction().context
+        if not context.is_admin:
             raise AccessDeniedError(f"the key {context.caller_name} needs the role admin to {action}")
 
     def _holder(self, name: str) -> int | None:

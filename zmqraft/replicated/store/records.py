@@ -71,7 +71,9 @@ class Space(NamedTuple):
     ) -> Iterator[tuple[bytes, bytes]]:
         """Iterate over the keys and records with ``start <= key < stop``, in key order."""
         items = tree.items(self.records, start, stop, reverse=reverse)
-        return items if self.order is None else ((key, record[:-NUMBER_SIZE]) for key, record in items)
+        if self.order is None:
+            return items
+        return ((key, record[:-NUMBER_SIZE]) for key, record in items)
 
     def keys(self, *, reverse: bool = False) -> Iterator[bytes]:
         """Iterate over the keys in insertion order, or in key order if the space does not keep that."""
@@ -99,7 +101,7 @@ def apply_writes(spaces: dict[str, Space], writes: Iterable[Write], revision: in
         space = spaces.get(name, EMPTY)
         if type(data) is tuple:
             old = space.get(key) or b""
-            (head, front, middle, back) = data
+            head, front, middle, back = data
             # Overlapping parts would let a few bytes double the record.
             if front < 0 or back < 0 or _HEAD_SIZE + front + back > len(old):
                 raise ValueError(f"a splice does not fit its record of {len(old)} bytes")
@@ -206,7 +208,8 @@ class Store(NamedTuple):
         trees |= {_ORDER + name: space.order for name, space in self.spaces.items() if space.order}
         first_name, last_key = after or ("", b"")
         for name in sorted(name for name in trees if name >= first_name):
-            leaves = tree.leaves(trees[name], last_key + b"\0" if name == first_name else None)
+            start = last_key + b"\0" if name == first_name else None
+            leaves = tree.leaves(trees[name], start)
             while data := _take_part(leaves):
                 yield packer.pack((name, data, crc32(data)))
 
@@ -216,7 +219,8 @@ def _take_part(leaves: Iterator[bytes]) -> bytes:
     size = 0
     for leaf in leaves:
         taken.append(leaf)
-        if (size := size + len(leaf)) >= _PART_SIZE:
+        size += len(leaf)
+        if size >= _PART_SIZE:
             break
     return b"".join(taken)
 
@@ -259,7 +263,8 @@ class _LoadedTree:
     """The items of one tree that a `SnapshotLoader` has received."""
 
     def __init__(self) -> None:
-        self.length = self.checksum = 0
+        self.length = 0
+        self.checksum = 0
         self._keys: list[bytes] = []
         self._leaves: list[bytes] = []
 
@@ -269,8 +274,10 @@ class _LoadedTree:
         self._keys += keys
         self._leaves += leaves
         length, checksum = tree.summarize(data)
-        self.length, self.checksum = self.length + length, self.checksum + checksum
-        return next(tree.items(leaves[-1], reverse=True))[0]
+        self.length += length
+        self.checksum += checksum
+        last_key, _ = next(tree.items(leaves[-1], reverse=True))
+        return last_key
 
     def build(self) -> tree.Tree:
         return tree.build(self._keys, self._leaves)
@@ -310,7 +317,10 @@ class SnapshotLoader:
         """Return the store. Raises CorruptionError."""
         try:
             spaces, *fields = self._header
-            if [*map(type, fields)] != [bytes, bytes, int, int, int, int, tuple] or {*map(type, fields[-1])} - {bytes}:
+            if [*map(type, fields)] != [bytes, bytes, int, int, int, int, tuple]:
+                raise ValueError("invalid header")
+            fragments = fields[-1]
+            if any(type(fragment) is not bytes for fragment in fragments):
                 raise ValueError("invalid header")
             return Store({name: self._build(name, *header) for name, header in spaces.items()}, *fields)
         except (ValueError, TypeError, AttributeError) as error:

@@ -63,8 +63,10 @@ _SIZE: Final = 8
 _TIMER_ID_SIZE: Final = 12
 #: The longest delay or lease, in seconds: about 300 years.
 _DURATION_MAX: Final = 1e10
-#: The delays between attempts of a failing timer, in microseconds.
-_BACKOFF_MIN_US, _BACKOFF_MAX_US = 250_000, 60_000_000
+#: The delay after the first failed attempt of a timer, in microseconds. It doubles with each further one.
+_BACKOFF_MIN_US = 250_000
+#: The longest delay between two attempts, in microseconds.
+_BACKOFF_MAX_US = 60_000_000
 _ERROR_LENGTH_MAX: Final = 500
 
 
@@ -134,7 +136,8 @@ def _key_range(name: str, lease_key: bytes = b"") -> tuple[bytes, bytes]:
 
 
 def _queue_key(name: str, position: int, timer_id: int) -> bytes:
-    return _key_range(name)[0] + position.to_bytes(_SIZE) + timer_id.to_bytes(_TIMER_ID_SIZE)
+    prefix, _ = _key_range(name)
+    return prefix + position.to_bytes(_SIZE) + timer_id.to_bytes(_TIMER_ID_SIZE)
 
 
 def _queue_item(key: bytes) -> QueueItem:
@@ -148,14 +151,17 @@ def queue_heads(index: Space, prefix: str = "") -> Iterator[QueueItem]:
     start = prefix.encode()
     stop = prefix.encode() + b"\xff"
     while (key := _first_key(index, start, stop)) is not None:
-        yield (item := _queue_item(key))
-        start = _key_range(item.name)[1]
+        item = _queue_item(key)
+        yield item
+        _, start = _key_range(item.name)
 
 
 def next_in_queue(index: Space, name: str, after: QueueItem | None = None) -> QueueItem | None:
     """Return the first item of a queue, or the first one after another."""
     start, stop = _key_range(name)
-    key = _first_key(index, start if after is None else _queue_key(name, after.position, after.timer_id + 1), stop)
+    if after is not None:
+        start = _queue_key(name, after.position, after.timer_id + 1)
+    key = _first_key(index, start, stop)
     return None if key is None else _queue_item(key)
 
 
@@ -174,7 +180,9 @@ def _queue_next_bound(writes: WriteSet, name: str, lease_key: bytes) -> None:
 
 def read_timer(timers: Space, timer_id: int) -> TimerRecord | None:
     """Return a record of `TIMERS` or `FAILED`, or None."""
-    data = timers.get(timer_id.to_bytes(_TIMER_ID_SIZE)) if 0 <= timer_id < 256**_TIMER_ID_SIZE else None
+    if not 0 <= timer_id < 256**_TIMER_ID_SIZE:
+        return None
+    data = timers.get(timer_id.to_bytes(_TIMER_ID_SIZE))
     return None if data is None else TimerRecord(*msgpack.unpackb(data))
 
 
@@ -224,7 +232,12 @@ def remove_timer(writes: WriteSet, timer_id: int) -> TimerRecord | None:
 
 def timers_of(spaces: Mapping[str, Space], path: str) -> list[tuple[int, TimerRecord]]:
     """Return the ids and records of the pending and failed timers of an object or a command."""
-    return [each for name in (TIMERS, FAILED) for each in list_timers(spaces, name) if within(each[1].name, path)]
+    return [
+        (timer_id, timer)
+        for name in (TIMERS, FAILED)
+        for timer_id, timer in list_timers(spaces, name)
+        if within(timer.name, path)
+    ]
 
 
 def remove_timers_of(writes: WriteSet, path: str) -> None:
@@ -242,7 +255,9 @@ def replace_arguments(writes: WriteSet, timer_id: int, arguments: bytes) -> None
 
 def set_back_us(spaces: Mapping[str, Space]) -> int:
     """Return the number in `SET_BACK`."""
-    return int.from_bytes(spaces[SET_BACK].get(b"") or b"") if SET_BACK in spaces else 0
+    if SET_BACK not in spaces:
+        return 0
+    return int.from_bytes(spaces[SET_BACK].get(b"") or b"")
 
 
 def shift(writes: WriteSet, step_us: int) -> None:
@@ -314,8 +329,9 @@ def retry_now(writes: WriteSet, timer_id: int, now_us: int) -> bool:
 
 def read_lease(leases: Space, lease_id: int) -> LeaseRecord | None:
     """Return a record of `LEASES`, or None if the lease has ended."""
-    is_valid = type(lease_id) is int and 0 <= lease_id < 256**_SIZE
-    data = leases.get(lease_id.to_bytes(_SIZE)) if is_valid else None
+    if type(lease_id) is not int or not 0 <= lease_id < 256**_SIZE:
+        return None
+    data = leases.get(lease_id.to_bytes(_SIZE))
     return None if data is None else LeaseRecord(*msgpack.unpackb(data))
 
 
@@ -332,17 +348,18 @@ def has_timers(bindings: Space, lease_id: int) -> bool:
 
 def write_lease(writes: WriteSet, lease_id: int, lease: LeaseRecord | None) -> None:
     """Grant or renew a lease. If ``lease`` is None, end an existing one, which makes its timers due."""
-    start = key = lease_id.to_bytes(_SIZE)
+    key = lease_id.to_bytes(_SIZE)
     if (old := read_lease(writes.space(LEASES), lease_id)) is not None:
         writes.put(EXPIRY, old.expires_us.to_bytes(_SIZE) + key, None)
     writes.put(LEASES, key, None if lease is None else msgpack.packb(lease))
     if lease is not None:
         writes.put(EXPIRY, lease.expires_us.to_bytes(_SIZE) + key, b"")
         return
+    start = key
     while (binding := _next_binding(writes.space(BINDINGS), key, start)) is not None:
         name = binding[_SIZE:].partition(b"\0")[0].decode()
         _queue_next_bound(writes, name, key)
-        start = _key_range(name, key)[1]
+        _, start = _key_range(name, key)
 
 
 def next_expiry_us(expiry: Space) -> float:

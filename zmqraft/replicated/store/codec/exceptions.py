@@ -36,7 +36,8 @@ _Classes: TypeAlias = dict[str, type[Any]]
 
 def exception_classes(found: dict[str, list[type]]) -> _Classes:
     """Return the classes that may be raised in a caller, by name."""
-    candidates = [*vars(builtins).values(), *vars(errors).values(), *(cls for cls, *tied in found.values() if not tied)]
+    unambiguous = [cls for cls, *namesakes in found.values() if not namesakes]
+    candidates = [*vars(builtins).values(), *vars(errors).values(), *unambiguous]
     return {
         _name_of(cls): cls
         for cls in candidates
@@ -51,7 +52,8 @@ def _limited(encode: Callable[[Any], bytes]) -> Callable[[Any], bytes | None]:
     def try_encode(value: object) -> bytes | None:
         nonlocal remaining
         with suppress(Exception):
-            if len(data := encode(value)) <= remaining:
+            data = encode(value)
+            if len(data) <= remaining:
                 remaining -= len(data)
                 return data
         return None
@@ -73,8 +75,12 @@ def split_error(error: BaseException, classes: _Classes, encode: Callable[[Any],
         message = str(error)[:_TEXT_LENGTH_MAX]
     with suppress(BaseException):
         # The file names of an OSError are not in its `args`.
-        for arg in (OSError.__reduce__(error)[1] if isinstance(error, OSError) else error.args)[:_COUNT_MAX]:
-            args.append(try_encode(arg) or encode(arg[:_TEXT_LENGTH_MAX] if type(arg) is str else shown(arg)))
+        all_args = OSError.__reduce__(error)[1] if isinstance(error, OSError) else error.args
+        for arg in all_args[:_COUNT_MAX]:
+            data = try_encode(arg)
+            if not data:
+                data = encode(arg[:_TEXT_LENGTH_MAX] if type(arg) is str else shown(arg))
+            args.append(data)
     with suppress(BaseException):
         notes = [note[:_TEXT_LENGTH_MAX] for note in getattr(error, "__notes__", ())[:_COUNT_MAX] if type(note) is str]
     with suppress(BaseException):
@@ -116,7 +122,8 @@ def join_error(parts: Any, classes: _Classes, decode: Callable[[bytes], Any]) ->
                 error = _build(base, [message], attributes, decode)
             # The original arguments are better, unless only the missing class could make a message of them.
             with suppress(Exception):
-                if str(exact := _build(base, [decode(arg) for arg in args], attributes, decode)) == message:
+                exact = _build(base, [decode(arg) for arg in args], attributes, decode)
+                if str(exact) == message:
                     error = exact
             if error is not None:
                 notes.append(f"the command raised the subclass {label}")
@@ -184,14 +191,16 @@ def _join_validation_error(
     lines: list[Any] = []
     for kind, is_builtin, location, text, given, context in details[1 : _LINES_MAX + 1]:
         values = {key: join(*value) for key, value in context.items()}
-        line: Any = {"type": kind, "loc": location, "input": join(*given)} | ({"ctx": values} if values else {})
+        line: Any = {"type": kind, "loc": location, "input": join(*given)}
+        if values:
+            line["ctx"] = values
         # pydantic renders the message of a built-in type again, which may fail or differ here.
         is_same = False
         with suppress(Exception):
             is_same = is_builtin and create("", [line]).errors()[0]["msg"] == text
-        lines.append(
-            line if is_same else line | {"type": pydantic_core.PydanticCustomError(kind, text, values or None)}
-        )
+        if not is_same:
+            line = line | {"type": pydantic_core.PydanticCustomError(kind, text, values or None)}
+        lines.append(line)
     return create(title, lines, hide_input="input_value=" not in message)
 
 

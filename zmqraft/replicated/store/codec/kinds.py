@@ -80,7 +80,8 @@ class Kind:
 
     def join_frozen(self, parts: list[Any]) -> Any:
         """Build a read-only value from read-only parts."""
-        return freeze(self.join(parts)) if self.is_mutable else self.join(parts)
+        value = self.join(parts)
+        return freeze(value) if self.is_mutable else value
 
 
 def _header(cls: type) -> str:
@@ -121,11 +122,13 @@ class TextKind(Kind):
         self._parse = parse or cls
 
     def split(self, value: Any) -> Sequence[Any]:
-        if len(text := str(value)) > self._length_max:
+        text = str(value)
+        if len(text) > self._length_max:
             reason = f"this {self.cls.__name__} has more than {self._length_max} characters; use a string"
             raise RefusedError(ValueError, value, reason)
         with suppress(TypeError, ValueError):
-            if str(parsed := self._parse(text)) == text and parsed == value:
+            parsed = self._parse(text)
+            if str(parsed) == text and parsed == value:
                 return (text,)
         raise RefusedError(ValueError, value, f"this {self.cls.__name__} would not come back the same; use a string")
 
@@ -133,7 +136,8 @@ class TextKind(Kind):
         if len(parts) != 1 or type(text := parts[0]) is not str or len(text) > self._length_max:
             raise ValueError(f"malformed {self.cls.__name__}")
         # Another version of Python or pydantic may have spelled it differently, but it must be storable again.
-        if str(value := self._parse(text)) != text:
+        value = self._parse(text)
+        if str(value) != text:
             self.split(value)
         return value
 
@@ -228,9 +232,11 @@ def _join_zone(offset: int | None, name: str | None) -> Any:
     if offset is not None:
         delta = timedelta(microseconds=offset)
         return timezone(delta) if name is None else timezone(delta, name)
-    if name is not None and name not in _zone_keys():
+    if name is None:
+        return None
+    if name not in _zone_keys():
         raise ValueError(f"the time zone {shown(name)} is unknown on this machine; install tzdata")
-    return None if name is None else zoneinfo.ZoneInfo(name)
+    return zoneinfo.ZoneInfo(name)
 
 
 def _time_kind(cls: Any) -> Kind:
@@ -248,7 +254,8 @@ def _time_kind(cls: Any) -> Kind:
 
 
 def _split_decimal(value: Decimal) -> Sequence[Any]:
-    if len(text := str(value)) > _DECIMAL_DIGITS_MAX or abs(value.adjusted()) > _DECIMAL_DIGITS_MAX:
+    text = str(value)
+    if len(text) > _DECIMAL_DIGITS_MAX or abs(value.adjusted()) > _DECIMAL_DIGITS_MAX:
         reason = f"the length or the exponent of a Decimal exceeds {_DECIMAL_DIGITS_MAX}; round it, or use a string"
         raise RefusedError(ValueError, value, reason)
     return (text,)
@@ -257,7 +264,8 @@ def _split_decimal(value: Decimal) -> Sequence[Any]:
 def _join_decimal(text: str) -> Decimal:
     if len(text) > _DECIMAL_DIGITS_MAX:
         raise ValueError("malformed Decimal")
-    _split_decimal(value := Decimal(text))
+    value = Decimal(text)
+    _split_decimal(value)  # Raises if it exceeds a limit.
     if value.is_finite():
         hash(value)  # It is slow, and cached. A set would compute all hashes without releasing the GIL.
     return value
@@ -325,7 +333,8 @@ def _parse_url(cls: type, core_class: Any, text: str) -> Any:
     # A parsed URL is ASCII. Converting another host name to Punycode takes quadratic time.
     if not text.isascii() or text.find(":") > _SCHEME_LENGTH_MAX:
         raise ValueError(f"malformed {cls.__name__}")
-    if str(url := core_class(text)) != text:
+    url = core_class(text)
+    if str(url) != text:
         with suppress(TypeError):  # before pydantic 2.12
             url = core_class(text, preserve_empty_path=True)
     if cls is core_class:
@@ -353,7 +362,8 @@ def pydantic_kinds(pydantic: Any) -> tuple[Kind, ...]:
 
 
 def _split_secret(cls: type, value: Any) -> Sequence[Any]:
-    if not isinstance(secret := value.get_secret_value(), cls):
+    secret = value.get_secret_value()
+    if not isinstance(secret, cls):
         reason = f"a {type(value).__name__} must contain {cls.__name__}, not {type(secret).__name__}"
         raise RefusedError(TypeError, value, reason)
     return (secret,)

@@ -81,7 +81,8 @@ class ItemCounter:
     """Enforces the limits of one value. Encoding and decoding count alike, so whatever was written can be read."""
 
     def __init__(self) -> None:
-        self._items = self._containers = 0
+        self._items = 0
+        self._containers = 0
 
     def charge(self, tag: int, count: int) -> None:
         """Count a container with ``count`` values. Raises ValueError if that exceeds a limit."""
@@ -117,7 +118,8 @@ class Cursor:
 
     def take(self, size: int) -> bytes:
         start = self.position
-        self.position = end = start + size
+        end = start + size
+        self.position = end
         if end > len(self.data):
             raise ValueError("the value is truncated")
         return self.data[start:end]
@@ -125,8 +127,12 @@ class Cursor:
     def head(self) -> tuple[int, int]:
         """Read a tag, and the number of bytes or values that follow it."""
         tag = self.take(1)[0]
+        if SHORT_STR <= tag < NONE:
+            return tag, tag - SHORT_STR
+        if tag == FLOAT:
+            return tag, DOUBLE.size
         if tag < INT:
-            return tag, tag - SHORT_STR if SHORT_STR <= tag < NONE else 8 * (tag == FLOAT)
+            return tag, 0
         if tag > OBJECT:
             raise ValueError(f"unknown tag {tag}")
         number = 0

@@ -101,8 +101,10 @@ class Shape(Kind):
         return read_only_class(self.cls, self._thaw, **{name: property(member.func) for name, member in members})
 
     def split(self, value: Any) -> Sequence[Any]:
-        for name in self._descriptors:
-            reason = f"{self.name}.{name} has a setter, which would run at every read; use a plain field"
+        if self._descriptors:
+            reason = (
+                f"{self.name}.{self._descriptors[0]} has a setter, which would run at every read; use a plain field"
+            )
             raise RefusedError(TypeError, value, reason)
         for name in (*getattr(value, "__dict__", ()), *self._other_slots):
             if name not in self.defaults and hasattr(value, name) and not self._is_cache(name):
@@ -254,12 +256,17 @@ def _runs_own_code(cls: Any) -> bool:
 
 
 def _converted(default: Default | None, convert: Callable[[Any], Any]) -> Default | None:
-    return default and default._replace(make=lambda fields: convert(default.make(fields)))
+    if default is None:
+        return None
+    return default._replace(make=lambda fields: convert(default.make(fields)))
 
 
 def _field_default(field: Any, config: Mapping[str, Any]) -> Default | None:
     """Return the default of a field of a pydantic model or dataclass."""
-    if not (config.get("validate_default") if field.validate_default is None else field.validate_default):
+    is_validated = field.validate_default
+    if is_validated is None:
+        is_validated = config.get("validate_default")
+    if not is_validated:
         return _model_default(field)
     adapter = sys.modules["pydantic"].TypeAdapter
     return _converted(_model_default(field), lambda value: adapter(field.rebuild_annotation()).validate_python(value))
@@ -278,7 +285,9 @@ def _model_default(field: Any) -> Default | None:
         return Default(field.default_factory, field.default_factory)
     if field.default_factory is not None:
         return _factory(field.default_factory)
-    return None if field.default is sys.modules["pydantic_core"].PydanticUndefined else _constant(field.default)
+    if field.default is sys.modules["pydantic_core"].PydanticUndefined:
+        return None
+    return _constant(field.default)
 
 
 def _dataclass_defaults(cls: Any) -> Iterator[tuple[str, Default | None]]:
@@ -288,8 +297,10 @@ def _dataclass_defaults(cls: Any) -> Iterator[tuple[str, Default | None]]:
             yield field.name, _field_default(model_fields[field.name], getattr(cls, "__pydantic_config__", {}))
         elif field.default_factory is not dataclasses.MISSING:
             yield field.name, _factory(field.default_factory)
+        elif field.default is not dataclasses.MISSING:
+            yield field.name, _constant(field.default)
         else:
-            yield field.name, None if field.default is dataclasses.MISSING else _constant(field.default)
+            yield field.name, None
 
 
 def _attrs_defaults(cls: Any) -> Iterator[tuple[str, Default | None]]:
@@ -307,9 +318,12 @@ def _attrs_defaults(cls: Any) -> Iterator[tuple[str, Default | None]]:
     for field in cls.__attrs_attrs__:
         default: Default | None
         if isinstance(field.default, attr.Factory):
-            default = (from_self if field.default.takes_self else _factory)(field.default.factory)
+            wrap = from_self if field.default.takes_self else _factory
+            default = wrap(field.default.factory)
+        elif field.default is not attr.NOTHING:
+            default = _constant(field.default)
         else:
-            default = None if field.default is attr.NOTHING else _constant(field.default)
+            default = None
         if getattr(field.converter, "takes_self", False) or getattr(field.converter, "takes_field", False):
             default = None  # Only the constructor can compute it.
         elif field.converter is not None:
