@@ -241,7 +241,7 @@ SERVER = (
     RareMutant(
         "a deposed leader serves reads",
         "38, W11",
-        changed(ClientRequests, "serve_reads", "while reads and reads[0][0] <= confirmed:", "while reads:"),
+        changed(ClientRequests, "serve_reads", "if number > confirmed:", "if False:"),
         transcript("38_read_on_deposed_leader"),
     ),
     RareMutant(
@@ -277,7 +277,7 @@ SERVER = (
         "24",
         both(
             changed(IncomingSnapshot, "receive", "if chunk.offset != self.offset:", "if False:"),
-            changed(InboundRpcs, "_handle", "if key == self._last[0]:", "if False:"),
+            changed(InboundRpcs, "_handle_log_request", "if key == last_key:", "if False:"),
         ),
         f"{_INSTALL}::test_duplicate_chunk_is_idempotent",
     ),

@@ -148,7 +148,10 @@ class ConfigurationHistory:
     @property
     def previous(self) -> ClusterConfiguration | None:
         """The configuration before `current`, or None if `current` is committed."""
-        return self._stack[-2][1] if len(self._stack) > 1 else None
+        if len(self._stack) < 2:
+            return None
+        _, configuration = self._stack[-2]
+        return configuration
 
     @property
     def change_index(self) -> int:
@@ -179,5 +182,8 @@ class ConfigurationHistory:
 
     def compact(self, index: int) -> None:
         """Make the last configuration at or below ``index`` the base. ``index`` must be committed."""
-        while len(self._stack) > 1 and self._stack[1][0] <= index:
+        while len(self._stack) > 1:
+            next_index, _ = self._stack[1]
+            if next_index > index:
+                break
             del self._stack[0]

@@ -74,7 +74,8 @@ class LogTerms:
         if not self.snapshot_index <= index <= self.last_index:
             raise InvariantError(f"cannot truncate after {index}, outside {self.snapshot_index} to {self.last_index}")
         kept = bisect_right(self._run_starts, index)
-        del self._run_starts[kept:], self._terms[kept:]
+        del self._run_starts[kept:]
+        del self._terms[kept:]
         self.last_index = index
 
     def compact(self, index: int) -> None:
@@ -83,7 +84,8 @@ class LogTerms:
         if term is None:
             raise InvariantError(f"cannot compact up to {index}, outside {self.snapshot_index} to {self.last_index}")
         run = bisect_right(self._run_starts, index)
-        del self._run_starts[:run], self._terms[:run]
+        del self._run_starts[:run]
+        del self._terms[:run]
         self.snapshot_index = index
         self.snapshot_term = term
 
@@ -95,11 +97,15 @@ class LogTerms:
         """
         other_runs = list(runs)
         for position, (first, term) in enumerate(other_runs):
-            end = other_runs[position + 1][0] - 1 if position + 1 < len(other_runs) else last_index
+            end = last_index
+            if position + 1 < len(other_runs):
+                next_first, _ = other_runs[position + 1]
+                end = next_first - 1
             index = max(first, self.first_index)
             while index <= min(end, self.last_index):
                 if self.term_at(index) != term:
                     return index
+                # The rest of this local run has the same term, so skip to the next run.
                 run = bisect_right(self._run_starts, index)
                 index = self._run_starts[run] if run < len(self._run_starts) else self.last_index + 1
         return None

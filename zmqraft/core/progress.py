@@ -60,8 +60,10 @@ class Progress:
         self.last_contact = now
         #: Whether the follower has rejected entries that it had previously acknowledged.
         self.has_lost_data = False
-        #: The read sequence numbers of the last sent request and the last acknowledged request; see `Raft.begin_read`.
-        self.read_sent = self.read_acknowledged = 0
+        #: The read sequence number of the last sent request; see `Raft.begin_read`.
+        self.read_sent = 0
+        #: The read sequence number of the last acknowledged request.
+        self.read_acknowledged = 0
         #: The time at which replication to a removed peer stops; infinity for a member.
         self.leaves_at = math.inf
 
@@ -79,7 +81,8 @@ class Progress:
 
     def maybe_update(self, count: int) -> bool:
         """Handle the success of the ``count`` oldest requests in flight. Return whether the match index advanced."""
-        _, last_index, commit_index, self.read_acknowledged = self._pop_pending(count)
+        _, last_index, commit_index, read = self._pop_pending(count)
+        self.read_acknowledged = read
         self.commit_sent = max(self.commit_sent, min(commit_index, last_index))
         self.state = ProgressState.REPLICATE
         self.has_lost_data = False
@@ -115,7 +118,8 @@ class Progress:
 
     def abandon_pending(self) -> None:
         """Abandon the requests in flight, which may or may not have arrived, and probe from the oldest request."""
-        self.next = max(self.match, self.pending[0].prev_index if self.pending else 0) + 1
+        prev_index = self.pending[0].prev_index if self.pending else 0
+        self.next = max(self.match, prev_index) + 1
         self.pending.clear()
         self.state = ProgressState.PROBE
         self.read_sent = self.read_acknowledged
@@ -135,5 +139,6 @@ class Progress:
         self.next = max(hint, self.match + 1)
         if prev_index <= self.match:
             return False
-        self.read_sent = self.read_acknowledged = read
+        self.read_sent = read
+        self.read_acknowledged = read
         return True

@@ -21,4 +21,9 @@ def quorum_value(values: Mapping[str, _Number], voters: Sequence[frozenset[str]]
 
     Applied to match indexes, this is the highest index that is replicated on a quorum.
     """
-    return min([sorted([values.get(voter, 0) for voter in group])[(len(group) - 1) // 2] for group in voters])
+    reached: list[_Number] = []
+    for group in voters:
+        ascending = sorted([values.get(voter, 0) for voter in group])
+        # The voters from this position to the end are the smallest majority.
+        reached.append(ascending[(len(group) - 1) // 2])
+    return min(reached)

@@ -253,7 +253,9 @@ class Raft:
     @property
     def known_leader_id(self) -> str | None:
         """The leader to which clients are redirected."""
-        return self.leader_hint if self.leader_id is None and self.role is Role.LEARNER else self.leader_id
+        if self.leader_id is None and self.role is Role.LEARNER:
+            return self.leader_hint
+        return self.leader_id
 
     @property
     def departing_peers(self) -> dict[str, str]:
@@ -367,10 +369,9 @@ class Raft:
         if self._highest_term > self.current_term:
             self.become_follower(self._highest_term, now, reason)
         # Requests still in flight from the previous pre-vote also count for the new round. The host retransmits them.
-        is_retry = self.role is Role.CANDIDATE and self.in_pre_vote
-        in_flight = {
-            peer_id: retry_at for peer_id, retry_at in self._vote_retry_at.items() if is_retry and retry_at == math.inf
-        }
+        in_flight: dict[str, float] = {}
+        if self.role is Role.CANDIDATE and self.in_pre_vote:
+            in_flight = {peer_id: retry_at for peer_id, retry_at in self._vote_retry_at.items() if retry_at == math.inf}
         self.in_pre_vote = True
         self._begin_election(now, in_flight, reason)
 
@@ -447,7 +448,8 @@ class Raft:
     def tick(self, now: float) -> None:
         """Handle expired timers: start an election, or step down if the leader has lost its quorum (CheckQuorum)."""
         if now >= self.extension_expires_at:
-            self.timeout_extension, self.extension_expires_at = 0.0, math.inf
+            self.timeout_extension = 0.0
+            self.extension_expires_at = math.inf
         if self.is_leader:
             if now >= self.tick_at and now >= self._update_quorum_deadline(now):
                 logger.warning("%s: quorum is not active; stepping down in term %d", self.id, self.current_term)
@@ -456,19 +458,23 @@ class Raft:
             for peer_id in [peer_id for peer_id, progress in self.progress.items() if now >= progress.leaves_at]:
                 del self.progress[peer_id]
         elif self.role is not Role.LEARNER and now >= self.election_at:
-            if self.role is Role.CANDIDATE and not self.in_pre_vote and not self._rejected_by:
-                # The election timed out without a rejection, so the voters may still be persisting their votes.
-                self._extend_timeouts(2 * self.timeout_extension or self.timing.election_max, now)
-            self._randomize_timeout()
-            self._restart_election_timer(now)
-            if self.id not in self.configuration:
-                self.become_follower(self.current_term, now, f"{self.id} is no longer a member")
-            elif not self._can_campaign:
-                return
-            elif self._prevent_spiral_elections:
-                self.become_pre_candidate(now, self._campaign_reason(now))
-            else:
-                self.become_candidate(now, self._campaign_reason(now))
+            self._on_election_timeout(now)
+
+    def _on_election_timeout(self, now: float) -> None:
+        """Restart the election timer, and campaign if this peer may."""
+        if self.role is Role.CANDIDATE and not self.in_pre_vote and not self._rejected_by:
+            # The election timed out without a rejection, so the voters may still be persisting their votes.
+            self._extend_timeouts(2 * self.timeout_extension or self.timing.election_max, now)
+        self._randomize_timeout()
+        self._restart_election_timer(now)
+        if self.id not in self.configuration:
+            self.become_follower(self.current_term, now, f"{self.id} is no longer a member")
+        elif not self._can_campaign:
+            return
+        elif self._prevent_spiral_elections:
+            self.become_pre_candidate(now, self._campaign_reason(now))
+        else:
+            self.become_candidate(now, self._campaign_reason(now))
 
     @property
     def tick_at(self) -> float:
@@ -476,7 +482,9 @@ class Raft:
         if self.is_leader:
             # Check early, together with a heartbeat, to save a wake-up between two heartbeats.
             return min(self.quorum_until - 2 * self.timing.heartbeat, self.extension_expires_at)
-        return min(math.inf if self.role is Role.LEARNER else self.election_at, self.extension_expires_at)
+        if self.role is Role.LEARNER:
+            return self.extension_expires_at
+        return min(self.election_at, self.extension_expires_at)
 
     def _campaign_reason(self, now: float) -> str:
         if self.role is Role.CANDIDATE:
@@ -548,8 +556,9 @@ class Raft:
             return deadline
         if self.role is Role.LEARNER:
             return math.inf
-        retries = list(self._vote_retry_at.values()) if self.role is Role.CANDIDATE else []
-        return min([self.election_at, *retries])
+        if self.role is Role.CANDIDATE:
+            return min([self.election_at, *self._vote_retry_at.values()])
+        return self.election_at
 
     # --- elections --------------------------------------------------------------------------------------------------
 
@@ -561,9 +570,10 @@ class Raft:
         """
         if self.role is not Role.FOLLOWER or peer_id != self.leader_id or not self._prevent_spiral_elections:
             return
-        self.leader_contact_at = self._voted_at = -math.inf
+        self.leader_contact_at = -math.inf
+        self._voted_at = -math.inf
         self._early_until = max(self._early_until, self.election_at)
-        # Even the first one waits a little, so that the others have time to notice.
+        # Even the first follower waits a little, so that the others have time to notice.
         rank = sum(member < self.id for member in self.configuration.urls if member != peer_id)
         self.election_at = min(self.election_at, now + (0.5 + 2 * rank) * self._early_step)
 
@@ -690,8 +700,10 @@ class Raft:
         An unknown leader may be a member of a configuration that this peer has not received yet. It is accepted unless
         another leader holds the lease, but it may never overwrite committed entries.
         """
-        if leader_id == self.id or leader_id in self.configuration:
-            return leader_id != self.id
+        if leader_id == self.id:
+            return False
+        if leader_id in self.configuration:
+            return True
         if self.is_leader or (term == self.current_term and self.leader_id not in (None, leader_id)):
             return False
         return leader_id == self.leader_id or not self._in_leader_lease(now)
@@ -701,9 +713,9 @@ class Raft:
         log = self.log
         is_prev_committed = log.snapshot_index <= request.prev_index <= self.commit_index
         conflict = log.find_conflict(request.entries.term_runs(), request.entries.last_index)
-        return (is_prev_committed and log.term_at(request.prev_index) != request.prev_term) or (
-            conflict is not None and conflict <= self.commit_index
-        )
+        if is_prev_committed and log.term_at(request.prev_index) != request.prev_term:
+            return True
+        return conflict is not None and conflict <= self.commit_index
 
     def step_install_snapshot(self, leader_id: str, term: int, index: int, now: float) -> SnapshotReply | None:
         """Handle a chunk of the snapshot at ``index`` (figure 13, InstallSnapshot).
@@ -745,7 +757,8 @@ class Raft:
             self.is_configuration_known = configuration is not None
             if configuration is None:
                 configuration = (min(self.configurations.current_index, index), self.configuration)
-            self.configurations = ConfigurationHistory(configuration[1], configuration[0])
+            base_index, base = configuration
+            self.configurations = ConfigurationHistory(base, base_index)
             self.synced_index = index
         self.commit_index = index
         self.synced_index = max(self.synced_index, index)
@@ -763,7 +776,8 @@ class Raft:
         last = entries.last_index
         if self.role is not Role.LEARNER or first > self.commit_index + 1 or last <= self.commit_index:
             return
-        self.advance_learner_term(entries.term_runs()[-1][1], now)
+        _, last_term = entries.term_runs()[-1]
+        self.advance_learner_term(last_term, now)
         prev_index = first - 1
         if first <= self.log.snapshot_index:
             entries = entries.slice(self.log.first_index, last)
@@ -801,8 +815,11 @@ class Raft:
 
         During a leader lease, candidates are ignored, and so are leaders that are not members.
         """
-        is_accepted = self._accepts_leader(peer_id, term, now) if from_leader else not self._in_leader_lease(now)
-        if is_accepted and term > self.current_term:
+        if from_leader and not self._accepts_leader(peer_id, term, now):
+            return
+        if not from_leader and self._in_leader_lease(now):
+            return
+        if term > self.current_term:
             self._adopt_term(term, peer_id, now)
 
     def step_heartbeat(self, leader_id: str, term: int, now: float) -> bool:

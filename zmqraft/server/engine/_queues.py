@@ -29,10 +29,11 @@ from zmqraft.protocol import EntryBatch
 
 #: The bytes that each job adds to `ApplyQueue.size`, so that the size also limits their number.
 _JOB_SIZE = 256
-#: The bytes that each byte of a request's header adds to its size, and the most that a header adds. A header grows with
-#: the number of calls, so the size limit also keeps a backlog of simple calls to about a second. Callers would give up
-#: on a much longer one.
-_HEADER_WEIGHT, _HEADER_SIZE_MAX = 100, 512 * 1024
+#: The bytes that each byte of a request's header adds to its size. A header grows with the number of calls, so the size
+#: limit also keeps a backlog of simple calls to about a second. Callers would give up on a much longer one.
+_HEADER_WEIGHT = 100
+#: The most bytes that this weighting adds to the size of one request.
+_HEADER_SIZE_MAX = 512 * 1024
 #: Requests above this size cannot use the last quarter of the size limit, so that a bulk load does not starve lease
 #: renewals.
 _SMALL_SIZE = 32 * 1024
@@ -166,8 +167,9 @@ class _QueuedCall:
     reply: bytes | None = None
     #: For a command, the last index of its proposal once the log has accepted that. For a read, its read index.
     index: int = 0
-    #: For a read, its read number once it is stamped, and whether its reply ends with room for the index.
+    #: For a read, its read number once it is stamped.
     number: int = 0
+    #: Whether this read is a refresh, whose reply ends with room for the read index.
     is_refresh: bool = False
 
     @property
@@ -177,7 +179,8 @@ class _QueuedCall:
 
     @property
     def request(self) -> tuple[bytes | None, bytes, bytes, float]:
-        return None if self.is_local else self.key, self.header, self.body, self.received_at
+        key = None if self.is_local else self.key
+        return key, self.header, self.body, self.received_at
 
 
 def _weight_of(message_id: bytes, header: bytes, body: bytes) -> int:
@@ -185,7 +188,9 @@ def _weight_of(message_id: bytes, header: bytes, body: bytes) -> int:
 
 
 def _limit_for(size: int, size_max: int) -> int:
-    return size_max - (size_max // 4 if size > _SMALL_SIZE else 0)
+    if size > _SMALL_SIZE:
+        return size_max - size_max // 4
+    return size_max
 
 
 class CommandQueue:
@@ -210,7 +215,9 @@ class CommandQueue:
         # By number, in ascending order. The executor has taken those below `_taken`.
         self._calls: dict[int, _QueuedCall] = {}
         self._routes: set[tuple[bytes, bytes]] = set()
-        self._size = self._taken = self._next_number = 0
+        self._size = 0
+        self._taken = 0
+        self._next_number = 0
         # The payloads, the member ids and the request numbers of each proposal.
         self._proposals: deque[tuple[list[bytes], list[bytes], list[int]]] = deque()
         self._indexes: list[int] = []
@@ -262,7 +269,10 @@ class CommandQueue:
 
     def next_proposal(self) -> tuple[list[bytes], list[bytes]] | None:
         """Return the payloads and member ids of the oldest proposal, or None. Then call `accept` or `refuse`."""
-        return self._proposals[0][:2] if self._proposals else None
+        if not self._proposals:
+            return None
+        payloads, member_ids, _ = self._proposals[0]
+        return payloads, member_ids
 
     def accept(self, index: int) -> None:
         """Record that the oldest proposal ends at ``index`` in the log."""
@@ -284,8 +294,12 @@ class CommandQueue:
         """Remove the committed requests, and return their replies. The index is appended as a MessagePack uint64."""
         replies = []
         with self._lock:
-            while self._calls and 0 < self._calls[number := next(iter(self._calls))].index <= commit_index:
-                if not (call := self._remove(number)).is_local:
+            while self._calls:
+                number = next(iter(self._calls))
+                if not 0 < self._calls[number].index <= commit_index:
+                    break
+                call = self._remove(number)
+                if not call.is_local:
                     replies.append([*call.route, (call.reply or b"") + b"\xcf" + call.index.to_bytes(8, "big")])
         return replies
 
@@ -364,7 +378,8 @@ class ReadQueue:
         self.term = term
         #: Set when there is a new query, or room for more replies. Assign it before any other use.
         self.worker: Wakeup | None = None
-        #: Called in the peer's thread with the message id and the reply of a local read. Likewise.
+        #: Called in the peer's thread with the message id and the reply of a local read. Assign it before any
+        #: other use.
         self.on_local_reply: Callable[[bytes, bytes], None] | None = None
         self._peer = peer
         self._query_start, self._refresh_header = headers
@@ -373,7 +388,9 @@ class ReadQueue:
         self._lock = threading.Lock()
         # By serial number, in ascending order. The worker has seen those up to `_taken`.
         self._reads: dict[int, _QueuedCall] = {}
-        self._serial = self._taken = self._unsent_size = 0
+        self._serial = 0
+        self._taken = 0
+        self._unsent_size = 0
         self._has_unstamped = False
         # The local reads that are not in `_reads` yet. Their threads take no lock, because a signal may interrupt them.
         self._local: deque[_QueuedCall] = deque()
@@ -454,7 +471,9 @@ class ReadQueue:
         replies = []
         was_full = self.is_full
         with self._lock:
-            for serial, read in [*self._reads.items()] if self._unsent_size else ():
+            if not self._unsent_size:
+                return []
+            for serial, read in [*self._reads.items()]:
                 if read.reply is not None and 0 < read.number <= confirmed:
                     del self._reads[serial]
                     self._unsent_size -= len(read.reply)

@@ -137,7 +137,8 @@ class Engine:
         limits: Limits | None = None,
     ) -> None:
         self.settings = settings
-        self.limits = limits = limits or Limits()
+        limits = limits or Limits()
+        self.limits = limits
         self.log = log
         self._persistence = persistence
         self._on_message = on_message
@@ -165,12 +166,12 @@ class Engine:
         raft = open_raft(settings, log, persistence, last_applied, now, random, is_admitted=record.is_admitted)
         self.raft = raft
         last_applied = max(last_applied, log.snapshot.index)
-        self._identities = identities = Identities(
-            settings.id, persistence.cluster_id, run_id, is_exclusive=self.is_exclusive
-        )
-        self._poller = poller = Poller(settings.id, settings.secret)
+        identities = Identities(settings.id, persistence.cluster_id, run_id, is_exclusive=self.is_exclusive)
+        self._identities = identities
+        poller = Poller(settings.id, settings.secret)
+        self._poller = poller
         self.clock = WallClock()
-        self.clients = clients = ClientRequests(
+        self.clients = ClientRequests(
             raft,
             log,
             settings,
@@ -184,7 +185,7 @@ class Engine:
             is_exclusive=self.is_exclusive,
         )
         #: Flow control for replies. The host sends replies through it, and also reports its own replies to it.
-        self.unread = clients.unread
+        self.unread = self.clients.unread
         incoming = IncomingSnapshot(log)
         self.inbound = InboundRpcs(raft, identities, incoming, self._install, limits, settings.message_size_max)
         self.outbound = OutboundRpcs(raft, log, settings, identities, self._drop, limits)
@@ -194,8 +195,8 @@ class Engine:
         self._disk = DiskMonitor(raft, log, settings)
         self._apply_monitor = ApplyMonitor(raft, settings.secret)
         sync_timeout = settings.election_timeout_max
-        self.writer = LogWriter(raft, log, persistence, limits, sync_timeout, clients.reject_updates)
-        self.transfer = LeadershipTransfer(raft, settings, clients, self.outbound, identities, self._apply_monitor)
+        self.writer = LogWriter(raft, log, persistence, limits, sync_timeout, self.clients.reject_updates)
+        self.transfer = LeadershipTransfer(raft, settings, self.clients, self.outbound, identities, self._apply_monitor)
 
         #: The last index returned by `take_committed`.
         self.submitted_index = last_applied
@@ -210,7 +211,7 @@ class Engine:
         self._next_checkpoint_at = -math.inf
         # The role, term and election phase to which in-flight requests belong; see `_after_step`.
         self._stage = (raft.role, raft.current_term, raft.in_pre_vote)
-        # The state last reported by `take_changes`.
+        # The state last reported by `take_changes`, with one item for each field of `Changes`.
         self._reported: tuple[object, ...] = (None, _NO_LEADER, None, {})
 
         #: URLs of the other peers, by id. The host keeps a *link* (a DEALER socket) open to each peer.
@@ -243,7 +244,8 @@ class Engine:
     @property
     def known_urls(self) -> dict[str, str]:
         """URLs of the members and of all other peers that this peer may need to contact, by id."""
-        return (self.raft.peer_urls if self.raft.is_leader else self.link_urls) | self.raft.configuration.urls
+        contacted = self.raft.peer_urls if self.raft.is_leader else self.link_urls
+        return contacted | self.raft.configuration.urls
 
     def learners(self, now: float) -> dict[str, str]:
         """Return the URLs of the peers awaiting promotion, by id. Their keys have the writer role."""
@@ -282,12 +284,11 @@ class Engine:
         if self.is_exclusive:
             return []  # It admits no zmq-raft peer, and has no request ids that one could miss.
         members = {id: self._identities.is_zmqraft(id) for id in self.raft.configuration.urls if id != self.raft.id}
-        if self.outbound.queries_all == all(members.values()):
-            self.outbound.queries_all = not self.outbound.queries_all
+        self.outbound.queries_all = not all(members.values())
         return [
             id
             for id, is_zmqraft in members.items()
-            if not is_zmqraft and (is_zmqraft is False or id not in self._snapshot_members)
+            if is_zmqraft is False or (is_zmqraft is None and id not in self._snapshot_members)
         ]
 
     def peers_of_other_clusters(self, now: float) -> set[str]:
@@ -398,14 +399,18 @@ class Engine:
         """`commands`, unless it belongs to a leadership that has ended."""
         commands = self.commands
         raft = self.raft
-        return commands if commands is not None and raft.is_leader and commands.term == raft.current_term else None
+        if commands is not None and raft.is_leader and commands.term == raft.current_term:
+            return commands
+        return None
 
     @property
     def open_reads(self) -> ReadQueue | None:
         """`reads`, unless it belongs to a leadership that has ended. A quorum of a later term must not confirm them."""
         reads = self.reads
         raft = self.raft
-        return reads if reads is not None and raft.is_leader and reads.term == raft.current_term else None
+        if reads is not None and raft.is_leader and reads.term == raft.current_term:
+            return reads
+        return None
 
     # --- inputs -----------------------------------------------------------------------------------------------------
 
@@ -434,12 +439,19 @@ class Engine:
         Raises:
             LocalProtocolError: A proposal has no payloads, or one is empty or exceeds ``max_log_entry_data_size``.
         """
-        while (commands := self.commands) is not None and (proposal := commands.next_proposal()) is not None:
-            (payloads, member_ids), size_max = proposal, self.settings.max_log_entry_data_size
+        size_max = self.settings.max_log_entry_data_size
+        while (commands := self.commands) is not None:
+            proposal = commands.next_proposal()
+            if proposal is None:
+                break
+            payloads, member_ids = proposal
             if not payloads or not all(0 < len(payload) <= size_max for payload in payloads):
                 raise LocalProtocolError(f"expected payloads of 1 to {size_max} bytes, not {[*map(len, payloads)]}")
             is_leader = self.raft.is_leader and commands.term == self.raft.current_term
-            if not is_leader or self.transfer.in_progress or (index := self.clients.append_local(payloads)) is None:
+            index = None
+            if is_leader and not self.transfer.in_progress:
+                index = self.clients.append_local(payloads)
+            if index is None:
                 commands.refuse()
                 return False
             self.needs_iteration = True
@@ -464,7 +476,8 @@ class Engine:
                 this peer's leadership, or None if leadership is lost. If this peer is not the leader or is overloaded,
                 it receives None before this method returns.
         """
-        self.needs_iteration |= self.raft.is_leader
+        if self.raft.is_leader:
+            self.needs_iteration = True
         self.clients.begin_read(callback)
 
     def receive_request(
@@ -483,8 +496,12 @@ class Engine:
             # The message may have raised the term before it was rejected.
             self._after_step()
 
-    def _dispatch(self, frames: Sequence[bytes], entries: EntryBatch | None, now: float, caller: Caller | None) -> None:
+    def _dispatch(  # noqa: C901 (one flat list of cases shows which check precedes which handler)
+        self, frames: Sequence[bytes], entries: EntryBatch | None, now: float, caller: Caller | None
+    ) -> None:
+        """Validate a request, and pass it to the handler of its type. The first case that matches applies."""
         if len(frames) == 1:
+            # The reader truncates an oversized message to its identity frame.
             self._drop("oversized message", None)
             return
         if len(frames) < _FRAMES_MIN:
@@ -498,10 +515,7 @@ class Engine:
         elif len(message_id) > constants.ECHOED_ID_SIZE_MAX:
             raise RemoteProtocolError(f"a message id can have at most {constants.ECHOED_ID_SIZE_MAX} bytes")
         elif (rejection := self._rejection(identity, message_type)) is not None:
-            self._drop(rejection.value, None)
-            if is_peer_connection(identity):
-                response = Protocols.REJECTION.encode_response(constants.REJECTED, rejection.value, self.raft.id)
-                self.clients.replies.append([identity, message_id, *response])
+            self._reject(identity, message_id, rejection)
         elif is_unknown_extension(message_type):
             self._drop("unsupported request", None)
             self.clients.replies.append([identity, message_id, *encode_unsupported(self.raft.id, message_type)])
@@ -522,7 +536,7 @@ class Engine:
         elif message_type == constants.QUERY:
             self._receive_query(frames, caller, now)
         elif _is_poll(frames) and (caller is None or caller.role < KeyRole.WRITER):
-            # A leader appends an entry for it.
+            # A poll makes the leader append an entry, so it needs permission to write.
             self.deny(frames[:3], "only a member or a learner may poll a peer")
         elif message_type == constants.BOOTSTRAP:
             reason = self.admission.override(now)
@@ -544,6 +558,13 @@ class Engine:
                 raise RemoteProtocolError(f"unknown message type {message_type[:100]!r}")
             self._pass_on(self._on_message, frames)
 
+    def _reject(self, identity: bytes, message_id: bytes, rejection: Rejection) -> None:
+        """Drop a request. Only a zmqraft peer is told why, because no other sender understands the reply."""
+        self._drop(rejection.value, None)
+        if is_peer_connection(identity):
+            response = Protocols.REJECTION.encode_response(constants.REJECTED, rejection.value, self.raft.id)
+            self.clients.replies.append([identity, message_id, *response])
+
     def queue_call(self, route: Route, _type: bytes, frames: Sequence[bytes], caller: Caller, now: float) -> None:
         """Add a request with a header and a body to `commands`, or drop it."""
         assert self.commands is not None
@@ -563,11 +584,15 @@ class Engine:
             self._pass_on(self.queue_read, frames, caller, now)
 
     def _is_query(self, frames: Sequence[bytes]) -> bool:
-        return len(frames) == _OBJECT_FRAMES_MAX and (reads := self.open_reads) is not None and reads.accepts(frames[0])
+        if len(frames) != _OBJECT_FRAMES_MAX:
+            return False
+        reads = self.open_reads
+        return reads is not None and reads.accepts(frames[0])
 
     def stamp_local_reads(self) -> None:
         """Begin the reads that other threads have added to `reads`."""
-        if (reads := self.open_reads) is not None and reads.has_unstamped:
+        reads = self.open_reads
+        if reads is not None and reads.has_unstamped:
             reads.stamp(self.raft.begin_read(), self.raft.commit_index)
 
     def queue_read(self, route: Route, _type: bytes, frames: Sequence[bytes], caller: Caller, now: float) -> None:
@@ -595,12 +620,10 @@ class Engine:
     def _rejection(self, identity: bytes, message_type: bytes) -> Rejection | None:
         """Return why a request must be rejected, or None."""
         rejection = self._identities.check(identity)
-        if (
-            rejection is not None
-            or message_type == constants.CAPABILITIES
-            or not InboundRpcs.is_peer_type(message_type)
-        ):
+        if rejection is not None:
             return rejection
+        if message_type == constants.CAPABILITIES or not InboundRpcs.is_peer_type(message_type):
+            return None
         if self.is_exclusive and not is_peer_connection(identity):
             return Rejection.WRONG_STATE_MACHINE  # As the leader, a zmq-raft peer would accept raw updates.
         return None if self.raft.is_admitted else Rejection.NOT_ADMITTED
@@ -619,10 +642,12 @@ class Engine:
         """Log the sender of a wrong secret, at most once an hour per peer and once an hour for all clients."""
         # These messages carry the sender's id. A peer without data sends only polls.
         has_id = InboundRpcs.is_peer_type(frames[2]) or frames[2] == constants.REQUEST_LOG_INFO
-        names = frames[_FRAMES_MIN:] if has_id else ()
-        if not names and is_peer_connection(frames[0]):
-            return
-        sender = b"".join(names[:1])[:_SENDER_SIZE_MAX].decode(errors="replace")
+        if has_id and len(frames) > _FRAMES_MIN:
+            sender = frames[_FRAMES_MIN][:_SENDER_SIZE_MAX].decode(errors="replace")
+        elif is_peer_connection(frames[0]):
+            return  # This is no client, and the peer's other messages name it.
+        else:
+            sender = ""
         if self.counters.record_wrong_secret(sender, now):
             logger.warning(
                 "%s: ignoring %s, which has a wrong secret; configure it with this cluster's secret",
@@ -681,7 +706,7 @@ class Engine:
         stage = (role, term, raft.in_pre_vote)
         if stage == self._stage:
             return
-        old_role = self._stage[0]
+        old_role, _, _ = self._stage
         self._stage = stage
         self.writer.abandon_sync()
         if role is Role.CANDIDATE and not raft.in_pre_vote:
@@ -702,7 +727,8 @@ class Engine:
 
         A leader replicates its new entries in parallel with writing them (thesis §10.2.1).
         """
-        self._is_synced = self.needs_iteration = False
+        self._is_synced = False
+        self.needs_iteration = False
         self._tick(now, wall_seconds)
         if self.raft.is_leader and (self._disk.is_low or self.clients.rejection_reason is not None):
             self._handle_low_disk(now)
@@ -741,7 +767,9 @@ class Engine:
     def _handle_low_disk(self, now: float) -> None:
         """Transfer leadership to a peer with free disk space, or reject updates if there is none."""
         has_successor = self.transfer.transfer_on_low_disk(self._disk.successors(now), now)
-        reason = None if has_successor else self._disk.rejection_reason(now)
+        reason = None
+        if not has_successor:
+            reason = self._disk.rejection_reason(now)
         if (reason is None) != (self.clients.rejection_reason is None):
             logger.warning("%s: %s", self.settings.id, reason or "accepting updates again")
         self.clients.rejection_reason = reason
@@ -769,7 +797,8 @@ class Engine:
         is_transferring = self.transfer.attempt is not None
         if change is None and not (is_transferring or self._needs_checkpoint or self.outbound.can_send(now)):
             return
-        self.writer.proposals = proposals = self.clients.take_proposals(now)
+        proposals = self.clients.take_proposals(now)
+        self.writer.proposals = proposals
         if proposals is not None:
             self.counters.record_proposal(proposals.last_index, len(proposals), now)
             self.raft.propose(proposals, (), now)
@@ -786,7 +815,9 @@ class Engine:
         if self.raft.needs_final_configuration:
             configuration = self.raft.configuration.final
         elif updates.pending is not None:
-            return None if self.clients.is_holding else updates.take(self._promotion.can_start_change, now)
+            if self.clients.is_holding:
+                return None
+            return updates.take(self._promotion.can_start_change, now)
         elif self.transfer.attempt is None and (promotion := self._promotion.next_change(now)) is not None:
             configuration = promotion
         else:
@@ -846,7 +877,7 @@ class Engine:
             if self._catch_up.is_needed(now):
                 for peer_id, frames in self._catch_up.next_messages(self._log_sources(), now):
                     actions.append(LinkAction(peer_id, (frames, None), keep=True))
-        # This anchors the range of acceptable request ids, even if the commit loop takes the next updates.
+        # Set the range of acceptable request id timestamps now, because the commit loop may take the next updates.
         self.clients.open_reader()
         return actions
 
@@ -876,7 +907,12 @@ class Engine:
     def _update_links(self, now: float) -> None:
         """Keep a link to every peer that this peer may need to contact."""
         raft = self.raft
-        polled = self.learners(now) if raft.is_leader else {} if raft.is_admitted else self.admission.urls
+        if raft.is_leader:
+            polled = self.learners(now)
+        elif raft.is_admitted:
+            polled = {}
+        else:
+            polled = self.admission.urls
         polled.pop(raft.id, None)
         # A learner's configuration may be so stale that only the peers discovered during catch-up still exist.
         learned = self._catch_up.learned_urls if raft.role is Role.LEARNER else {}
@@ -901,13 +937,16 @@ class Engine:
     def take_committed_replies(self) -> ReplyQueue:
         """Return the replies to the executor's calls that are committed. They need not wait for this peer's sync."""
         replies = ReplyQueue()
-        if (commands := self.open_commands) is not None:
-            for frames in commands.release(self.raft.commit_index):
-                if self.unread.has_capacity(frames[0], len(frames[-1])):
-                    self.unread.add_pending(frames[0], len(frames[-1]))
-                    replies.append(frames)
-                else:
-                    self._drop("too many unread replies", None)
+        if (commands := self.open_commands) is None:
+            return replies
+        for frames in commands.release(self.raft.commit_index):
+            identity = frames[0]
+            size = len(frames[-1])
+            if self.unread.has_capacity(identity, size):
+                self.unread.add_pending(identity, size)
+                replies.append(frames)
+            else:
+                self._drop("too many unread replies", None)
         return replies
 
     def take_confirmed_reads(self) -> list[list[bytes]]:
@@ -980,7 +1019,10 @@ class Engine:
         """
         monitor = self._apply_monitor
         monitor.check(now, self.last_applied, busy_since)
-        if monitor.is_stalled_leader(now) and (successor := self.transfer.successor_for_stall(now)) is not None:
+        successor = None
+        if monitor.is_stalled_leader(now):
+            successor = self.transfer.successor_for_stall(now)
+        if successor is not None:
             # A call that has only just begun is not the cause, so its client may retry it.
             if busy_since is not None and now - busy_since >= BEHIND_DELAY:
                 fail_running_call()

@@ -132,8 +132,9 @@ class LeadershipTransfer:
             return f"{self._raft.id} is the only member"
         if target_id and target_id not in members:
             return f"{shown(target_id)} is not one of the other members, which are {', '.join(members)}"
+        candidates = [target_id] if target_id else members
         problems = []
-        for peer_id in [target_id] if target_id else members:
+        for peer_id in candidates:
             if not self._is_responsive(peer_id, now):
                 problems.append(f"{peer_id} does not respond to the leader")
             elif self._identities.is_zmqraft(peer_id) is False:
@@ -158,11 +159,15 @@ class LeadershipTransfer:
         ]
         if eligible and now >= self._disk_retry_at:
             self._disk_retry_at = now + _DISK_RETRY_INTERVAL
-            self.begin(max(eligible)[1], now, f"the disk of {raft.id} is nearly full", force=False)
+            _, target_id = max(eligible)
+            self.begin(target_id, now, f"the disk of {raft.id} is nearly full", force=False)
         return bool(eligible)
 
     def successor_for_stall(self, now: float) -> str | None:
-        """Return a member that can take over from a stalled state machine, if an attempt is due. It must follow."""
+        """Return a member that can take over from a stalled state machine, if an attempt is due.
+
+        The caller must then `begin` the transfer, because this call already counts as the attempt.
+        """
         raft = self._raft
         if self.in_progress or now < self._stall_retry_at:
             return None
@@ -216,7 +221,10 @@ class LeadershipTransfer:
             self.attempt = None
             self.notice_sent = False
             self._deadline = now + self._timeout
-        elif not self.notice_sent and (ready := [*filter(self._is_ready, attempt.targets)]):
+        elif not self.notice_sent:
+            ready = [*filter(self._is_ready, attempt.targets)]
+            if not ready:
+                return
             self._announce(actions, peer_ids, max(ready), attempt.reason)
             self.notice_sent = True
             self._deadline = min(self._deadline, now + _STEP_DOWN_DELAY)

@@ -109,7 +109,7 @@ class LogWriter:
         """Apply the core's pending log effects, without syncing. Consecutive appends share one write."""
         effects = self._raft.take_log_effects()
         batches: list[EntryBatch] = []
-        for position, effect in enumerate(effects, 1):
+        for next_position, effect in enumerate(effects, 1):
             if isinstance(effect, TruncateLog):
                 logger.warning(
                     "%s: truncating the log after index %d: uncommitted entries conflict with the new leader's log",
@@ -122,7 +122,7 @@ class LogWriter:
                 self._log.append(EntryBatch.from_entries([LogEntry.checkpoint(effect.index, effect.term)]))
             elif isinstance(effect.entries, EntryBatch):
                 batches.append(effect.entries)
-                if position == len(effects) or not isinstance(effects[position], AppendToLog):
+                if next_position == len(effects) or not isinstance(effects[next_position], AppendToLog):
                     self._log.append(EntryBatch.join(batches))
                     batches = []
             else:
@@ -166,7 +166,8 @@ class LogWriter:
         if run is None:
             self._raft.log_synced()
         else:
-            self.running_sync = self._unstarted_sync = BackgroundSync(run, self._raft.log.last_index, now)
+            self.running_sync = BackgroundSync(run, self._raft.log.last_index, now)
+            self._unstarted_sync = self.running_sync
 
     def take_sync(self) -> BackgroundSync | None:
         """Return the sync that the host must start, if any. The host calls `finish_sync` when it completes."""
@@ -189,7 +190,9 @@ class LogWriter:
     def sync_deadline(self) -> float:
         """The deadline for the sync in flight."""
         sync = self.running_sync
-        return math.inf if sync is None else sync.started_at + self._timeout + self._raft.timeout_extension
+        if sync is None:
+            return math.inf
+        return sync.started_at + self._timeout + self._raft.timeout_extension
 
     @property
     def lags_quorum(self) -> bool:

@@ -47,7 +47,10 @@ class Promotion:
 
     def candidates(self, change: ClusterConfiguration | None, now: float) -> dict[str, str]:
         """Return the URLs of the peers that the peer list or ``change`` would add, by id."""
-        return self.listed_non_members() | ({} if change is None else self._awaited_peers(change, now))
+        listed = self.listed_non_members()
+        if change is None:
+            return listed
+        return listed | self._awaited_peers(change, now)
 
     def listed_non_members(self) -> dict[str, str]:
         """Return the URLs of the peers in the peer list that are not members and were never removed, by id."""

@@ -130,7 +130,7 @@ class Repair:
         corrupt = find_corrupt_entries(error, fs=fs)
         if corrupt is None or not self.urls:
             raise error
-        # All of those may have been replaced since.
+        # The members in the state file may all have been replaced since, so ask the configured peers too.
         self.urls |= {peer.id: peer.url for peer in settings.known_peers if peer.id not in (settings.id, *self.members)}
         self._snapshot = SnapshotFile.open(settings.data.snapshot_path, fs=fs)
         if corrupt.last <= self._snapshot.index:
@@ -148,7 +148,7 @@ class Repair:
         self._last_index = corrupt.last
         # The first entry that is still corrupt.
         self._next_index = self._first_index
-        # Its value at the start of the current round, and the number of rounds so far.
+        # The value of `_next_index` at the start of the current round.
         self._round_index = 0
         self._round_count = 0
         self._message_count = 0
@@ -200,7 +200,9 @@ class Repair:
         return requests
 
     def _start_round(self, now: float) -> None:
-        if self._first_index < self._next_index == self._round_index and self._download is None:
+        has_restored_some = self._next_index > self._first_index
+        is_stuck = self._next_index == self._round_index and self._download is None
+        if has_restored_some and is_stuck:
             # The rest may be a torn write, which no member has, and which opening the log removes.
             self._finish()
             return
@@ -245,7 +247,6 @@ class Repair:
         if self.is_done or len(frames) < 2:
             return
         message_id, *response = frames
-        tag = message_id[_COUNTER_SIZE:]
         try:
             if response[0] == constants.REJECTED:
                 _, reason, _ = Protocols.REJECTION.decode_response(response)
@@ -256,23 +257,31 @@ class Repair:
                 self._reasons[peer_id] = "does not accept the key of this peer"
             elif response[0] == constants.UNSUPPORTED:
                 self._reasons[peer_id] = "runs a version of zmqraft that does not understand this peer"
-            elif tag == _COPY_TAG:
-                self._receive_copy(peer_id, response, now)
-            elif tag == _SNAPSHOT_TAG:
-                self._receive_chunk(peer_id, response, now)
-            elif tag == _CONFIG_TAG:
-                self._receive_config(peer_id, response)
-            elif tag == _LOG_INFO_TAG:
-                self._receive_log_info(peer_id, response)
-            elif tag == _ENTRIES_TAG:
-                self._receive_committed(peer_id, message_id, response)
+            else:
+                self._receive_response(peer_id, message_id, response, now)
         except RemoteProtocolError as error:
             self._reasons[peer_id] = f"has sent a malformed response: {error}"
+
+    def _receive_response(self, peer_id: str, message_id: bytes, response: list[bytes], now: float) -> None:
+        tag = message_id[_COUNTER_SIZE:]
+        if tag == _COPY_TAG:
+            self._receive_copy(peer_id, response, now)
+        elif tag == _SNAPSHOT_TAG:
+            self._receive_chunk(peer_id, response, now)
+        elif tag == _CONFIG_TAG:
+            self._receive_config(peer_id, response)
+        elif tag == _LOG_INFO_TAG:
+            self._receive_log_info(peer_id, response)
+        elif tag == _ENTRIES_TAG:
+            self._receive_committed(peer_id, message_id, response)
 
     def _receive_copy(self, peer_id: str, response: list[bytes], now: float) -> None:
         snapshot_index, first_index, table, data = Protocols.COPY_ENTRIES.decode_response(response)
         copies = self._needed(unpack(first_index, table, data))
-        if copies is not None and (count := restore_entries(self._path, copies, fs=self._fs)):
+        count = 0
+        if copies is not None:
+            count = restore_entries(self._path, copies, fs=self._fs)
+        if count:
             self._advance(count)
             self._request_copy(peer_id)
             return
@@ -308,8 +317,11 @@ class Repair:
         except ValueError as error:
             raise RemoteProtocolError(f"invalid configuration: {error}") from error
         urls = {each: url for each, url in urls.items() if each != self._settings.id}
-        self.urls = self.urls | urls if is_leader else urls | self.urls
-        if is_leader:
+        # Only the leader's URLs replace known ones, because another member's may be outdated.
+        if not is_leader:
+            self.urls = urls | self.urls
+        else:
+            self.urls = self.urls | urls
             request = Protocols.REQUEST_LOG_INFO.encode_request(constants.REQUEST_LOG_INFO, self._settings.secret)
             self._send(peer_id, _LOG_INFO_TAG, request)
 
@@ -330,13 +342,14 @@ class Repair:
 
     def _receive_committed(self, peer_id: str, message_id: bytes, response: list[bytes]) -> None:
         status, _, last_index, frames = Protocols.REQUEST_ENTRIES.decode_response(response)
+        last_index = last_index or 0
         if status in (constants.ENTRIES_MORE, constants.ENTRIES_SNAPSHOT):
             # A count of 0 ends the stream. The next round asks for whatever is still missing.
-            stop = encode_position(self._settings.secret, (last_index or 0, 0, None), is_zmqraft=False)
+            stop = encode_position(self._settings.secret, (last_index, 0, None), is_zmqraft=False)
             self._requests.append((peer_id, [message_id, *stop]))
-        if status not in (constants.ENTRIES_MORE, constants.ENTRIES_LAST) or len(frames) > (last_index or 0):
+        if status not in (constants.ENTRIES_MORE, constants.ENTRIES_LAST) or len(frames) > last_index:
             return
-        committed = self._needed(EntryBatch.from_frames((last_index or 0) - len(frames) + 1, frames))
+        committed = self._needed(EntryBatch.from_frames(last_index - len(frames) + 1, frames))
         if committed is None:
             return
         if repair_entries(self._path, committed, fs=self._fs):

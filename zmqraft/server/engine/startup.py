@@ -107,6 +107,8 @@ def recover_configurations(settings: Settings, log: LogBase, persistence: Persis
         return ConfigurationHistory(ClusterConfiguration.from_value(context.peers), context.peers_index, configurations)
     base = ClusterConfiguration.from_value(persistence.peers or settings.peer_urls)
     if (persistence.peers_index or 0) >= log.first_index or persistence.peers is None:
-        change = configurations[0][1] if configurations else base
+        change = base
+        if configurations:
+            _, change = configurations[0]
         base = ClusterConfiguration(change.old or change.peers)
     return ConfigurationHistory(base, 0, configurations)

@@ -69,7 +69,10 @@ class Histogram:
     def add(self, value: float) -> None:
         self.counts[bisect_left(self._bounds, value)] += 1
         self.sum += value
-        self.recent = value if self.recent is None else self.recent + (value - self.recent) * _RECENT_WEIGHT
+        if self.recent is None:
+            self.recent = value
+        else:
+            self.recent += (value - self.recent) * _RECENT_WEIGHT
 
     def to_value(self) -> dict[str, Any]:
         """Return the bucket counts and the sum, in the format of the status."""
@@ -86,8 +89,10 @@ class Counters:
         self.commit_seconds = Histogram(SECONDS)
         #: Updates per proposed batch.
         self.batch_entries = Histogram(ENTRIES)
-        #: Counts of the elections that this peer has started, and of the new leaders that it has seen.
-        self.elections = self.leader_changes = 0
+        #: The number of elections that this peer has started.
+        self.elections = 0
+        #: The number of new leaders that this peer has seen.
+        self.leader_changes = 0
         #: The number of leader changes that were not planned. The first leader after the start does not count.
         self.failovers = 0
         #: Time of the last leader change.
@@ -109,8 +114,12 @@ class Counters:
     def record_commit(self, index: int, now: float) -> None:
         """Record the commit latency of the batches up to ``index``."""
         proposed = self._proposed
-        while proposed and proposed[0][0] <= index:
-            self.commit_seconds.add(now - proposed.popleft()[1])
+        while proposed:
+            last_index, proposed_at = proposed[0]
+            if last_index > index:
+                break
+            proposed.popleft()
+            self.commit_seconds.add(now - proposed_at)
 
     def on_leadership_lost(self) -> None:
         """Discard the uncommitted batches, because another leader may overwrite them."""
@@ -122,7 +131,8 @@ class Counters:
         """Record a new leader, or the loss of the leader if ``leader_id`` is None."""
         self.leader_since = now
         if leader_id is not None:
-            self.failovers += self.leader_changes > 0 and not is_planned(reason)
+            if self.leader_changes > 0 and not is_planned(reason):
+                self.failovers += 1
             self.leader_changes += 1
         self.leaders.append((leader_id, term, wall_seconds, reason))
 

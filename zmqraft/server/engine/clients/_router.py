@@ -107,7 +107,7 @@ class WaitingUpdates:
         if len(request_id) != REQUEST_ID_SIZE:
             raise LocalProtocolError(f"a request id must have {REQUEST_ID_SIZE} bytes, not {len(request_id)}")
         if index in self._clients:
-            size = self._clients[index][2]
+            _, _, size, _ = self._clients[index]
         else:
             self.size += size
         self._clients[index] = (identity, request_id, size, result_count)
@@ -136,8 +136,9 @@ class WaitingUpdates:
     def accepted(self, first: int, last: int, replies: ReplyQueue) -> None:
         """Send "accepted" to the clients of the entries from ``first`` to ``last``, which keep waiting."""
         for index in self._between(first, last):
-            if self._clients[index][0] != LOCAL_IDENTITY:
-                replies.append([*self._clients[index][:2], *_ACCEPTED])
+            identity, request_id, _, _ = self._clients[index]
+            if identity != LOCAL_IDENTITY:
+                replies.append([identity, request_id, *_ACCEPTED])
 
     def _between(self, first: int, last: int) -> list[int]:
         """Return the indexes in a range for which a client waits, in ascending order."""
@@ -286,12 +287,9 @@ class RequestReader:
         self.sender_keys = []
         self.new_connections = []
         while True:
-            while (is_skipping := bool(socket.getsockopt(zmq.RCVMORE))) and skip_budget > 0:
-                socket.recv()
-                skip_budget -= 1
-            self.is_skipping = is_skipping
+            skip_budget = self._skip_rest(socket, skip_budget)
             if (
-                is_skipping
+                self.is_skipping
                 or count_max <= 0
                 or len(unconsumed) >= _UNCONSUMED_MAX
                 or unconsumed_size >= _UNCONSUMED_SIZE_MAX
@@ -301,10 +299,8 @@ class RequestReader:
                 first = socket.recv(zmq.DONTWAIT, copy=False)
             except zmq.Again:
                 break
-            frames = [first.bytes]
+            frames = _read_header(socket, first)
             count_max -= 1
-            while len(frames) < _APPEND_FRAMES and socket.getsockopt(zmq.RCVMORE):
-                frames.append(socket.recv())
             has_secret = len(frames) >= _HEAD_FRAMES and hmac.compare_digest(frames[3], self._secret)
             if not has_secret:
                 unauthenticated += 1
@@ -313,11 +309,8 @@ class RequestReader:
                     self.flood_count += 1
                     self.flood_source = source_of(first)
                     continue
-            else:
-                self._note_connection(first)
-                if allows is not None and not allows(key := key_of(first), frames[2], len(frames)):
-                    self.denied.append((key, len(frames), frames[:3]))
-                    continue
+            elif not self._authorize(first, frames, allows):
+                continue
             if has_secret and frames[2] in (UPDATES, APPLY) and len(frames) >= _UPDATES_FRAMES:
                 count_max -= len(frames[_HEAD_FRAMES]) // _TABLE_ITEM_SIZE
             size = sum(map(_cost, frames))
@@ -334,6 +327,27 @@ class RequestReader:
         """Clear the connection cache, so that each connection is reported in `new_connections` again."""
         self._seen.clear()
 
+    def _skip_rest(self, socket: zmq.Socket[bytes], budget: int) -> int:
+        """Discard at most ``budget`` unread frames of the previous message, and return the remaining budget."""
+        while socket.getsockopt(zmq.RCVMORE) and budget > 0:
+            socket.recv()
+            budget -= 1
+        self.is_skipping = bool(socket.getsockopt(zmq.RCVMORE))
+        return budget
+
+    def _authorize(
+        self, identity: zmq.Frame, frames: list[bytes], allows: Callable[[str, bytes, int], bool] | None
+    ) -> bool:
+        """Return whether the sender's key allows a message that has the secret. If not, list it in `denied`."""
+        self._note_connection(identity)
+        if allows is None:
+            return True
+        key = key_of(identity)
+        if allows(key, frames[2], len(frames)):
+            return True
+        self.denied.append((key, len(frames), frames[:3]))
+        return False
+
     def _note_connection(self, identity: zmq.Frame) -> None:
         """Report an authenticated connection in `new_connections`, unless it is cached."""
         name = identity.bytes
@@ -343,6 +357,14 @@ class RequestReader:
                 self._seen.clear()
             self._seen.add(name)
             self.new_connections.append((name, source_of(identity)))
+
+
+def _read_header(socket: zmq.Socket[bytes], identity: zmq.Frame) -> list[bytes]:
+    """Return the first frames of a message, at most as many as the header of an AppendEntries has."""
+    frames = [identity.bytes]
+    while len(frames) < _APPEND_FRAMES and socket.getsockopt(zmq.RCVMORE):
+        frames.append(socket.recv())
+    return frames
 
 
 def _cost(frame: bytes) -> int:

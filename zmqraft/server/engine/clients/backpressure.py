@@ -84,7 +84,8 @@ class UnreadReplies:
             if len(self._backlogs) >= _CLIENTS_MAX:
                 self._poll_all()
                 self._backlogs = {key: tracked for key, tracked in self._backlogs.items() if tracked.trackers}
-            backlog = self._backlogs[identity] = _UnreadBytes()
+            backlog = _UnreadBytes()
+            self._backlogs[identity] = backlog
         backlog.size += size
         backlog.untracked_size += size
         return backlog.untracked_size >= _TRACK_INTERVAL_SIZE
@@ -128,7 +129,10 @@ class UnreadReplies:
 
     def _poll(self, backlog: _UnreadBytes) -> None:
         """Stop counting the replies that libzmq has released."""
-        while backlog.trackers and backlog.trackers[0][0].done:
+        while backlog.trackers:
+            tracker, _ = backlog.trackers[0]
+            if not tracker.done:
+                break
             _, size = backlog.trackers.popleft()
             backlog.size -= size
             self._sent_size -= size

@@ -59,28 +59,37 @@ def build_joint_config(current: ClusterConfiguration, value: object) -> ClusterC
     for position, field in enumerate(("id", "url")):
         if len({split_key(peer[position])[0] for peer in peers}) != len(peers):
             raise ChangeRejectedError("AssertionError", f"peer {field} must be unique")
-    ids = {split_key(url)[0]: peer_id for peer_id, url in current.peers}
-    urls = dict(current.peers)
-    key_changes = 0
-    for peer_id, url in peers:
-        address, key = split_key(url)
-        # A member's URL may change only if the new URL has a key, which allows adding and rotating keys.
-        if (urls.get(peer_id, url) != url and not key) or ids.get(address, peer_id) != peer_id:
-            raise ChangeRejectedError("AssertionError", "new peers must be consistent with current configuration")
-        if not key and _has_keys((*current.peers, *peers)):
-            raise ChangeRejectedError(
-                "Error", f"{url} needs the public key of the peer, because the cluster uses keys: {url}?key=..."
-            )
-        key_changes += split_key(urls.get(peer_id, ""))[1] not in ("", key)
-    if key_changes > 1:
-        # A member that misses the change might be left with no peer that it can authenticate.
-        raise ChangeRejectedError("Error", "only one member can change its key at a time")
-    if urls == dict(peers):
+    _check_urls(current, peers)
+    if dict(current.peers) == dict(peers):
         raise ChangeRejectedError("Error", "no change in cluster membership")
     try:
         return current.joint_with(tuple(peers))
     except ValueError as error:
         raise ChangeRejectedError("AssertionError", str(error)) from None
+
+
+def _check_urls(current: ClusterConfiguration, peers: Sequence[tuple[str, str]]) -> None:
+    """Raise `ChangeRejectedError` unless the addresses and keys of ``peers`` are consistent with ``current``."""
+    ids = {split_key(url)[0]: peer_id for peer_id, url in current.peers}
+    urls = dict(current.peers)
+    key_changes = 0
+    for peer_id, url in peers:
+        address, key = split_key(url)
+        has_new_url = urls.get(peer_id, url) != url
+        is_address_taken = ids.get(address, peer_id) != peer_id
+        # A member's URL may change only if the new URL has a key, which allows adding and rotating keys.
+        if (has_new_url and not key) or is_address_taken:
+            raise ChangeRejectedError("AssertionError", "new peers must be consistent with current configuration")
+        if not key and _has_keys((*current.peers, *peers)):
+            raise ChangeRejectedError(
+                "Error", f"{url} needs the public key of the peer, because the cluster uses keys: {url}?key=..."
+            )
+        _, old_key = split_key(urls.get(peer_id, ""))
+        if old_key not in ("", key):
+            key_changes += 1
+    if key_changes > 1:
+        # A member that misses the change might be left with no peer that it can authenticate.
+        raise ChangeRejectedError("Error", "only one member can change its key at a time")
 
 
 def _has_keys(peers: Iterable[tuple[str, str]]) -> bool:
@@ -203,12 +212,13 @@ class ConfigUpdates:
 
     def _wait(self, route: Route, now: float) -> None:
         """Reply immediately if the change is complete, otherwise register the client for `tick`."""
-        if (index := self._completed_index(route[1])) is not None:
+        _, request_id = route
+        if (index := self._completed_index(request_id)) is not None:
             self._respond(route, constants.CONFIG_ACCEPTED, index)
             return
-        if route[1] not in self._waiting:
+        if request_id not in self._waiting:
             self._respond(route, constants.CONFIG_ACCEPTED)
-        self._waiting[route[1]] = route
+        self._waiting[request_id] = route
         self.deadline = min(self.deadline, now + _ACCEPT_INTERVAL)
 
     @property
@@ -235,7 +245,9 @@ class ConfigUpdates:
 
         A membership change is complete once its final configuration is committed and applied.
         """
-        index = None if self._is_pending(request_id) else self._find_request(request_id)
+        if self._is_pending(request_id):
+            return None
+        index = self._find_request(request_id)
         if index is None:
             return None
         configurations = self._raft.configurations

@@ -137,7 +137,9 @@ class EntryStreams:
         """Continue the paused streams as far as capacity allows."""
         if now < self._resume_at:
             return
-        paused, self._paused, self._resume_at = self._paused, {}, math.inf
+        paused = self._paused
+        self._paused = {}
+        self._resume_at = math.inf
         for route in paused:
             stream = self._streams.get(route)
             if stream is None:
@@ -170,8 +172,10 @@ class EntryStreams:
 
     def next_deadline(self) -> float:
         """Return when `resume` or `expire` must be called."""
-        expires_at = next(iter(self._streams.values())).expires_at if self._streams else math.inf
-        return min(expires_at, self._resume_at)
+        if not self._streams:
+            return self._resume_at
+        oldest = next(iter(self._streams.values()))
+        return min(oldest.expires_at, self._resume_at)
 
     def reject_all(self, leader_id: str | None) -> Iterator[list[bytes]]:
         """End all streams with a redirect, because this peer is no longer the leader."""
@@ -257,7 +261,8 @@ class EntryStreams:
         stream.previous_index = batch.last_index
         if stream.remaining is not None:
             stream.remaining -= len(batch)
-        stream.pipelined = batch.size <= (size_max if stream.use_packing else self._entry_size_limit_pipeline)
+        pipelined_size_max = size_max if stream.use_packing else self._entry_size_limit_pipeline
+        stream.pipelined = batch.size <= pipelined_size_max
         stream.finished = batch.last_index >= stream.end_index or stream.remaining == 0
         if not stream.finished:
             stream.unacknowledged.append((batch.last_index, None))

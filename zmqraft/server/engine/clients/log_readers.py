@@ -46,8 +46,10 @@ class LogReaders:
         # The time of the last periodic check, and the commit index then.
         self._checked_at = -math.inf
         self._checked_index = 0
-        # The index of the snapshot that waits for readers, and the last index of the log when it began to wait.
-        self._waiting_index = self._waiting_from = 0
+        # The index of the snapshot that waits for readers.
+        self._waiting_index = 0
+        # The commit index when that snapshot began to wait.
+        self._waiting_from = 0
 
     def record(self, key: str | bytes, name: str, index: int, now: float, *, is_copying: bool = False) -> None:
         """Record that a reader needs the entries after ``index``. Operators see its ``name``."""
@@ -62,7 +64,8 @@ class LogReaders:
         for reader in self._readers.values():
             if reader.index >= self._checked_index and not reader.is_copying:
                 reader.cause = None
-        self._checked_at, self._checked_index = now, self._raft.commit_index
+        self._checked_at = now
+        self._checked_index = self._raft.commit_index
 
     def _refresh(self, now: float) -> None:
         for peer_id, progress in self._raft.progress.items():
@@ -80,7 +83,8 @@ class LogReaders:
         if not behind or index < log.first_index or snapshot_size < _SNAPSHOT_SIZE_MIN:
             return None
         if self._waiting_index != index:
-            self._waiting_index, self._waiting_from = index, self._raft.commit_index
+            self._waiting_index = index
+            self._waiting_from = self._raft.commit_index
         growth = log.size_between(self._waiting_from + 1, log.last_index)
         # If a reader is twice as fast as the writes, the log grows by half of what it has to copy.
         expected_growth = (snapshot_size + log.size_between(log.first_index, index)) / 2 + self._margin

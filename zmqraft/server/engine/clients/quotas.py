@@ -30,9 +30,13 @@ class ClientQuotas:
 
     def release(self, number: int) -> None:
         """Stop counting the requests up to and including ``number``."""
-        while self._requests and self._requests[0][0] <= number:
-            _, identity, size = self._requests.popleft()
+        while self._requests:
+            oldest_number, identity, size = self._requests[0]
+            if oldest_number > number:
+                break
+            self._requests.popleft()
             self._counts[identity] -= 1
             self._sizes[identity] -= size
             if not self._counts[identity]:
-                del self._counts[identity], self._sizes[identity]
+                del self._counts[identity]
+                del self._sizes[identity]

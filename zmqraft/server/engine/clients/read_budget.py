@@ -48,7 +48,9 @@ class ReadBudget:
         """Count a read that has just ended, if it may have delayed the write of another key."""
         if caller.role is not KeyRole.PEER and self._last_other_write(caller.key) + WRITE_WINDOW > now - seconds:
             paid_at, _ = self._accounts.get(caller.key, (-math.inf, now))
-            self._accounts[caller.key] = (min(max(paid_at, now - _BURST), now + _DEBT_MAX) + seconds / SHARE, now)
+            # Both the savings and the debt that carry over are limited.
+            paid_at = min(max(paid_at, now - _BURST), now + _DEBT_MAX)
+            self._accounts[caller.key] = (paid_at + seconds / SHARE, now)
 
     def ready_at(self, key: str) -> float:
         """Return until when the reads of a key must wait. Ask again then, because further writes extend the wait."""

@@ -56,12 +56,11 @@ _READS_MAX = 65536
 _SENT_IDS_MAX = 50_000
 
 #: The reasons for rejecting updates, as reported in the status.
-_REJECTION_REASONS = (
-    _NOT_LEADER := "not the leader",
-    _WRONG_TIME := "request id too old or too new",
-    _NO_SPACE := "disk nearly full",
-    _LEADERSHIP_LOST := "leadership lost",
-)
+_NOT_LEADER = "not the leader"
+_WRONG_TIME = "request id too old or too new"
+_NO_SPACE = "disk nearly full"
+_LEADERSHIP_LOST = "leadership lost"
+_REJECTION_REASONS = (_NOT_LEADER, _WRONG_TIME, _NO_SPACE, _LEADERSHIP_LOST)
 #: An additional reason, which only an exclusive state machine has, and its explanation for clients.
 _EXCLUSIVE = "raw update"
 _EXCLUSIVE_REPLY = constants.UPDATE_REFUSED + (
@@ -138,7 +137,8 @@ class ClientRequests:
         self._reads: deque[tuple[int, int | None, ReadCallback]] = deque()
         self._read_quotas = ClientQuotas()
         # Rate limiting: the earliest time for the next warning of each kind.
-        self._log_rejection_at = self._log_eviction_at = -math.inf
+        self._log_rejection_at = -math.inf
+        self._log_eviction_at = -math.inf
         # Recent timestamps of request ids in the leader's log, at most one per batch.
         self._log_times: deque[int] = deque(maxlen=_LOG_TIMES_MAX)
         # Upper bound for request id timestamps, as an offset from the monotonic clock. Valid only in `_ceiling_term`.
@@ -148,7 +148,7 @@ class ClientRequests:
         self.unapplied_batches: deque[tuple[float, int, int]] = deque()
         #: The rejection reason that clients receive for new updates, or None if the leader accepts updates.
         self.rejection_reason: str | None = None
-        #: The same, once there is too little space even for the entries with which a state machine frees some.
+        #: Equal to `rejection_reason` once the disk is too full even for entries that delete data. Otherwise None.
         self.append_refusal: str | None = None
         #: A description for clients of what blocks compaction, or None.
         self.compaction_waits_for: str | None = None
@@ -219,8 +219,10 @@ class ClientRequests:
             self._redirect(identity, request_id, 1)
         elif (index := self._find_request(request_id)) is not None:
             self._await_entry(identity, request_id, index, result_count)
-        elif (index := self._add_update(identity, request_id, data, identity)) is not None and result_count:
-            self._waiting.add(index, identity, request_id, 0, result_count)
+        else:
+            index = self._add_update(identity, request_id, data, identity)
+            if index is not None and result_count:
+                self._waiting.add(index, identity, request_id, 0, result_count)
 
     def _request_updates(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> None:
         """Handle a batch of updates like individual updates, but with a single reply. See `Protocols.APPLY`, too."""
@@ -244,6 +246,7 @@ class ClientRequests:
             if is_small and self._find_request(update.request_id) is None:
                 self._add_update(identity, update.request_id, update.data, LOCAL_IDENTITY)
         last = self._find_request(ids[-1]) or 0
+        # The reply carries only the last index, so it is valid only if all updates have consecutive indexes.
         if [*map(self._find_request, ids)] != [*range(last - len(ids) + 1, last + 1)]:
             self._reply(identity, message_id, Protocols.UPDATES.encode_response(False))
         elif self.reader.find(ids[-1]):
@@ -330,8 +333,9 @@ class ClientRequests:
             return "too many uncommitted updates"
         if not self._is_overloaded or identity == LOCAL_IDENTITY:
             return None
-        quota = count_max // _QUOTA_DIVISOR, UNCOMMITTED_SIZE_MAX // _QUOTA_DIVISOR
-        return None if self._quotas.has_capacity(identity, *quota) else "too many uncommitted updates per client"
+        if self._quotas.has_capacity(identity, count_max // _QUOTA_DIVISOR, UNCOMMITTED_SIZE_MAX // _QUOTA_DIVISOR):
+            return None
+        return "too many uncommitted updates per client"
 
     @property
     def _is_overloaded(self) -> bool:
@@ -431,7 +435,8 @@ class ClientRequests:
             latest = max(latest, newest, *self._log_times)
         now = self._clock.now
         if self._ceiling_term != self._raft.current_term:
-            self._ceiling_offset, self._ceiling_term = latest - now, self._raft.current_term
+            self._ceiling_offset = latest - now
+            self._ceiling_term = self._raft.current_term
         self._ceiling_offset = max(self._ceiling_offset, self._clock.latest - now)
         latest = min(latest, now + self._ceiling_offset)
         return max(earliest - (ttl - margin), index.expired_until), latest + margin
@@ -482,7 +487,8 @@ class ClientRequests:
         """Drop unproposed updates, and reject all pending requests, either now or at the end of a `hold`."""
         self.reader.close()
         self.unapplied_batches.clear()
-        self.rejection_reason = self.append_refusal = None
+        self.rejection_reason = None
+        self.append_refusal = None
         # A quorum in a later term must not confirm these reads.
         while self._reads:
             _, _, callback = self._reads.popleft()
@@ -582,15 +588,21 @@ class ClientRequests:
         if not reads or not raft.is_leader or not raft.has_committed_in_term:
             return
         confirmed = raft.confirmed_read()
-        while reads and reads[0][0] <= confirmed:
-            _, commit_index, callback = reads.popleft()
+        while reads:
+            number, commit_index, callback = reads[0]
+            if number > confirmed:
+                break
+            reads.popleft()
             self.read_count += 1
             callback(raft.commit_index if commit_index is None else commit_index)
         self._read_quotas.release(confirmed)
 
     def _reply_to_read(self, identity: bytes, message_id: bytes, index: int | None) -> None:
         encode = Protocols.READ_INDEX.encode_response
-        self._reply(identity, message_id, encode(None, self._raft.known_leader_id) if index is None else encode(index))
+        if index is None:
+            self._reply(identity, message_id, encode(None, self._raft.known_leader_id))
+        else:
+            self._reply(identity, message_id, encode(index))
 
     def _request_entries(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> None:
         _, _, previous_index, count, offset, accepts_packed = Protocols.REQUEST_PACKED_ENTRIES.decode_request(frames)
@@ -622,8 +634,7 @@ class ClientRequests:
     def _request_log_info(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> None:
         _, _, peer_id = Protocols.REQUEST_LOG_STATUS.decode_request(frames)
         raft = self._raft
-        status = (self.compaction_waits_for,) if peer_id == "" else ()
-        reply = (Protocols.POLL if peer_id else Protocols.REQUEST_LOG_STATUS).encode_response(
+        values = (
             raft.is_leader,
             raft.known_leader_id,
             raft.current_term,
@@ -633,8 +644,14 @@ class ClientRequests:
             raft.log.last_index,
             self._log.snapshot.size,
             self._log.prune_index,
-            *(self._handle_poll(now) if peer_id else status),
         )
+        # The optional id selects the extension: a peer's id for a poll, and an empty one for the log status.
+        if peer_id:
+            reply = Protocols.POLL.encode_response(*values, *self._handle_poll(now))
+        elif peer_id == "":
+            reply = Protocols.REQUEST_LOG_STATUS.encode_response(*values, self.compaction_waits_for)
+        else:
+            reply = Protocols.REQUEST_LOG_STATUS.encode_response(*values)
         self._reply(identity, message_id, reply)
 
     def _request_web_monitor_url(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> None:
@@ -659,7 +676,9 @@ class ClientRequests:
             return
         log = self._log
         last = min(last, log.last_index)
-        entries = log.read(first, last, COPY_SIZE_MAX) if log.first_index <= first <= last else None
+        entries = None
+        if log.first_index <= first <= last:
+            entries = log.read(first, last, COPY_SIZE_MAX)
         self._send_large(identity, message_id, encode_copy(entries, log.snapshot))
 
     def _copy_snapshot(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> None:
@@ -687,12 +706,18 @@ class ClientRequests:
     @property
     def oldest_read(self) -> int:
         """The sequence number of the oldest read that awaits confirmation, or 0."""
-        return self._reads[0][0] if self._reads else 0
+        if not self._reads:
+            return 0
+        number, _, _ = self._reads[0]
+        return number
 
     def tick(self, now: float) -> None:
         """Run the timers: send "accepted" for slow updates, serve reads, and resume or expire streams."""
-        while self.unapplied_batches and self.unapplied_batches[0][0] <= now:
-            _, first, last = self.unapplied_batches.popleft()
+        while self.unapplied_batches:
+            accept_at, first, last = self.unapplied_batches[0]
+            if accept_at > now:
+                break
+            self.unapplied_batches.popleft()
             self._waiting.accepted(max(first, self.last_applied + 1), last, self.replies)
         self.config_updates.tick(now)
         self.serve_reads()
@@ -702,9 +727,12 @@ class ClientRequests:
 
     def next_deadline(self) -> float:
         """Return when `tick` must be called."""
-        while self.unapplied_batches and self.unapplied_batches[0][2] <= self.last_applied:
+        while self.unapplied_batches:
+            accept_at, _, last = self.unapplied_batches[0]
+            if last > self.last_applied:
+                return min(accept_at, self.timer_deadline)
             self.unapplied_batches.popleft()
-        return min(self.unapplied_batches[0][0] if self.unapplied_batches else math.inf, self.timer_deadline)
+        return self.timer_deadline
 
     @property
     def timer_deadline(self) -> float:

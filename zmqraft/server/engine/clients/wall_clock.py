@@ -22,7 +22,8 @@ class WallClock:
         #: The monotonic time of the last `update`.
         self.now = 0.0
         #: The bounds of the plausible Unix time, in seconds.
-        self.earliest = self.latest = 0.0
+        self.earliest = 0.0
+        self.latest = 0.0
         # The accepted offset of the wall clock from the monotonic clock.
         self._accepted_offset: float | None = None
         # The most recently measured offset.
@@ -31,11 +32,13 @@ class WallClock:
 
     def update(self, now: float, wall_seconds: float) -> None:
         """Compare the monotonic time ``now`` with the Unix time ``wall_seconds``."""
-        self.now, self._measured_offset = now, wall_seconds - now
+        self.now = now
+        self._measured_offset = wall_seconds - now
         if self._accepted_offset is None or abs(self._measured_offset - self._accepted_offset) <= _STEP_MAX:
             self._accepted_offset = self._measured_offset
             self._jumped_at = None
-            self.earliest = self.latest = wall_seconds
+            self.earliest = wall_seconds
+            self.latest = wall_seconds
             return
         if self._jumped_at is None:
             self._jumped_at = now

@@ -148,13 +148,17 @@ class Admission:
     def leader_id(self) -> str | None:
         """The peer with the highest term among those that report being leader."""
         leaders = [(report.term, peer_id) for peer_id, report in self._poller.reports.items() if report.is_leader]
-        return max(leaders)[1] if leaders else None
+        if not leaders:
+            return None
+        _, peer_id = max(leaders)
+        return peer_id
 
     def decide(self, now: float) -> Grant | None:
         """Return a grant if this peer may be admitted now. The log must be synced."""
         self._started_at = min(self._started_at, now)
         self._choose_cluster()
-        # The peer list may name only former members. It takes precedence, because the caller may be another cluster.
+        # The peer list may name only former members. So if none of them responds, poll the leader that has contacted
+        # this peer. That is the last resort, because such a leader may belong to another cluster.
         leader = self._identities.calling_leader
         if leader is not None and not self._poller.reports and now >= self._started_at + REPORT_TTL:
             self._fallback = dict([leader])
@@ -205,7 +209,8 @@ class Admission:
         if founders != self._founders:
             # Between two reports, the other peers may have founded the cluster and one of them lost its disk again. So
             # each must report an empty log once more, after all incarnations are known.
-            self._founders, self._founders_round = founders, self._poller.round
+            self._founders = founders
+            self._founders_round = self._poller.round
             self._poller.poll_now()
         if any(report.round <= self._founders_round for report in reports.values()):
             return None
@@ -274,7 +279,9 @@ class Admission:
         if self._raft.id in members:
             return self._other_members(members, exclude=confirmed)
         witnesses = {peer_id for peer_id, report in confirmed.items() if report.record.is_admitted}
-        return [] if is_quorum(witnesses, members.voters) else self._other_members(members, exclude=witnesses)
+        if is_quorum(witnesses, members.voters):
+            return []
+        return self._other_members(members, exclude=witnesses)
 
     def _other_members(self, members: ClusterConfiguration, *, exclude: Iterable[str]) -> list[str]:
         return sorted(members.urls.keys() - {self._raft.id, *exclude})
@@ -287,9 +294,8 @@ class Admission:
         reports = [report for report in self._poller.reports.values() if report.last_index]
         if not reports:
             return self._raft.configuration if self._raft.log.last_index else None
-        return max(
-            reports, key=lambda report: (report.record.is_admitted, report.term, report.last_index)
-        ).configuration
+        newest = max(reports, key=lambda report: (report.record.is_admitted, report.term, report.last_index))
+        return newest.configuration
 
     @property
     def _state(self) -> str:
@@ -327,7 +333,9 @@ class Admission:
             )
         elif leader is None:
             awaited = unreachable
-            reason = "waiting for a leader" + (f"; no response from {', '.join(awaited)}" if awaited else "")
+            reason = "waiting for a leader"
+            if awaited:
+                reason += f"; no response from {', '.join(awaited)}"
             reason += self._explain_spares()
         elif self._catch_up.matched_term < leader.term == self._catch_up.diverged_term:
             awaited = []

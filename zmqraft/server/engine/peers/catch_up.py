@@ -90,16 +90,21 @@ class CatchUp:
         # The time at which a leader last responded to a request for entries.
         self._served_at = -math.inf
         self._response_count = 0
-        # A pass fetches all new entries. `_caught_up_at` is the start time of the last complete pass.
-        self._pass_started_at = self._caught_up_at = -math.inf
+        # The start time of the current pass. A pass fetches all new entries.
+        self._pass_started_at = -math.inf
+        # The start time of the last complete pass.
+        self._caught_up_at = -math.inf
         # When to log that this peer is not a member: None while it is one, and infinity once that is logged.
         self._warn_at: float | None = None
         #: Bytes received so far.
         self.copied_size = 0
-        #: The latest leader terms in which the local log matched the leader's log, and in which it diverged.
-        self.matched_term = self.diverged_term = -1
+        #: The latest leader term in which the local log matched the leader's log.
+        self.matched_term = -1
+        #: The latest leader term in which the local log diverged from the leader's log.
+        self.diverged_term = -1
         # The term and last index of the source peer.
-        self._source_term = self._source_index = 0
+        self._source_term = 0
+        self._source_index = 0
         #: The member URLs from the last response, by id. A change replaces the dict.
         self.learned_urls: dict[str, str] = {}
         # The source's configuration, configuration index and commit index. zmq-raft peers omit them.
@@ -119,7 +124,9 @@ class CatchUp:
         raft = self._raft
         if raft.role is not Role.LEARNER:
             return math.inf
-        return -math.inf if raft.leader_id is None else raft.leader_contact_at + _TIMEOUT
+        if raft.leader_id is None:
+            return -math.inf
+        return raft.leader_contact_at + _TIMEOUT
 
     @property
     def deadline(self) -> float:
@@ -129,9 +136,17 @@ class CatchUp:
     @property
     def progress(self) -> str:
         """A description of how much has been copied: of the snapshot during its download, otherwise of the log."""
-        done, total = self._snapshot_progress or (self._raft.commit_index, self._target_index)
-        what = f"entry {done}" if self._snapshot_progress is None else f"a snapshot, {done} of {total} bytes"
-        return what if total is None else f"{what} ({100 * min(done, total) // max(total, 1)} %)"
+        if self._snapshot_progress is None:
+            done = self._raft.commit_index
+            total = self._target_index
+            what = f"entry {done}"
+        else:
+            done, total = self._snapshot_progress
+            what = f"a snapshot, {done} of {total} bytes"
+        if total is None:
+            return what
+        percent = 100 * min(done, total) // max(total, 1)
+        return f"{what} ({percent} %)"
 
     def is_caught_up(self, now: float) -> bool:
         """Return whether this is a learner that recently reached the leader's applied index."""
@@ -144,7 +159,8 @@ class CatchUp:
     def link_lost(self, peer_id: str, now: float) -> None:
         """Handle a closed connection, which loses the responses in flight."""
         if peer_id == self._source_id:
-            self._transfer_until, self._request_at = -math.inf, min(self._request_at, now + _SEARCH_DELAY)
+            self._transfer_until = -math.inf
+            self._request_at = min(self._request_at, now + _SEARCH_DELAY)
 
     @staticmethod
     def is_response(frames: Sequence[bytes]) -> bool:
@@ -162,12 +178,15 @@ class CatchUp:
                 probe = Protocols.REQUEST_LOG_INFO.encode_request(constants.REQUEST_LOG_INFO, self._settings.secret)
                 return [(peer_id, [self._probe_id, *probe]) for peer_id in peer_ids]
             self._begin(peer_ids)
-            self._pass_started_at, self._transfer_until = now, -math.inf
+            self._pass_started_at = now
+            self._transfer_until = -math.inf
             messages = self._metadata_requests()
         return [(self._source_id, frames) for frames in messages]
 
     def _schedule_restart(self, leader_hint: str | None, restart_at: float) -> None:
-        self._leader_hint, self._request_at, self._transfer_until = leader_hint, restart_at, -math.inf
+        self._leader_hint = leader_hint
+        self._request_at = restart_at
+        self._transfer_until = -math.inf
 
     def _begin(self, peer_ids: Sequence[str]) -> None:
         """Restart after the last committed entry. The source is the hinted leader, or else the next peer."""
@@ -194,13 +213,14 @@ class CatchUp:
         its configuration and request ids.
         """
         secret = self._settings.secret
+        log_info = Protocols.REQUEST_LOG_INFO.encode_request(constants.REQUEST_LOG_INFO, secret)
+        messages = [[self._id(_LOG_INFO_TAG), *log_info]]
+        if self._needs_request_ids:
+            requests = Protocols.SNAPSHOT_REQUESTS.encode_request(constants.SNAPSHOT_REQUESTS, secret)
+            messages.append([self._id(_REQUESTS_TAG), *requests])
         config = Protocols.REQUEST_CONFIGURATION.encode_request(constants.REQUEST_CONFIG, secret, True)
-        requests = Protocols.SNAPSHOT_REQUESTS.encode_request(constants.SNAPSHOT_REQUESTS, secret)
-        return [
-            [self._id(_LOG_INFO_TAG), *Protocols.REQUEST_LOG_INFO.encode_request(constants.REQUEST_LOG_INFO, secret)],
-            *([[self._id(_REQUESTS_TAG), *requests]] if self._needs_request_ids else []),
-            [self._id(_CONFIG_TAG), *config],
-        ]
+        messages.append([self._id(_CONFIG_TAG), *config])
+        return messages
 
     def _id(self, tag: int) -> bytes:
         return bytes((self._counter, 0, 0, tag))
@@ -216,21 +236,26 @@ class CatchUp:
         Raises:
             RemoteProtocolError: The response is malformed or out of order.
         """
-        if frames[0][-1] == _PROBE_TAG:
-            is_leader = Protocols.REQUEST_LOG_INFO.decode_response(frames[1:])[0]
-            if frames[0] == self._probe_id and (is_leader or peer_id == self._source_id):
+        message_id = frames[0]
+        tag = message_id[-1]
+        if tag == _PROBE_TAG:
+            is_leader, *_ = Protocols.REQUEST_LOG_INFO.decode_response(frames[1:])
+            if message_id == self._probe_id and (is_leader or peer_id == self._source_id):
                 self._schedule_restart(peer_id, now)
             return
-        if peer_id != self._source_id or frames[0][:1] != self._message_id[:1]:
+        # The first byte of a message id is the counter, which changes with each restart.
+        if peer_id != self._source_id or message_id[:1] != self._message_id[:1]:
             return
         self._response_count += 1
         self._transfer_until = now + _TRANSFER_TIMEOUT
-        if frames[0][-1] == _LOG_INFO_TAG:
-            info = Protocols.REQUEST_LOG_INFO.decode_response(frames[1:])
-            self._source_term, self._target_index, self._source_index = info[2], info[5], info[6]
-        elif frames[0][-1] == _CONFIG_TAG:
+        if tag == _LOG_INFO_TAG:
+            _, _, term, _, _, commit_index, last_index, *_ = Protocols.REQUEST_LOG_INFO.decode_response(frames[1:])
+            self._source_term = term
+            self._target_index = commit_index
+            self._source_index = last_index
+        elif tag == _CONFIG_TAG:
             self._learn_peers(peer_id, frames[1:])
-        elif frames[0][-1] == _REQUESTS_TAG:
+        elif tag == _REQUESTS_TAG:
             index, expired_until, request_ids, removed = Protocols.SNAPSHOT_REQUESTS.decode_response(frames[1:])
             self._raft.removed.update(removed)
             self._requests = (index, expired_until, request_ids)
@@ -299,7 +324,8 @@ class CatchUp:
         elif index == 0:
             matches = True
         elif item is not None and item.first_index == index:
-            matches = item.term_runs()[0][1] == term
+            _, first_term = item.term_runs()[0]
+            matches = first_term == term
         elif self._source_index < index:
             matches = False
         else:
@@ -312,7 +338,8 @@ class CatchUp:
         return matches and not isinstance(item, SnapshotChunk)
 
     def _append_entries(self, batch: EntryBatch, now: float) -> None:
-        self._check_term(batch.term_runs()[-1][1])
+        _, last_term = batch.term_runs()[-1]
+        self._check_term(last_term)
         self._raft.step_committed_entries(batch, configurations_of(batch), now)
 
     def _check_term(self, term: int) -> None:
@@ -326,9 +353,11 @@ class CatchUp:
         peers, peers_index, commit_index = self._configuration
         if commit_index is not None and commit_index < chunk.index:
             return False
-        requests = self._requests
-        if requests is not None and requests[0] != chunk.index:
-            requests = None
+        requests = None
+        if self._requests is not None:
+            snapshot_index, expired_until, request_ids = self._requests
+            if snapshot_index == chunk.index:
+                requests = (expired_until, request_ids)
         if chunk.offset == 0:
             # Only zmqraft peers report their commit index and serve request ids.
             self._needs_request_ids = commit_index is not None and requests is None
@@ -346,7 +375,7 @@ class CatchUp:
             chunk.size,
             chunk.data,
             configuration=(peers_index, peers) if is_known else None,
-            requests=None if requests is None else requests[1:],
+            requests=requests,
         )
         result = self._incoming.receive(part, int(wall_seconds))
         if isinstance(result, SnapshotBase):

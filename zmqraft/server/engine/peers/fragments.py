@@ -23,8 +23,13 @@ class OutgoingFragments:
 
     def __init__(self, message_id: bytes, frames: Sequence[bytes]) -> None:
         self.message_id = message_id
-        self._data = b"".join(part for frame in frames for part in (len(frame).to_bytes(_LENGTH_SIZE, "little"), frame))
+        parts = []
+        for frame in frames:
+            parts.append(len(frame).to_bytes(_LENGTH_SIZE, "little"))
+            parts.append(frame)
+        self._data = b"".join(parts)
         self.size = len(self._data)
+        # The start offset of the next fragment, or None until the empty one is sent.
         self._next: int | None = None
         # Start offset, end offset and send time of each fragment in flight.
         self._in_flight: deque[tuple[int, int, float]] = deque()
@@ -33,17 +38,25 @@ class OutgoingFragments:
         """Return the offset and data of the next fragment, or None if the window is full or all were sent."""
         if self._next == self.size or len(self._in_flight) >= _WINDOW:
             return None
-        start = self._next or 0
-        self._next = 0 if self._next is None else min(start + size_max, self.size)
-        self._in_flight.append((start, self._next, now))
-        return start, self._data[start : self._next]
+        if self._next is None:
+            start = 0
+            end = 0
+        else:
+            start = self._next
+            end = min(start + size_max, self.size)
+        self._next = end
+        self._in_flight.append((start, end, now))
+        return start, self._data[start:end]
 
     def acknowledge(self, offset: int) -> tuple[int, float] | None:
         """Acknowledge all data before ``offset``. Return the size and send time of the last fragment covered."""
         last = None
-        while self._in_flight and self._in_flight[0][1] <= offset:
-            start, end, sent_at = self._in_flight.popleft()
-            last = end - start, sent_at
+        while self._in_flight:
+            start, end, sent_at = self._in_flight[0]
+            if end > offset:
+                break
+            self._in_flight.popleft()
+            last = (end - start, sent_at)
         return last
 
 
@@ -66,7 +79,8 @@ class IncomingFragments:
                 f"invalid fragment: end offset {offset + len(data)}, request size {size}, limit {self._size_max}"
             )
         if offset == 0:
-            self._key, self._data = (key, size), bytearray()
+            self._key = (key, size)
+            self._data = bytearray()
         if (key, size) != self._key or offset != len(self._data):
             return False
         self._data += data
@@ -78,7 +92,9 @@ class IncomingFragments:
         Raises:
             RemoteProtocolError: The data is not a list of frames.
         """
-        data, self._key, self._data = memoryview(self._data), None, bytearray()
+        data = memoryview(self._data)
+        self._key = None
+        self._data = bytearray()
         frames: list[bytes] = []
         end = 0
         while end < len(data) and len(frames) < _FRAMES_MAX:

@@ -58,7 +58,8 @@ def _digest(peer_id: str) -> bytes:
 
 def routing_id(nonce: bytes, receiver_id: str, cluster_id: str, *, is_exclusive: bool = False) -> bytes:
     """Return the routing id of a connection to a peer. ``nonce`` has `NONCE_SIZE` bytes and makes it unique."""
-    return (_EXCLUSIVE_PREFIX if is_exclusive else _PREFIX) + nonce + _digest(receiver_id) + bytes.fromhex(cluster_id)
+    prefix = _EXCLUSIVE_PREFIX if is_exclusive else _PREFIX
+    return prefix + nonce + _digest(receiver_id) + bytes.fromhex(cluster_id)
 
 
 def is_peer_connection(identity: bytes) -> bool:
@@ -68,7 +69,9 @@ def is_peer_connection(identity: bytes) -> bool:
 
 def cluster_of(identity: bytes) -> str:
     """Return the cluster id in a routing id, or "" if it has none."""
-    return identity[_RECEIVER.stop :].hex() if is_peer_connection(identity) and len(identity) == _SIZE_MAX else ""
+    if is_peer_connection(identity) and len(identity) == _SIZE_MAX:
+        return identity[_RECEIVER.stop :].hex()
+    return ""
 
 
 @dataclass(slots=True)
@@ -130,7 +133,9 @@ class Identities:
             return Rejection.WRONG_CLUSTER
         if identity[_RECEIVER] != self._digest:
             return Rejection.WRONG_PEER
-        return None if identity.startswith(_EXCLUSIVE_PREFIX) == self.is_exclusive else Rejection.WRONG_STATE_MACHINE
+        if identity.startswith(_EXCLUSIVE_PREFIX) != self.is_exclusive:
+            return Rejection.WRONG_STATE_MACHINE
+        return None
 
     def record_rejection(self, peer_id: str, rejection: Rejection, responder_id: str, now: float) -> None:
         """Record that ``responder_id`` rejected a request meant for ``peer_id``. Repeats are not logged."""

@@ -41,7 +41,9 @@ _REASON_SIZE_MAX = 500
 
 def _sanitize(reason: str) -> str:
     """Escape and truncate an untrusted election reason, to prevent log injection."""
-    return (reason if reason.isprintable() else repr(reason))[:_REASON_SIZE_MAX]
+    if not reason.isprintable():
+        reason = repr(reason)
+    return reason[:_REASON_SIZE_MAX]
 
 
 def configurations_of(batch: EntryBatch) -> list[tuple[int, ClusterConfiguration]]:
@@ -116,7 +118,9 @@ class InboundRpcs:
             _, _, leader_id, term, request_id, offset, size, data = Protocols.FRAGMENT.decode_request(frames)
             key = (identity, request_id)
             end = offset + len(data)
-            if not (self._heartbeat(identity, leader_id, term, now) and self._fragments.add(key, offset, size, data)):
+            if not self._heartbeat(identity, leader_id, term, now):
+                return None
+            if not self._fragments.add(key, offset, size, data):
                 return None
             if end < size:
                 return [message_id, *Protocols.FRAGMENT.encode_response(term, request_id, end)]
@@ -150,20 +154,7 @@ class InboundRpcs:
         if frames[0] == constants.PACKED_APPEND:
             frames, entries = unpack_append(frames)
         if frames[0] in _LOG_TYPES:
-            # The first four frames include the leader's id and term.
-            key = (identity, message_id, *frames[:4])
-            if key == self._last[0]:
-                # A zmq-raft leader that receives no replies retries forever. That must not suppress elections.
-                if is_peer_connection(identity):
-                    self._raft.step_heartbeat(frames[2].decode(), decode_uint(frames[3]), now)
-                return self._last[1]
-            if frames[0] == constants.APPEND_ENTRIES:
-                reply = self._append_entries(identity, frames, entries, now)
-            else:
-                reply = self._install_snapshot(identity, frames, now, wall_seconds)
-            if reply is not None:
-                self._last = (key, reply)
-            return reply
+            return self._handle_log_request(identity, message_id, frames, entries, now, wall_seconds)
         if frames[0] == constants.COMMIT_NOTICE:
             _, _, leader_id, term, commit_index = Protocols.COMMIT_NOTICE.decode_request(frames)
             self._check_sender(identity, leader_id)
@@ -174,22 +165,56 @@ class InboundRpcs:
             self._raft.step_transfer_notice(leader_id, term, target_id, _sanitize(reason), now)
         return None
 
+    def _handle_log_request(
+        self,
+        identity: bytes,
+        message_id: bytes,
+        frames: Sequence[bytes],
+        entries: EntryBatch | None,
+        now: float,
+        wall_seconds: float,
+    ) -> list[bytes] | None:
+        """Handle an AppendEntries or an InstallSnapshot. A retransmission gets the same reply again."""
+        # The first four frames are the type, the secret, and the leader's id and term.
+        key = (identity, message_id, *frames[:4])
+        last_key, last_reply = self._last
+        if key == last_key:
+            # A zmq-raft leader that receives no replies retries forever. That must not suppress elections.
+            if is_peer_connection(identity):
+                self._raft.step_heartbeat(frames[2].decode(), decode_uint(frames[3]), now)
+            return last_reply
+        if frames[0] == constants.APPEND_ENTRIES:
+            reply = self._append_entries(identity, frames, entries, now)
+        else:
+            reply = self._install_snapshot(identity, frames, now, wall_seconds)
+        if reply is not None:
+            self._last = (key, reply)
+        return reply
+
     def leader_connection(self) -> tuple[bytes, bytes] | None:
         """Return the routing id and message id of the last append, if it succeeded and came from the current leader.
 
         The commit loop accepts further appends only on this connection, which must be from a zmqraft peer.
         """
-        (key, reply), raft = self._last, self._raft
-        term = encode_uint(raft.current_term)
-        if key[2:3] != (constants.APPEND_ENTRIES,) or key[4:] != (str(raft.leader_id).encode(), term):
+        key, reply = self._last
+        if not key:
             return None
-        is_trusted = is_peer_connection(key[0]) and self._identities.check(key[0]) is None
-        return (key[0], key[1]) if is_trusted and reply == [term, b"\1"] else None
+        identity, message_id, message_type, _, leader_id, term = key
+        if message_type != constants.APPEND_ENTRIES:
+            return None
+        if leader_id != str(self._raft.leader_id).encode() or term != encode_uint(self._raft.current_term):
+            return None
+        is_trusted = is_peer_connection(identity) and self._identities.check(identity) is None
+        has_succeeded = reply == [term, b"\1"]
+        if is_trusted and has_succeeded:
+            return identity, message_id
+        return None
 
     def adopt(self, message_id: bytes) -> None:
         """Record the id of the last append that the commit loop has accepted on the `leader_connection`."""
         key, reply = self._last
-        self._last = ((key[0], message_id, *key[2:]), reply)
+        identity, _, *header = key
+        self._last = ((identity, message_id, *header), reply)
 
     @staticmethod
     def is_peer_type(message_type: bytes) -> bool:
@@ -217,7 +242,8 @@ class InboundRpcs:
             Protocols.APPEND_ENTRIES.decode_request(frames)
         )
         self._check_leader(identity, leader_id, term, now)
-        if prev_index + (len(entry_frames) if entries is None else len(entries)) >= constants.INTEGER_MAX:
+        count = len(entry_frames) if entries is None else len(entries)
+        if prev_index + count >= constants.INTEGER_MAX:
             raise RemoteProtocolError(
                 f"entries after {prev_index} would exceed the largest index, {constants.INTEGER_MAX}"
             )

@@ -111,6 +111,7 @@ class OutboundRpcs:
         self._reported_until = -math.inf
         self._vote_timeout = settings.rpc_timeout
         self._ping_interval = settings.append_entries_heartbeat_interval
+        # The timeouts of an AppendEntries: without entries, then with entries.
         self._append_timeouts = (
             settings.append_entries_rpc_timeout_min,
             settings.append_entries_rpc_timeout_max,
@@ -170,7 +171,8 @@ class OutboundRpcs:
     def _add(self, peer_id: str, previous: RemotePeer | None) -> RemotePeer:
         size_min = self._limits.fragment_size_min
         progress = self._raft.progress.get(peer_id)
-        peer = self.peers[peer_id] = RemotePeer(peer_id, size_min, self._message_counts, progress, previous)
+        peer = RemotePeer(peer_id, size_min, self._message_counts, progress, previous)
+        self.peers[peer_id] = peer
         return peer
 
     def link_lost(self, peer_id: str, now: float) -> None:
@@ -192,15 +194,15 @@ class OutboundRpcs:
         if reason not in [*Rejection]:
             raise RemoteProtocolError(f"unknown rejection {reason[:100]!r}")
         self._identities.record_rejection(peer_id, Rejection(reason), responder_id[:100], now)
-        if reason != Rejection.NOT_ADMITTED:
-            if now >= self._reconnect_at.get(peer_id, now):
-                # The name may resolve to another address by now.
-                self._reconnect_at[peer_id] = now + _RECONNECT_INTERVAL
-                self.resets.append(peer_id)
-                self.link_lost(peer_id, now)
-        elif (peer := self.peers.get(peer_id)) is not None:
-            peer.overdue_since = math.inf
-            peer.is_unadmitted = self._raft.is_leader and len(peer.outstanding) > 0
+        if reason == Rejection.NOT_ADMITTED:
+            if (peer := self.peers.get(peer_id)) is not None:
+                peer.overdue_since = math.inf
+                peer.is_unadmitted = self._raft.is_leader and len(peer.outstanding) > 0
+        elif now >= self._reconnect_at.get(peer_id, now):
+            # The name may resolve to another address by now.
+            self._reconnect_at[peer_id] = now + _RECONNECT_INTERVAL
+            self.resets.append(peer_id)
+            self.link_lost(peer_id, now)
 
     def receive_reply(self, peer_id: str, frames: Sequence[bytes], now: float) -> None:
         """Handle a reply from a peer, or drop it if it matches no outstanding request."""
@@ -301,7 +303,8 @@ class OutboundRpcs:
         if is_leader:
             self._raft.confirm_configuration(peer_id, configuration.urls)
         elif leader_id is not None:
-            self._reported_members, self._reported_until = configuration.peers, now + _REPORTED_MEMBERS_TTL
+            self._reported_members = configuration.peers
+            self._reported_until = now + _REPORTED_MEMBERS_TTL
 
     # --- sending ----------------------------------------------------------------------------------------------------
 
@@ -327,29 +330,39 @@ class OutboundRpcs:
         if self._raft.role not in (Role.LEADER, Role.CANDIDATE):
             return
         for peer in self.peers.values():
-            is_late = now >= peer.deadline
             count = len(actions)
-            if is_late and self._is_dead(peer, now):
-                actions.append(LinkAction(peer.id, None))
-                self.link_lost(peer.id, now)
-            is_first_request = peer.requests_lost or not peer.outstanding
-            action = None
-            if is_late:
-                action = self._handle_overdue(peer, now, unwritten)
+            if now >= peer.deadline:
+                self._send_overdue(actions, peer, now, unwritten)
             elif peer.has_capacity and not (entries_only and self._has_all_entries(peer)):
-                action = self._message_to(peer, now, unwritten)
-            if action is not None:
-                if is_first_request and self._is_query_due(peer, now):
-                    # Query first, because a peer that is catching up always has a request outstanding.
-                    actions.append(self._query_capabilities(peer, now, keep=True))
-                actions.append(action)
-                if is_late and self._is_query_due(peer, now):
-                    actions.append(self._query_capabilities(peer, now, keep=True))
+                is_first_request = peer.requests_lost or not peer.outstanding
+                if (action := self._message_to(peer, now, unwritten)) is not None:
+                    if is_first_request and self._is_query_due(peer, now):
+                        # Query first, because a peer that is catching up always has a request outstanding.
+                        actions.append(self._query_capabilities(peer, now, keep=True))
+                    actions.append(action)
             while (fragment := peer.next_fragment(now)) is not None:
                 frames = self._encode(Protocols.FRAGMENT, self._raft.id, self._raft.current_term, *fragment)
                 actions.append(LinkAction(peer.id, ([_FRAGMENT_ID, *frames], None), keep=True))
             if len(actions) > count:
                 self._sent_to.add(peer.id)
+
+    def _send_overdue(
+        self, actions: list[LinkAction], peer: RemotePeer, now: float, unwritten: EntryBatch | None
+    ) -> None:
+        """Append a ping or a retry for a peer whose response is overdue. Reset its connection first if that is dead."""
+        if self._is_dead(peer, now):
+            actions.append(LinkAction(peer.id, None))
+            self.link_lost(peer.id, now)
+        is_first_request = peer.requests_lost or not peer.outstanding
+        action = self._handle_overdue(peer, now, unwritten)
+        if action is None:
+            return
+        # As in `send`, a Capabilities request precedes the first request. Otherwise it follows the retry.
+        if is_first_request and self._is_query_due(peer, now):
+            actions.append(self._query_capabilities(peer, now, keep=True))
+        actions.append(action)
+        if self._is_query_due(peer, now):
+            actions.append(self._query_capabilities(peer, now, keep=True))
 
     def _is_dead(self, peer: RemotePeer, now: float) -> bool:
         """Record an overdue response, and return whether to reset the connection.
@@ -433,28 +446,35 @@ class OutboundRpcs:
         return now >= peer.capabilities_retry_at and self._needs_query(peer)
 
     def _needs_query(self, peer: RemotePeer) -> bool:
-        is_unknown = self.queries_all and not self._identities.is_zmqraft(peer.id)
-        is_unknown = is_unknown or self._identities.is_new_run(peer.id)
-        return is_unknown or (self._raft.is_leader and not peer.is_zmqraft)
+        if self.queries_all and not self._identities.is_zmqraft(peer.id):
+            return True
+        if self._identities.is_new_run(peer.id):
+            return True
+        return self._raft.is_leader and not peer.is_zmqraft
 
     def _query_capabilities(self, peer: RemotePeer, now: float, *, keep: bool = False) -> LinkAction:
         peer.record_capabilities_request(now)
         raft = self._raft
-        url = [raft.configuration.urls[raft.id]] if raft.is_leader and raft.id in raft.configuration else []
-        request = self._encode(Protocols.CAPABILITIES, raft.id, self._identities.run_id, *url)
+        values: list[object] = [raft.id, self._identities.run_id]
+        if raft.is_leader and raft.id in raft.configuration:
+            values.append(raft.configuration.urls[raft.id])
+        request = self._encode(Protocols.CAPABILITIES, *values)
         return LinkAction(peer.id, ([_CAPABILITIES_ID, *request], None), keep)
 
     def _message_to(self, peer: RemotePeer, now: float, unwritten: EntryBatch | None) -> LinkAction | None:
         message = self._raft.message_to(peer.id, now, supports_notices=peer.is_zmqraft)
         if isinstance(message, SendAppend):
-            key = (message, self._size_for(peer))
-            if self._append[0] != key:
-                self._append = (key, *self._encode_append(*key, unwritten))
-            if message.count_max is not None and not peer.can_send_unfragmented(self._append[2].size, now):
+            size_max = self._size_for(peer)
+            key = (message, size_max)
+            cached_key, frames, entries, packed = self._append
+            if cached_key != key:
+                frames, entries, packed = self._encode_append(message, size_max, unwritten)
+                self._append = (key, frames, entries, packed)
+            if message.count_max is not None and not peer.can_send_unfragmented(entries.size, now):
                 # A probe is likely to be rejected, so do not attach a large entry.
-                empty = EntryBatch.empty(message.prev_index + 1)
-                return self._append_to(peer, message, self._append[1], empty, None, now)
-            return self._append_to(peer, message, *self._append[1:], now)
+                entries = EntryBatch.empty(message.prev_index + 1)
+                packed = None
+            return self._append_to(peer, message, frames, entries, packed, now)
         if isinstance(message, RequestVote):
             frames = self._encode_vote_request(message)
             return LinkAction(peer.id, peer.request(frames, None, self._vote_timeout, now), keep=True)
@@ -479,7 +499,8 @@ class OutboundRpcs:
         if len(entries):
             return self._transfer(peer, frames, entries, entries.size, now, packed)
         # Align the timeout with the next heartbeat to save a wakeup.
-        timeout = max(self._append_timeouts[False], self._raft.heartbeat_deadline(now) - now)
+        heartbeat_timeout, _ = self._append_timeouts
+        timeout = max(heartbeat_timeout, self._raft.heartbeat_deadline(now) - now)
         return LinkAction(peer.id, peer.request(frames, entries, timeout, now), keep=True)
 
     def _transfer(
@@ -493,7 +514,8 @@ class OutboundRpcs:
     ) -> LinkAction | None:
         """Return a request with ``size`` bytes of payload, or None if `send` will send it in fragments."""
         if peer.append_size_max is None:
-            timeout = max(self._append_timeouts[True], size / _BANDWIDTH_MIN)
+            _, entries_timeout = self._append_timeouts
+            timeout = max(entries_timeout, size / _BANDWIDTH_MIN)
             return LinkAction(peer.id, peer.request(frames, entries, timeout, now, size), keep=True)
         # `RemotePeer` stores the unpacked form, because a retry may reach a zmq-raft process at the same URL.
         frames, entries = peer.request(frames, entries, self._ping_interval, now, size)
@@ -502,7 +524,10 @@ class OutboundRpcs:
             entries = None
         if peer.can_send_unfragmented(size, now):
             return LinkAction(peer.id, (frames, entries), keep=True)
-        peer.fragments = OutgoingFragments(frames[0], [*frames[1:], *(() if entries is None else entries.frames())])
+        message_id, *request = frames
+        if entries is not None:
+            request.extend(entries.frames())
+        peer.fragments = OutgoingFragments(message_id, request)
         return None
 
     def _encode_append(
@@ -512,12 +537,17 @@ class OutboundRpcs:
         batch = self._read_entries(message, size_max, unwritten)
         values = (self._raft.id, message.term, message.prev_index, message.prev_term, message.commit_index)
         frames = self._encode(Protocols.APPEND_ENTRIES, *values)
-        return frames, batch, [constants.PACKED_APPEND, *frames[1:], *pack(batch)] if len(batch) > 1 else None
+        packed = None
+        if len(batch) > 1:
+            packed = [constants.PACKED_APPEND, *frames[1:], *pack(batch)]
+        return frames, batch, packed
 
     def _size_for(self, peer: RemotePeer) -> int:
         """Return the payload size for one message to a peer, in bytes."""
         size = self._settings.peer_msg_data_size
-        return size if peer.append_size_max is None else max(size, min(peer.append_size, peer.append_size_max))
+        if peer.append_size_max is None:
+            return size
+        return max(size, min(peer.append_size, peer.append_size_max))
 
     def _read_entries(self, message: SendAppend, size_max: int, unwritten: EntryBatch | None) -> EntryBatch:
         first = message.prev_index + 1
@@ -540,7 +570,7 @@ class OutboundRpcs:
         if peer.snapshot is None:
             if not peer.is_zmqraft and now < peer.snapshot_at:
                 if peer.snapshot_at < math.inf:
-                    return None
+                    return None  # The Capabilities request has been sent already.
                 peer.snapshot_at = now + _CAPABILITIES_TIMEOUT
                 return self._query_capabilities(peer, now)
             peer.snapshot_at = math.inf

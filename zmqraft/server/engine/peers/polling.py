@@ -10,6 +10,7 @@ import math
 import re
 from collections.abc import Collection, Sequence
 from dataclasses import asdict, dataclass, field
+from typing import NamedTuple
 
 from zmqraft import constants
 from zmqraft.core.configuration import ClusterConfiguration
@@ -98,6 +99,15 @@ class PollResponse:
     is_caught_up: bool
 
 
+class _PartialReport(NamedTuple):
+    """The response to the RequestConfig of a poll, until the response to its RequestLogInfo arrives."""
+
+    round: int
+    is_leader: bool
+    configuration: ClusterConfiguration
+    is_bound: bool
+
+
 class Poller:
     """Polls in rounds, and keeps the latest report of each peer. Times are in seconds."""
 
@@ -111,8 +121,7 @@ class Poller:
         self.deadline = math.inf
         self._interval = _INTERVAL_MIN
         self._polled: set[str] = set()
-        # The RequestConfig part of each incomplete report: round, is_leader, configuration, is_bound.
-        self._partial: dict[str, tuple[int, bool, ClusterConfiguration, bool]] = {}
+        self._partial: dict[str, _PartialReport] = {}
 
     def poll_now(self) -> None:
         """Start the next round immediately."""
@@ -152,14 +161,17 @@ class Poller:
         """
         if peer_id not in self._polled:
             return
-        number = self.round - (self.round - int.from_bytes(frames[0][:_ROUND_SIZE], "little")) % 256**_ROUND_SIZE
+        # The message id holds only the low bytes of the round number.
+        low_bytes = int.from_bytes(frames[0][:_ROUND_SIZE], "little")
+        rounds_ago = (self.round - low_bytes) % 256**_ROUND_SIZE
+        number = self.round - rounds_ago
         if frames[0].endswith(_CONFIG_TAG):
             is_leader, _, peers, cluster_id, value, *_ = Protocols.REQUEST_CONFIGURATION.decode_response(frames[1:])
             try:
                 configuration = ClusterConfiguration.from_value(value or peers)
             except ValueError as error:
                 raise RemoteProtocolError(f"invalid configuration: {error}") from None
-            self._partial[peer_id] = (number, is_leader, configuration, bool(cluster_id))
+            self._partial[peer_id] = _PartialReport(number, is_leader, configuration, bool(cluster_id))
             return
         is_leader, _, term, _, _, commit_index, last_index, _, _, record, copied_size, is_caught_up = (
             Protocols.POLL.decode_response(frames[1:])
@@ -167,7 +179,7 @@ class Poller:
         if term > constants.TERM_JUMP_MAX:
             raise RemoteProtocolError(f"the peer is in term {term}, which leaves too few terms for elections")
         partial = self._partial.pop(peer_id, None)
-        if partial is not None and partial[:2] == (number, is_leader):
+        if partial is not None and partial.round == number and partial.is_leader == is_leader:
             self.reports[peer_id] = PollResponse(
                 round=number,
                 received_at=now,
@@ -176,9 +188,9 @@ class Poller:
                 term=term,
                 commit_index=commit_index,
                 last_index=last_index,
-                configuration=partial[2],
+                configuration=partial.configuration,
                 record=AdmissionRecord.decode(record),
-                is_bound=partial[3],
+                is_bound=partial.is_bound,
                 copied_size=copied_size or 0,
                 is_caught_up=bool(is_caught_up),
             )

@@ -81,14 +81,17 @@ class RemotePeer:
         self.fragments: OutgoingFragments | None = None
         #: Incremented for each request or fragment sent. Pings echo it; see `receive_ping_reply`.
         self.send_seq: int = 0 if previous is None else previous.send_seq + 1
-        #: `requests_lost`: the outstanding requests are known to be lost.
-        #: `is_unadmitted`: the peer rejected the outstanding requests, because it is not admitted.
-        self.requests_lost = self.is_unadmitted = False
+        #: Whether the outstanding requests are known to be lost.
+        self.requests_lost = False
+        #: Whether the peer has rejected the outstanding requests, because it is not admitted.
+        self.is_unadmitted = False
         self._size_min = size_min
         #: The round-trip time of an empty message.
         self.latency = 0.0
-        #: The times of the last reply to any message and to a large message.
-        self.replied_at = self.large_reply_at = -math.inf
+        #: The time of the last reply to any message.
+        self.replied_at = -math.inf
+        #: The time of the last reply to a large message.
+        self.large_reply_at = -math.inf
         #: The deadline for the oldest outstanding request, or infinity.
         self.deadline = math.inf
         #: The snapshot that is being sent. All outstanding requests are chunks of it.
@@ -209,20 +212,31 @@ class RemotePeer:
     def next_fragment(self, now: float) -> tuple[bytes, int, int, bytes] | None:
         """Return the message id, offset, total size and data of the fragment to send now, if any."""
         fragments = self.fragments
-        if fragments is None or (fragment := fragments.next_fragment(self.append_size, now)) is None:
+        if fragments is None:
             return None
+        fragment = fragments.next_fragment(self.append_size, now)
+        if fragment is None:
+            return None
+        offset, data = fragment
         self.send_seq += 1
         self.deadline = now + self.outstanding[0].timeout
-        return fragments.message_id, fragment[0], fragments.size, fragment[1]
+        return fragments.message_id, offset, fragments.size, data
 
     def receive_fragment_reply(self, message_id: bytes, offset: int, now: float) -> None:
         """Handle the response to a fragment."""
         fragments = self.fragments
-        if fragments is None or message_id != fragments.message_id or not (last := fragments.acknowledge(offset)):
+        if fragments is None or message_id != fragments.message_id:
+            return
+        last = fragments.acknowledge(offset)
+        if last is None:
             return
         size, sent_at = last
         self.send_seq += 1
-        self.latency = min(self.latency if size else math.inf, now - sent_at)
+        if size:
+            self.latency = min(self.latency, now - sent_at)
+        else:
+            # The first fragment is empty, so that it measures the latency afresh.
+            self.latency = now - sent_at
         self._adapt(size, sent_at, now, self._size_min)
 
     def _adapt(self, size: int, sent_at: float, now: float, size_min: int) -> None:
@@ -250,7 +264,8 @@ class RemotePeer:
         size = outstanding[0].size
         sent_at = outstanding[0].sent_at
         if now >= self.measure_at:
-            self.round_trip, self.measure_at = now - sent_at, now + MEASURE_INTERVAL
+            self.round_trip = now - sent_at
+            self.measure_at = now + MEASURE_INTERVAL
         if 2 * size > self._size_min and self.fragments is None:
             self._adapt(size, sent_at, now, BATCH_SIZE_MIN)
         for _ in range(count):
@@ -266,4 +281,5 @@ class RemotePeer:
         self.outstanding.clear()
         self.deadline = math.inf
         self.fragments = None
-        self.requests_lost = self.is_unadmitted = False
+        self.requests_lost = False
+        self.is_unadmitted = False

@@ -57,7 +57,9 @@ class OutgoingSnapshot:
         self.is_extended = is_extended
         context = snapshot.context
         expired_until = max(context.requests_expired_until, requests_expired_until)
-        self._context = encode_context(replace(context, requests_expired_until=expired_until)) if is_extended else b""
+        self._context = b""
+        if is_extended:
+            self._context = encode_context(replace(context, requests_expired_until=expired_until))
         self._size = len(self._context) + snapshot.size
         # The end offset of the acknowledged data.
         self._acknowledged = 0
@@ -158,7 +160,8 @@ class OutgoingSnapshot:
         self._seek(self._acknowledged)
 
     def _seek(self, offset: int) -> None:
-        self._acknowledged = self._next = offset
+        self._acknowledged = offset
+        self._next = offset
         self._ends.clear()
 
 
@@ -199,7 +202,7 @@ class Chunk:
                 f"{chunk.term}"
             )
         context_size = chunk.context_size or 0
-        if chunk.offset + len(chunk.data) > chunk.size or not context_size <= min(chunk.size, _CONTEXT_SIZE_MAX):
+        if chunk.offset + len(chunk.data) > chunk.size or context_size > min(chunk.size, _CONTEXT_SIZE_MAX):
             raise RemoteProtocolError(
                 f"a chunk of {len(chunk.data)} bytes at offset {chunk.offset} does not fit into a snapshot of "
                 f"{chunk.size} bytes with {context_size} bytes of context"
