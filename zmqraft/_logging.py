@@ -27,8 +27,9 @@ from typing import Final
 _QUEUE_LENGTH_MAX: Final = 1000
 #: Seconds for which the main thread waits for its own record, to keep that in order with the rest of its output.
 _MAIN_THREAD_WAIT: Final = 0.1
-#: Seconds to wait for queued records when a peer or client stops or the process forks, and when it exits.
+#: Seconds to wait for queued records when a peer or client stops, or the process forks.
 _CLOSE_WAIT: Final = 1.0
+#: Seconds to wait for queued records when the process exits.
 EXIT_WAIT: Final = 5.0
 #: The C0 and C1 controls other than tab and newline, the Unicode line separators, and the bidirectional overrides.
 _CONTROLS: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
@@ -44,11 +45,14 @@ def _escape_record(record: logging.LogRecord) -> None:
     # If formatting fails, the handler reports that.
     with contextlib.suppress(Exception):
         message = record.getMessage()
-        if (escaped := re.sub(r"\n(?=\S)", "\n  ", escape_controls(message))) != message:
+        escaped = re.sub(r"\n(?=\S)", "\n  ", escape_controls(message))
+        if escaped != message:
             record.msg = escaped
             record.args = ()
-        if record.exc_info and _CONTROLS.search(text := logging.Formatter().formatException(record.exc_info)):
-            record.exc_text = escape_controls(text)
+        if record.exc_info:
+            text = logging.Formatter().formatException(record.exc_info)
+            if _CONTROLS.search(text):
+                record.exc_text = escape_controls(text)
 
 
 class LogQueue:
@@ -75,7 +79,10 @@ class LogQueue:
         if not self._can_defer():
             _escape_record(record)
             return True
-        if len(self._jobs) >= _QUEUE_LENGTH_MAX * (2 if record.levelno >= logging.CRITICAL else 1):
+        length_max = _QUEUE_LENGTH_MAX
+        if record.levelno >= logging.CRITICAL:
+            length_max *= 2
+        if len(self._jobs) >= length_max:
             self.dropped += 1
             return False
         if not all(isinstance(each, str | int | float | None) for each in record.args or ()):
@@ -98,11 +105,13 @@ class LogQueue:
         """
         if not self._can_defer() or not (self._jobs or self._writer_lock.locked()):
             return True
-        if not (timeout := self._remaining(timeout)):
+        remaining = self._remaining(timeout)
+        if not remaining:
             return False
-        (done := threading.Lock()).acquire()
+        done = threading.Lock()
+        done.acquire()
         self._submit(done.release)
-        return done.acquire(timeout=timeout)
+        return done.acquire(timeout=remaining)
 
     def pause(self) -> None:
         """Keep handlers from running during a fork. The child would wait forever for their locks, as on a stream."""
@@ -130,8 +139,9 @@ class LogQueue:
     def _start_writer(self) -> None:
         if not self._writer_lock.locked():
             try:
-                (writer := threading.Thread(target=self._write, name="zmqraft logging", daemon=True)).start()
-                if getattr(sys.modules.get("multiprocessing"), "parent_process", lambda: None)() is not None:
+                writer = threading.Thread(target=self._write, name="zmqraft logging", daemon=True)
+                writer.start()
+                if _is_multiprocessing_child():
                     # Such a child runs no atexit hooks, but it waits for threads that are not daemons.
                     threading.Thread(target=writer.join, args=[EXIT_WAIT], name="zmqraft flush", daemon=False).start()
             except RuntimeError:
@@ -148,13 +158,20 @@ class LogQueue:
                         self._jobs.popleft()()
                         self._report_drops()
             finally:
-                self._writer_id, self._busy_since = None, math.inf
+                self._writer_id = None
+                self._busy_since = math.inf
                 self._writer_lock.release()
 
     def _report_drops(self) -> None:
         if len(self._jobs) < _QUEUE_LENGTH_MAX // 2 and (count := self.dropped - self._reported):
             self._reported += count
             logging.getLogger("zmqraft").warning("dropped %d log records: a log handler was blocked or slow", count)
+
+
+def _is_multiprocessing_child() -> bool:
+    """Return whether `multiprocessing` has started this process, without importing that module."""
+    parent_process = getattr(sys.modules.get("multiprocessing"), "parent_process", None)
+    return parent_process is not None and parent_process() is not None
 
 
 def running_loop() -> object:

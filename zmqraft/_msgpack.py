@@ -34,7 +34,14 @@ _UNCHECKED_ARRAYS_MAX: Final = 8
 _INT_MIN: Final = -(2**31)
 _INT_MAX: Final = 2**31 - 1
 
-_CONSTANT, _NUMBER, _TEXT, _BYTES, _LIST, _MAP, _UNSUPPORTED = range(7)
+# The kinds of values. `_decode_first` depends on their order.
+_CONSTANT: Final = 0
+_NUMBER: Final = 1
+_TEXT: Final = 2
+_BYTES: Final = 3
+_LIST: Final = 4
+_MAP: Final = 5
+_UNSUPPORTED: Final = 6
 
 
 def _read_by(kind: int, *formats: str) -> Iterator[tuple[int, Any, Any, int]]:
@@ -120,14 +127,19 @@ def _decode_first(data: bytes) -> tuple[Any, int]:
         else:
             length = 2 * value if kind == _MAP else value
             count_so_far += length
-            if count_so_far > VALUES_MAX:
-                raise RemoteProtocolError(f"a message can have at most {VALUES_MAX} values")
-            if len(stack) == DEPTH_MAX:
-                raise RemoteProtocolError(f"lists and maps can be nested at most {DEPTH_MAX} deep")
+            if count_so_far > VALUES_MAX or len(stack) == DEPTH_MAX:
+                raise _limit_error(count_so_far)
             stack.append((items, length_wanted, is_map))
             items = []
             length_wanted = length
             is_map = kind == _MAP
+
+
+def _limit_error(value_count: int) -> RemoteProtocolError:
+    """Return the error for a message that has too many values, or else is nested too deeply."""
+    if value_count > VALUES_MAX:
+        return RemoteProtocolError(f"a message can have at most {VALUES_MAX} values")
+    return RemoteProtocolError(f"lists and maps can be nested at most {DEPTH_MAX} deep")
 
 
 def _to_map(items: list[Any]) -> dict[str, Any]:
@@ -188,12 +200,17 @@ def _to_node(value: object, depth: int, values: Iterator[int]) -> object:
     if isinstance(value, (list, tuple)):
         return [_to_node(item, depth - 1, values) for item in value]
     if isinstance(value, dict):
-        for key in value:
-            if not isinstance(key, str):
-                raise LocalProtocolError(f"the keys of a map must be strings, not {shown(key)}")
-            next(values)
+        _check_keys(value, values)
         return {key: _to_node(item, depth - 1, values) for key, item in value.items()}
     raise LocalProtocolError(f"JSON cannot represent {type(value).__name__}")
+
+
+def _check_keys(mapping: dict[Any, Any], values: Iterator[int]) -> None:
+    """Raise LocalProtocolError unless all keys are strings, and count them in ``values``."""
+    for key in mapping:
+        if not isinstance(key, str):
+            raise LocalProtocolError(f"the keys of a map must be strings, not {shown(key)}")
+        next(values)
 
 
 def _from_node(value: object) -> object:

@@ -300,8 +300,11 @@ class _Shown(reprlib.Repr):
 
     def __init__(self) -> None:
         super().__init__()
-        self.maxstring = self.maxlong = self.maxother = _SHOWN_LENGTH_MAX
-        self.maxlist = self.maxtuple = 5
+        self.maxstring = _SHOWN_LENGTH_MAX
+        self.maxlong = _SHOWN_LENGTH_MAX
+        self.maxother = _SHOWN_LENGTH_MAX
+        self.maxlist = 5
+        self.maxtuple = 5
         self.maxlevel = 9
         self._count = 0
 
@@ -325,4 +328,6 @@ def shown(value: object) -> str:
         text = _Shown().repr(value)
     except Exception:  # an int with thousands of digits, or a failing __repr__
         text = f"<{type(value).__name__}>"
-    return text if len(text) <= _SHOWN_LENGTH_MAX else f"{text[: _SHOWN_LENGTH_MAX - 3]}..."
+    if len(text) <= _SHOWN_LENGTH_MAX:
+        return text
+    return f"{text[: _SHOWN_LENGTH_MAX - 3]}..."

@@ -71,7 +71,8 @@ def settings_from_env(**overrides: str | None) -> Settings:
         return load_settings(path, namespace=NAMESPACE_DEFAULT, **overrides)
     mapping = _read_env()
     mapping["data"] = {"path": _require("ZMQRAFT_DATA_DIR", "the parent of the data directory"), "appendIdToPath": True}
-    overrides["id"] = overrides["id"] or _require("ZMQRAFT_ID", "the id of this peer")
+    if not overrides["id"]:
+        overrides["id"] = _require("ZMQRAFT_ID", "the id of this peer")
     with _prefixed("ZMQRAFT_* variables: "):
         return Settings.from_mapping(mapping, **overrides)
 
@@ -95,7 +96,8 @@ def _read_env() -> dict[str, Any]:
         if not separator or "?" in peer_id:
             raise ConfigurationError(f"ZMQRAFT_PEERS: each item must be ID=HOST:PORT, not {item!r}")
         peers.append({"id": peer_id.strip(), "url": url.strip()})
-    if not (credentials := _read_credentials()):
+    credentials = _read_credentials()
+    if not credentials:
         raise ConfigurationError("set ZMQRAFT_KEYS (a key file or directory; see `zmqraft init`) or ZMQRAFT_SECRET")
     return {"peers": peers, **credentials}
 
@@ -106,14 +108,16 @@ def _read_credentials() -> dict[str, Any]:
 
 
 def _require(variable: str, meaning: str) -> str:
-    if not (value := os.environ.get(variable)):
+    value = os.environ.get(variable)
+    if not value:
         raise ConfigurationError(f"{variable} is not set; set it to {meaning}")
     return value
 
 
 def _reject_variables(*variables: str) -> None:
-    for variable in filter(os.environ.get, variables):
-        raise ConfigurationError(f"both ZMQRAFT_CONFIG and {variable} are set; move that setting into the file")
+    for variable in variables:
+        if os.environ.get(variable):
+            raise ConfigurationError(f"both ZMQRAFT_CONFIG and {variable} are set; move that setting into the file")
 
 
 @contextlib.contextmanager
@@ -158,7 +162,8 @@ def read_config_file(path: str | Path, namespace: str = NAMESPACE_DEFAULT) -> Ma
     section: object = document[namespace]
     if not isinstance(section, Mapping):
         raise ConfigurationError(f"{path}: {namespace}: must be a table of settings, not {type(section).__name__}")
-    if isinstance(keys := section.get("keys"), str):
+    keys = section.get("keys")
+    if isinstance(keys, str):
         # Resolve against the file's directory, so that the working directory does not matter.
         section = {**section, "keys": str(Path(path).parent / keys)}
     return section

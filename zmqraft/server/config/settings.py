@@ -58,11 +58,13 @@ def _parse_web_url(url: str) -> tuple[str, str, int]:
 
 def _absolute_path(value: object) -> str:
     """Resolve a path against the working directory, which the application may change later."""
-    return str((value if isinstance(value, Path) else Path(text(value))).absolute())
+    path = value if isinstance(value, Path) else Path(text(value))
+    return str(path.absolute())
 
 
 def _web_url(value: object) -> str:
-    _parse_web_url(url := text(value))
+    url = text(value)
+    _parse_web_url(url)
     return url
 
 
@@ -249,7 +251,9 @@ class BroadcastSettings(Section):
     @property
     def bind_url(self) -> str | None:
         """The URL that the PUB socket binds, or None if broadcasting is disabled."""
-        return None if self.url is None else self.bind or self.url
+        if self.url is None:
+            return None
+        return self.bind or self.url
 
 
 @dataclass(frozen=True)
@@ -338,7 +342,11 @@ def _bytes(value: object) -> bytes:
 
 
 def _read_secret(value: object) -> bytes:
-    return value if isinstance(value, bytes) else b"" if value == "" else text(value).encode()
+    if isinstance(value, bytes):
+        return value
+    if value == "":
+        return b""
+    return text(value).encode()
 
 
 def _read_keys(value: object) -> Keys:
@@ -502,7 +510,8 @@ class Settings(Section):
     def _addresses(self) -> Iterator[tuple[str, PeerAddress]]:
         """Yield the key path and the value of each item in ``peers`` and ``spares``."""
         for name in ("peers", "spares"):
-            yield from ((f"{name}[{position}]", peer) for position, peer in enumerate(getattr(self, name)))
+            for position, peer in enumerate(getattr(self, name)):
+                yield f"{name}[{position}]", peer
 
     def _check_peers(self) -> None:
         self._set("peers", tuple(self.peers))
@@ -520,7 +529,8 @@ class Settings(Section):
                 raise self.error(f"{item}.id", f"another peer already has the id {peer.id!r}")
             ids.add(peer.id)
             for name, url in (("url", split_key(peer.url)[0]), ("pub", peer.pub), ("plain", peer.plain)):
-                if url is not None and urls.setdefault(url, key_path := f"{item}.{name}") != key_path:
+                key_path = f"{item}.{name}"
+                if url is not None and urls.setdefault(url, key_path) != key_path:
                     raise self.error(key_path, f"{url!r} is already used by {urls[url]}")
 
     def _check_own_urls(self) -> None:
@@ -569,13 +579,20 @@ class Settings(Section):
     def url(self) -> str:
         """The advertised URL. For a joining peer, this is the bind URL."""
         own = self.own_address
-        return own.url if own is not None else with_key(self.bind_url, self.keys.public if self.keys else "")
+        if own is not None:
+            return own.url
+        return with_key(self.bind_url, self.keys.public if self.keys else "")
 
     @property
     def bind_url(self) -> str:
         """The URL that the ROUTER socket binds."""
         own = self.own_address
-        return self.router_bind or (split_key(own.url)[0] if own is not None else "")
+        if self.router_bind:
+            return self.router_bind
+        if own is None:
+            return ""
+        address, _ = split_key(own.url)
+        return address
 
     @property
     def local_urls(self) -> dict[str, str]:
@@ -624,7 +641,8 @@ class Settings(Section):
         urls = {}
         for peer_id, url in members.items():
             with contextlib.suppress(ConfigurationError):
-                parse_url(link_url := self._link_url(peer_id, url))
+                link_url = self._link_url(peer_id, url)
+                parse_url(link_url)
                 urls[peer_id] = link_url
         return urls
 
@@ -671,10 +689,12 @@ class Settings(Section):
             values["id"] = id
         elif "id" not in values:
             raise cls.error("id", "is missing; set it in the file or on the command line, or set ZMQRAFT_ID")
-        if isinstance(keys := values.get("keys"), str) and isinstance(values["id"], str):
+        keys = values.get("keys")
+        if isinstance(keys, str) and isinstance(values["id"], str):
             values["keys"] = _key_file(keys, values["id"])
         kwargs = cls._read(values, "router")
-        kwargs["peers"], kwargs["spares"] = read_peers(mapping, "peers"), read_peers(mapping, "spares")
+        kwargs["peers"] = read_peers(mapping, "peers")
+        kwargs["spares"] = read_peers(mapping, "spares")
         router = _RouterSettings.from_table(checked(cls, "router", table, mapping.get("router", {})))
         kwargs["router_bind"] = router.bind if bind is None else bind
         own = next((peer for peer in kwargs["peers"] + kwargs["spares"] if peer.id == kwargs["id"]), None)
@@ -710,7 +730,8 @@ def settings_for_clients(mapping: Mapping[str, Any]) -> tuple[tuple[PeerAddress,
 
 def read_peers(mapping: Mapping[str, Any], name: str) -> tuple[PeerAddress, ...]:
     """Return the setting ``peers`` or ``spares`` from the contents of a configuration file."""
-    if not isinstance(value := mapping.get(name, ()), list | tuple):
+    value = mapping.get(name, ())
+    if not isinstance(value, list | tuple):
         raise Settings.error(name, f"must be a list of peers, not {value!r}")
     peers = []
     for position, item in enumerate(value):

@@ -39,7 +39,10 @@ def duration(default: float, *, min_ms: int = 1, max_ms: int = _TIMER_MS_MAX, op
         return value
 
     def read(value: object) -> float | None:
-        return None if value is None and optional else integer(min_ms, max_ms, " ms")(value) / 1000
+        if value is None and optional:
+            return None
+        milliseconds: int = integer(min_ms, max_ms, " ms")(value)
+        return milliseconds / 1000
 
     return field(default=default, metadata={"check": check, "optional": optional, "read": read, "duration": True})
 
@@ -79,7 +82,9 @@ class Section:
         """Return the value of the field ``name`` in the unit of configuration files."""
         value = getattr(self, name)
         item = next(item for item in fields(cast(Any, self)) if item.name == name)
-        return round(value * 1000) if value is not None and "duration" in item.metadata else value
+        if value is not None and "duration" in item.metadata:
+            return round(value * 1000)
+        return value
 
     def _set(self, name: str, value: object) -> None:
         """Assign to a frozen field during initialization."""
@@ -198,7 +203,9 @@ def _suggestion(key: str, known: Iterable[str]) -> str:
     """Suggest a similar known name, ignoring case and separators, or list all known names."""
     spellings = {_normalize(name): name for name in known}
     close = difflib.get_close_matches(_normalize(key), spellings, n=1)
-    return f"; did you mean {spellings[close[0]]}?" if close else f"; the valid settings are {', '.join(sorted(known))}"
+    if close:
+        return f"; did you mean {spellings[close[0]]}?"
+    return f"; the valid settings are {', '.join(sorted(known))}"
 
 
 def _normalize(key: str) -> str:

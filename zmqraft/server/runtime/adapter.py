@@ -29,13 +29,18 @@ from zmqraft.server.runtime.results import REPLY_SIZE, checked
 
 logger = get_logger(__name__)
 
-#: The limits for the custom messages that wait for the state machine: their number, and their bytes.
+#: Maximum number of custom messages that wait for the state machine.
 MESSAGE_COUNT_MAX: Final = 4096
+#: Maximum total bytes of those messages.
 _MESSAGE_SIZE_MAX: Final = 32 * 1024 * 1024
 #: The memory that a frame of such a message takes in addition to its content, in bytes.
 _FRAME_OVERHEAD: Final = 64
-#: For each key, the number of waiting batches of queries, and their bytes. Then the bytes of unconfirmed responses.
-_QUERY_LIMITS: Final = (4096, 32 * 1024 * 1024, 16 * 1024 * 1024)
+#: Maximum number of waiting batches of queries per key.
+_QUERY_COUNT_MAX: Final = 4096
+#: Maximum total bytes of those batches per key.
+_QUERY_SIZE_MAX: Final = 32 * 1024 * 1024
+#: The bytes of unconfirmed responses at which no further queries run.
+_UNCONFIRMED_SIZE_MAX: Final = 16 * 1024 * 1024
 #: Seconds between calls of `StateMachineBase.status`.
 _STATUS_INTERVAL: Final = 0.25
 #: Seconds for which queries may run while entries wait.
@@ -57,8 +62,10 @@ def primed(state: bytes | Iterable[bytes] | None) -> bytes | Iterable[bytes] | N
 
     A container is copied. Anything lazy runs up to its first chunk, so that a generator makes its own copy.
     """
-    if state is None or isinstance(state, (bytes, bytearray, memoryview)):
-        return None if state is None else bytes(state)
+    if state is None:
+        return None
+    if isinstance(state, (bytes, bytearray, memoryview)):
+        return bytes(state)
     if isinstance(state, Collection):
         return [_frozen(chunk) for chunk in state]
     chunks = iter(state)
@@ -137,7 +144,8 @@ class MachineAdapter(HostedMachine):
         self._has_role_handler = has("on_role_change")
         self.ticks_after_apply = self.is_inline and self._has_tick
         self._status: Mapping[str, Any] = {}
-        self._status_at = self._traceback_at = -math.inf
+        self._status_at = -math.inf
+        self._traceback_at = -math.inf
         self._is_status_queued = False
         #: When `StateMachineBase.tick` is due. Only the state machine's thread lowers it.
         self._tick_at = math.inf
@@ -151,7 +159,8 @@ class MachineAdapter(HostedMachine):
         #: Fails the running query or message, with a reason.
         self._fail_running: Callable[[str], None] | None = None
         self._messages_lock = threading.Lock()
-        self._message_count = self._message_size = 0
+        self._message_count = 0
+        self._message_size = 0
 
     @property
     def last_applied(self) -> int:
@@ -249,7 +258,8 @@ class MachineAdapter(HostedMachine):
 
     def _open_queries(self) -> None:
         host = self._host
-        reads = ReadQueue(self._raft.current_term, host.wakeup, (b"", b""), _QUERY_LIMITS)
+        limits = (_QUERY_COUNT_MAX, _QUERY_SIZE_MAX, _UNCONFIRMED_SIZE_MAX)
+        reads = ReadQueue(self._raft.current_term, host.wakeup, (b"", b""), limits)
         reads.worker = Wakeup(self._serve_queries) if self.is_inline else host.applier_wakeup
         self._leadership = (reads, self._raft.log.last_index)
         host.engine.reads = reads
@@ -258,7 +268,8 @@ class MachineAdapter(HostedMachine):
         if self._leadership is None:
             return
         reads, _ = self._leadership
-        self._leadership = self._host.engine.reads = None
+        self._leadership = None
+        self._host.engine.reads = None
         redirect = encode_redirect(self._raft.known_leader_id)
         for route in reads.withdraw():
             self._host.send(route, [redirect])
@@ -266,7 +277,8 @@ class MachineAdapter(HostedMachine):
     def _serve_queries(self) -> bool:
         """Run the queries whose read index is applied. Return True if some of them were left for later."""
         queries = self._queries
-        if (leadership := self._leadership) is None:
+        leadership = self._leadership
+        if leadership is None:
             queries.clear()
             return False
         reads, earlier_index = leadership
@@ -389,7 +401,8 @@ class MachineAdapter(HostedMachine):
             self._host.submit(self._refresh_status)
         if self.is_inline:
             return self._machine.tick(now)
-        if now < (due := self._tick_at):
+        due = self._tick_at
+        if now < due:
             return due
         if not self._is_tick_queued:
             self._is_tick_queued = True

@@ -149,7 +149,8 @@ class Compactor:
         self._saved_size = 0
         # The expected size of the latest snapshot that was begun.
         self._captured_size = 0 if deferred is None else deferred.size
-        self._compact = compact = settings.data.compact
+        compact = settings.data.compact
+        self._compact = compact
         self._old_files_max = settings.old_files_max
         is_enabled = settings.request_id_ttl is not None and bool(compact.after_bytes or compact.after_entries)
         # Whether the log is compacted by its size. An exclusive state machine decides that by itself.
@@ -208,7 +209,9 @@ class Compactor:
         """
         with self._lock:
             self._closed.set()
-            jobs = [*self._requests, *([self._job] if self._job is not None else [])]
+            jobs = [*self._requests]
+            if self._job is not None:
+                jobs.append(self._job)
             self._requests.clear()
         self._deferred = None  # Its file is closed when it is garbage-collected.
         for job in jobs:
@@ -242,7 +245,9 @@ class Compactor:
             self._next_check = now + _CHECK_INTERVAL
             self._engine.set_compaction_blocker(self._blocking_reason())
             self._begin_next(now)
-        return math.inf if self._job is not None else self._next_check + _CHECK_INTERVAL
+        if self._job is not None:
+            return math.inf
+        return self._next_check + _CHECK_INTERVAL
 
     def _begin_next(self, now: float) -> None:
         deferred = self._deferred
@@ -310,7 +315,9 @@ class Compactor:
         self._engine.zmq_raft_members()
         if self._is_unsupported:
             return "the state machine does not support snapshots"
-        return None if self._deferred is None else self._deferral_reason(self._deferred.index)
+        if self._deferred is None:
+            return None
+        return self._deferral_reason(self._deferred.index)
 
     def _deferral_reason(self, index: int) -> str | None:
         """Return why compaction up to ``index`` must be deferred, or None."""
@@ -323,7 +330,9 @@ class Compactor:
         if has_space and (reason := self._machine.retention_reason(index)) is not None:
             return reason
         # Followers copy the old snapshot, and observers a recent state.
-        size = max(self._log.snapshot.size, 0 if self._deferred is None else self._deferred.size)
+        size = self._log.snapshot.size
+        if self._deferred is not None:
+            size = max(size, self._deferred.size)
         return self._readers.retention_reason(index, size, has_space=has_space)
 
     def _is_due(self, now: float) -> bool:
@@ -335,15 +344,7 @@ class Compactor:
         if applied > log.last_index:
             return False  # A persistent state machine can be ahead of a log that was repaired.
         if self._engine.spare_size < math.inf and (size := self._expected_size()):
-            gain = self._growth.size_until(applied)
-            if self._is_automatic:
-                # Even one entry after the snapshot can keep a large file from being deleted.
-                is_useful = gain >= _GAIN_MIN or now >= self._begun_at + _EARLY_INTERVAL
-            else:
-                # The state may have shrunk since the last snapshot.
-                is_useful = gain + (self._saved_size or log.snapshot.size) - size >= _GAIN_MIN
-            # A snapshot that does not fit would fill the disk, which stops the peer.
-            return is_useful and size < self._engine.spare_size
+            return self._is_due_early(now, applied, size)
         if self._machine.wants_snapshot():
             return True
         if self._is_automatic and compact.after_bytes is not None:
@@ -351,6 +352,19 @@ class Compactor:
             if self._growth.size_until(applied) >= size_max:
                 return True
         return compact.after_entries is not None and applied - log.snapshot.index >= compact.after_entries
+
+    def _is_due_early(self, now: float, applied: int, size: int) -> bool:
+        """Return whether a snapshot of ``size`` bytes fits on a nearly full disk, and would free enough space."""
+        gain = self._growth.size_until(applied)
+        if self._is_automatic:
+            # Even one entry after the snapshot can keep a large file from being deleted.
+            is_useful = gain >= _GAIN_MIN or now >= self._begun_at + _EARLY_INTERVAL
+        else:
+            # The state may have shrunk since the last snapshot.
+            previous_size = self._saved_size or self._log.snapshot.size
+            is_useful = gain + previous_size - size >= _GAIN_MIN
+        # A snapshot that does not fit would fill the disk, which stops the peer.
+        return is_useful and size < self._engine.spare_size
 
     # --- steps --------------------------------------------------------------------------------------------------------
 
@@ -376,9 +390,9 @@ class Compactor:
         if self._is_automatic and not job.futures:
             # The state may have outgrown the estimate.
             state = _limited(state, self._log.spare_size())
-        index = yield from self._write(job, index, state)
+        snapshot_index = yield from self._write(job, index, state)
         self._saved_size = reported_size
-        return index
+        return snapshot_index
 
     def _pack_requests(self, index: int) -> Generator[Callable[[], Any] | None, Any, bytes]:
         """Return the request ids up to ``index``. There may be millions, so the copy spans several iterations."""
@@ -438,7 +452,9 @@ class Compactor:
         def throttle() -> None:
             nonlocal started_at
             elapsed = time.monotonic() - started_at
-            pause = min(elapsed * _PAUSE_RATIO, pause_max) if elapsed >= _WORK_MIN else 0.0
+            pause = 0.0
+            if elapsed >= _WORK_MIN:
+                pause = min(elapsed * _PAUSE_RATIO, pause_max)
             if self._closed.wait(pause):
                 raise ClosedError(f"peer {self._id} is closed")
             if pause:
@@ -447,10 +463,10 @@ class Compactor:
         return throttle
 
     def _context_at(self, index: int) -> Generator[Callable[[], Any] | None, Any, SnapshotContext]:
-        config_index, configuration = self._engine.raft.configurations.base
-        if config_index == 0:
+        base_index, base_configuration = self._engine.raft.configurations.base
+        if base_index == 0:
             # A peer that started without data learns the initial members only on admission.
-            self._base = (configuration, 0)
+            self._base = (base_configuration, 0)
         configuration, config_index = configuration_at(index, self._log, self._base)
         peers: PeersValue | None = configuration.to_value()
         if configuration is self._base[0] and not self._engine.raft.is_configuration_known:
@@ -515,12 +531,14 @@ class _LogGrowth:
 
     def __init__(self, log: LogBase) -> None:
         self._log = log
-        self._snapshot_index = self._counted_index = log.snapshot.index
+        self._snapshot_index = log.snapshot.index
+        self._counted_index = self._snapshot_index
         self._size = 0
 
     def size_until(self, applied: int) -> int:
         if self._snapshot_index != self._log.snapshot.index:
-            self._snapshot_index = self._counted_index = self._log.snapshot.index
+            self._snapshot_index = self._log.snapshot.index
+            self._counted_index = self._snapshot_index
             self._size = 0
         if applied > self._counted_index:
             self._size += self._log.size_between(self._counted_index + 1, applied)
@@ -542,7 +560,8 @@ def _limited(state: bytes | Iterable[bytes], size_max: float) -> Iterator[bytes]
 def rechunk(state: bytes | Iterable[bytes], throttle: Callable[[], None] = lambda: None) -> Iterator[bytes]:
     """Regroup snapshot data into chunks of a suitable size for one write, calling ``throttle`` frequently."""
     buffer = bytearray()
-    for chunk in [state] if isinstance(state, (bytes, bytearray, memoryview)) else state:
+    chunks = [state] if isinstance(state, (bytes, bytearray, memoryview)) else state
+    for chunk in chunks:
         for start in range(0, len(chunk), _CHUNK_SIZE):
             part = chunk[start : start + _CHUNK_SIZE] if len(chunk) > _CHUNK_SIZE else chunk
             if len(buffer) + len(part) > _CHUNK_SIZE:
@@ -561,10 +580,10 @@ def configuration_at(
     """Return the configuration and its index at a committed ``index``. ``base`` precedes the log's first entry."""
     for config_index in reversed(log.config_indexes()):
         if config_index <= index:
-            return ClusterConfiguration.from_value(
-                decode_json(log.read(config_index, config_index, 0).payload(0))
-            ), config_index
-    if base[1] == 0 and (config_indexes := log.config_indexes()):
+            peers = decode_json(log.read(config_index, config_index, 0).payload(0))
+            return ClusterConfiguration.from_value(peers), config_index
+    _, base_index = base
+    if base_index == 0 and (config_indexes := log.config_indexes()):
         # If the peer started without data, the base is its ``peers`` setting, which may have been edited.
         change, _ = configuration_at(config_indexes[0], log, base)
         if change.old is not None:  # Otherwise, `zmqraft data recover` may have written it.

@@ -273,7 +273,9 @@ class LocalUpdates:
 
     def explained(self, error: _Error) -> _Error | ClosedError:
         """Return a client's error, or if that is due to the end of the peer, one that says why it has ended."""
-        return self._closed_error() if self._closed and isinstance(error, ClosedError) else error
+        if self._closed and isinstance(error, ClosedError):
+            return self._closed_error()
+        return error
 
     def results_of(self, request_ids: Sequence[bytes], first_index: int) -> list[Result]:
         """Return the results of consecutive, applied updates."""
@@ -302,7 +304,12 @@ class LocalUpdates:
             read_future = self._open_client().submit_read_index(timeout=timeout)
         except ClosedError as error:
             raise self.explained(error) from None
-        future.add_done_callback(lambda done: read_future.cancel() if done.cancelled() else None)
+
+        def pass_on_cancellation(done: Future[int]) -> None:
+            if done.cancelled():
+                read_future.cancel()
+
+        future.add_done_callback(pass_on_cancellation)
         read_future.add_done_callback(lambda done: self._on_read_index(future, deadline, done))
         return future
 
@@ -358,14 +365,16 @@ class LocalUpdates:
         urls = self._settings.link_urls(dict(self._settings.peer_urls)) | members
         # This peer comes first, because it tracks the leader. Peers that appear only in the settings come last, because
         # they may have been removed.
-        return sorted(urls.items(), key=lambda peer: (peer[0] != self._settings.id, peer[0] not in members))
+        ids = sorted(urls, key=lambda peer_id: (peer_id != self._settings.id, peer_id not in members))
+        return [(peer_id, urls[peer_id]) for peer_id in ids]
 
     def client(self, kind: type[_Client]) -> _Client:
         """Return the client of a kind, and create it if necessary. Raises ClosedError."""
         check_process(self._process_id, "peer")
         with self._lock:
             self._check_open()
-            if (client := self._clients.get(kind)) is None:
+            client = self._clients.get(kind)
+            if client is None:
                 client = self._connect(self._known_peers(), kind)
                 client.attach(self)
                 self._clients[kind] = client
@@ -379,7 +388,9 @@ class LocalUpdates:
             raise self._closed_error()
 
     def _closed_error(self) -> ClosedError:
-        return ClosedError("the peer is closed" if self._reason is None else f"the peer has failed: {self._reason}")
+        if self._reason is None:
+            return ClosedError("the peer is closed")
+        return ClosedError(f"the peer has failed: {self._reason}")
 
     # --- in the client's thread -------------------------------------------------------------------------------------
 
@@ -416,7 +427,8 @@ class LocalUpdates:
         due = []
         with self._lock:
             while self._waiters and self._waiters[0][0] <= self.last_applied:
-                due.append(heapq.heappop(self._waiters)[2])
+                _, _, future = heapq.heappop(self._waiters)
+                due.append(future)
         for future in due:
             complete(future, self.last_applied)
 

@@ -175,7 +175,9 @@ def compact_offline(
         with contextlib.closing(open_persistence(settings)) as state:
             log = stack.enter_context(contextlib.closing(open_log(settings_for_log(settings, state))))
         machine = stack.enter_context(contextlib.closing(make_machine()))
-        commit_index = _last_committed(settings, log, machine) if index is None else index
+        commit_index = index
+        if commit_index is None:
+            commit_index = _last_committed(settings, log, machine)
         if not log.snapshot.index <= commit_index <= log.last_index:
             raise ConfigurationError(f"index {commit_index} is out of range [{log.snapshot.index}, {log.last_index}]")
         target = commit_index if force else min(commit_index, log.prune_index)
@@ -298,10 +300,13 @@ def recover_offline(
     if fs.kind(str(settings.data.raft_path)) != "file":
         raise ConfigurationError(f"no data found for peer {settings.id!r}: {settings.data.raft_path} is missing")
     _check_log(settings.data, fs)
-    random = random or SystemRandom()
+    if random is None:
+        random = SystemRandom()
     with lock_directory(settings.data.directory, fs=fs):
         plan = _plan_recovery(settings, fs, random, check_objects)
-        return _execute_recovery(settings, plan, fs, random) if confirm(plan) else None
+        if not confirm(plan):
+            return None
+        return _execute_recovery(settings, plan, fs, random)
 
 
 def _open_with_any_secret(settings: Settings, fs: FileSystem) -> RaftPersistence:
@@ -406,8 +411,10 @@ def _back_up(settings: Settings, path: str, fs: FileSystem) -> str:
     """Back up a file. Backups of log files go beside the log directory, which must contain nothing else."""
     directory = PurePath(path).parent
     log_path = settings.data.log_path
+    if log_path in PurePath(path).parents:
+        directory = log_path.parent
     with wrap_os_errors(f"back up {path} (no data was modified)"):
-        return backup_file(fs, path, str(log_path.parent if log_path in PurePath(path).parents else directory))
+        return backup_file(fs, path, str(directory))
 
 
 # --- move -----------------------------------------------------------------------------------------------------------
@@ -435,7 +442,8 @@ def move_offline(settings: Settings, check_stopped: Callable[[list[str]], None])
     with lock_directory(data.directory):
         with contextlib.closing(open_persistence(settings, fs=OverlayFileSystem(OS_FILE_SYSTEM))) as state:
             stored = {} if state.peers is None else ClusterConfiguration.from_value(state.peers).urls
-        if not (changes := changed_addresses(settings, stored)):
+        changes = changed_addresses(settings, stored)
+        if not changes:
             return False
         addresses = [(split_key(stored[peer.id])[0], peer) for peer in settings.known_peers if peer.id in stored]
         check_stopped([old for old, peer in addresses if old not in (split_key(peer.url)[0], peer.plain)])
@@ -452,8 +460,9 @@ def move_offline(settings: Settings, check_stopped: Callable[[list[str]], None])
 
 def check_restored_id(peer_id: str, peers: Sequence[PeerAddress]) -> None:
     """Raise ConfigurationError unless this is the one peer that may be restored."""
+    first = min((peer.id for peer in peers), default=peer_id)
     # Each restored peer would lead a cluster of its own.
-    if peer_id != (first := min((peer.id for peer in peers), default=peer_id)):
+    if peer_id != first:
         raise ConfigurationError(
             f"restore {first}, not {peer_id}: only the peer with the lowest id is restored, and the others join it "
             f"with empty data directories. If {first} is gone for good, remove it from the list of peers"
@@ -501,7 +510,10 @@ def _restoring(data: DataSettings, load: Callable[[], _T]) -> Iterator[_T]:
                 f"replacing, move ALL of their data directories away (on this host, {data.directory}), and retry"
             )
         # No peer has run since the marker was written, so this is from an interrupted restore.
-        (shutil.rmtree if path.is_dir() else Path.unlink)(path)
+        if path.is_dir():
+            shutil.rmtree(path)
+        else:
+            path.unlink()
     marker.touch()
     OS_FILE_SYSTEM.sync_directory(str(data.directory))
     try:

@@ -306,18 +306,21 @@ def changed_addresses(settings: Settings, stored: Mapping[str, str]) -> dict[str
     That is this peer or, if either list lacks this peer, all the members that both lists have.
     """
     peers = [peer for peer in settings.known_peers if peer.id in stored]
-    peers = [peer for peer in peers if peer.id == settings.id] or peers
-    changes = {
-        peer.id: (old, new)
-        for peer in peers
-        if (old := split_key(stored[peer.id])[0]) not in (new := split_key(peer.url)[0], peer.plain)
-    }
+    if own := [peer for peer in peers if peer.id == settings.id]:
+        peers = own
+    changes = {}
+    for peer in peers:
+        old, _ = split_key(stored[peer.id])
+        new, _ = split_key(peer.url)
+        if old not in (new, peer.plain):
+            changes[peer.id] = (old, new)
     return changes if len(changes) == len(peers) else {}
 
 
 def move_marker(settings: Settings, changes: Mapping[str, tuple[str, str]]) -> Path:
     """Return the file that confirms these `changed_addresses`. A copy of it confirms no other addresses."""
-    return settings.data.directory / f"moved-{hashlib.sha256(repr(sorted(changes.items())).encode()).hexdigest()[:16]}"
+    digest = hashlib.sha256(repr(sorted(changes.items())).encode()).hexdigest()
+    return settings.data.directory / f"moved-{digest[:16]}"
 
 
 def _check_move(settings: Settings, stored: Mapping[str, str], changes: Mapping[str, tuple[str, str]]) -> None:
@@ -350,5 +353,6 @@ def _check_move(settings: Settings, stored: Mapping[str, str], changes: Mapping[
 
 def _has_moved(old_url: str, new_url: str) -> bool:
     """Return whether two URLs have the same public key but different addresses."""
-    (old_address, old_key), (new_address, new_key) = split_key(old_url), split_key(new_url)
-    return old_address != new_address and old_key == new_key != ""
+    old_address, old_key = split_key(old_url)
+    new_address, new_key = split_key(new_url)
+    return old_address != new_address and old_key == new_key and new_key != ""

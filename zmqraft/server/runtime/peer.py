@@ -17,7 +17,7 @@ from concurrent.futures import Future, InvalidStateError
 from pathlib import Path
 from queue import SimpleQueue
 from random import Random
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, NamedTuple, TypeVar
 
 from zmqraft._accel import EXTENSIONS, EXTENSIONS_DISABLED, PURE_REASON, env_flag
 from zmqraft._logging import LOG_QUEUE, get_logger
@@ -229,7 +229,8 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
 
     def _open(self, parts: Parts) -> None:
         with parts.resources:
-            self.settings, self.state_machine = parts.settings, parts.state_machine
+            self.settings = parts.settings
+            self.state_machine = parts.state_machine
             self._platform = _RealPlatform(parts, self._random, self)
             self._resources = parts.resources.pop_all()
 
@@ -515,7 +516,8 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
 
         def copy(_: object) -> None:
             error = request.exception()
-            complete(future, None if error else request.result(), error)
+            result = None if error else request.result()
+            complete(future, result, error)
 
         request.add_done_callback(copy)
         self._opened.wake()
@@ -579,6 +581,13 @@ def begin_close(peer: ZmqRaft) -> None:
     peer._opened.wake()
 
 
+class _Worker(NamedTuple):
+    """A background thread and its jobs. The job None stops it."""
+
+    thread: threading.Thread
+    jobs: SimpleQueue[Callable[[], None] | None]
+
+
 class _RealPlatform:
     """The `Platform` of a real peer: the system's clocks, ZeroMQ sockets, and threads."""
 
@@ -586,12 +595,17 @@ class _RealPlatform:
     wall_seconds = staticmethod(time.time)
 
     def __init__(self, parts: Parts, random: Random, peer: ReadyEmitter) -> None:
-        self._settings = settings = parts.settings
-        self.random, self.run_id = random, os.urandom(8)
-        self.emit, self._set_ready = peer.emit, peer.set_ready
+        settings = parts.settings
+        self._settings = settings
+        self.random = random
+        self.run_id = os.urandom(8)
+        self.emit = peer.emit
+        self._set_ready = peer.set_ready
         self._thread: threading.Thread | None = None
-        self._threads: dict[str, tuple[threading.Thread, SimpleQueue[Callable[[], None] | None]]] = {}
-        self.peer_wakeup, self.applier_wakeup, self._rest = Wakeup(), Wakeup(), Wakeup()
+        self._threads: dict[str, _Worker] = {}
+        self.peer_wakeup = Wakeup()
+        self.applier_wakeup = Wakeup()
+        self._rest = Wakeup()
         self._hurry_until = -math.inf
         self._is_stopping = False
         self._is_applier_busy = False
@@ -603,11 +617,15 @@ class _RealPlatform:
             raise
         parts.resources.callback(self._close_machine, machine)
         limits = Limits(apply_size_max=0) if env_flag("ZMQRAFT_APPLY_SINGLY") else None
-        self.host = host = Host(settings, parts.log, parts.persistence, machine, self, limits)
-        self._engine = engine = host.engine
-        self._sockets = sockets = PeerSockets(engine, self.peer_wakeup, host.on_wake, host.machine.message_count_max)
+        host = Host(settings, parts.log, parts.persistence, machine, self, limits)
+        engine = host.engine
+        self.host = host
+        self._engine = engine
+        self._sockets = PeerSockets(engine, self.peer_wakeup, host.on_wake, host.machine.message_count_max)
         # Bound directly, because delegating methods would add a call to the hot path.
-        self.receive, self.send, self.wake = sockets.receive, sockets.send, sockets.wake
+        self.receive = self._sockets.receive
+        self.send = self._sockets.send
+        self.wake = self._sockets.wake
         self._send_tracked = functools.partial(send_tracked, engine.unread)
         # Publishes entries once they are applied, unless the state machine is itself the publisher.
         self._publisher: BroadcastStateMachine | None = None
@@ -664,13 +682,14 @@ class _RealPlatform:
 
         thread = threading.Thread(target=run, name=f"zmqraft {self._settings.id} {name}", daemon=True)
         thread.start()
-        self._threads[name] = (thread, jobs)
+        self._threads[name] = _Worker(thread, jobs)
 
     def _stop_thread(self, name: ThreadName) -> None:
         """Let a thread finish its jobs."""
         thread, jobs = self._threads[name]
         jobs.put(None)
-        thread.join(timeout := _CLOSE_TIMEOUTS[name])
+        timeout = _CLOSE_TIMEOUTS[name]
+        thread.join(timeout)
         if thread.is_alive():
             logger.error("%s: closing although the %s thread is still busy after %g s", self.host.id, name, timeout)
 
@@ -692,8 +711,7 @@ class _RealPlatform:
         """Return the jobs of the applier thread, which lives from the state machine's first call to its last."""
         if "applier" not in self._threads:
             self._start_thread("applier")
-        _, jobs = self._threads["applier"]
-        return jobs
+        return self._threads["applier"].jobs
 
     def call_in_applier(self, function: Callable[[], _Result], timeout: float | None = None) -> _Result:
         future: Future[_Result] = Future()
@@ -703,7 +721,7 @@ class _RealPlatform:
 
     def in_applier_thread(self) -> bool:
         applier = self._threads.get("applier")
-        return applier is not None and threading.current_thread() is applier[0]
+        return applier is not None and threading.current_thread() is applier.thread
 
     def _stop_applier(self) -> None:
         """Let the applier thread finish its jobs."""
@@ -726,10 +744,9 @@ class _RealPlatform:
 
     def _stop_applier_thread(self) -> None:
         if (applier := self._threads.get("applier")) is not None:
-            thread, jobs = applier
-            jobs.put(None)
+            applier.jobs.put(None)
             if not self._is_applier_busy:
-                thread.join()
+                applier.thread.join()
 
     def hurry(self) -> None:
         self._hurry_until = time.monotonic() + _HURRY_SECONDS
@@ -750,14 +767,14 @@ class _RealPlatform:
             else:
                 on_done(result)
 
-        self._threads[thread][1].put(job)
+        self._threads[thread].jobs.put(job)
 
     def in_peer_thread(self) -> bool:
         return threading.current_thread() is self._thread
 
     def in_helper_thread(self) -> bool:
         """Return whether the caller runs in a thread that calls the application, and that the shutdown joins."""
-        threads = [thread for thread, _ in [*self._threads.values()]]
+        threads = [worker.thread for worker in [*self._threads.values()]]
         return threading.current_thread() in threads or self.host.local_updates.in_client_thread()
 
     # --- sockets ------------------------------------------------------------------------------------------------------
@@ -792,7 +809,8 @@ class _RealPlatform:
     def on_applied(self, index: int, batch: EntryBatch | None) -> None:
         if batch is not None:
             self._sockets.io_threads.update_policy(len(batch))
-        if (publisher := self._publisher) is None:
+        publisher = self._publisher
+        if publisher is None:
             return
         with self._publisher_lock:
             if batch is not None and index >= self._first_published_index:
@@ -817,8 +835,10 @@ class _RealPlatform:
 
     def maintain(self, now: float) -> float:
         self._sockets.check_keys(now)
+        due = None
         with self._publisher_lock:
-            due = None if self._publisher is None else self._publisher.tick(now)
+            if self._publisher is not None:
+                due = self._publisher.tick(now)
         return min(self._sockets.enforce_limits(now), math.inf if due is None else due)
 
     def status(self) -> dict[str, Any]:

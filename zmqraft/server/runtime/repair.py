@@ -58,7 +58,8 @@ def open_repaired(
                     wrap_os_errors(f"repair {error.path}"),
                     contextlib.closing(Repair(settings, state, error, Random())) as repair,
                 ):
-                    sockets = sockets or _RepairSockets(settings, stored_members(settings, state), stack, stopped)
+                    if sockets is None:
+                        sockets = _RepairSockets(settings, stored_members(settings, state), stack, stopped)
                     sockets.run(repair)
 
 
@@ -101,7 +102,9 @@ class _RepairSockets:
             zmq.select(sockets, [], [], _POLL_MS / 1000)
             self._serve(repair)
             for peer_id, link in self._links.items():
-                responses = link.maintain(time.monotonic()) or link.receive()
+                responses = link.maintain(time.monotonic())
+                if not responses:
+                    responses = link.receive()
                 link.flush()
                 for frames in responses:
                     repair.receive_reply(peer_id, frames, time.monotonic())
@@ -138,4 +141,5 @@ class _RepairSockets:
         except zmq.ZMQError:
             # The message has arrived at the plaintext endpoint.
             key = ""
-        return self._access.allows(key, message[2].bytes, len(message))
+        message_type = message[2].bytes
+        return self._access.allows(key, message_type, len(message))

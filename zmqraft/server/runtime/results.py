@@ -16,8 +16,9 @@ from zmqraft.protocol.results import FORGOTTEN, VALUE_TYPES, Result, failure, si
 REPLY_SIZE: Final = 4 * 1024 * 1024
 #: The memory for recent results, in bytes.
 CACHE_SIZE_MAX: Final = 32 * 1024 * 1024
-#: The approximate memory that a result, and a batch, take in addition to their content.
+#: The approximate bytes of memory that a result takes in addition to its content.
 _RESULT_OVERHEAD: Final = 64
+#: The approximate bytes of memory that a batch takes in addition to its results.
 _BATCH_OVERHEAD: Final = 256
 
 
@@ -95,7 +96,10 @@ class ResultCache:
                 start = max(first, index)
                 stop = min(last, last_index) + 1
                 results += [FORGOTTEN] * (start - index)
-                results += [None] * (stop - start) if known is None else known[start - first : stop - first]
+                if known is None:
+                    results += [None] * (stop - start)
+                else:
+                    results += known[start - first : stop - first]
                 index = stop
                 position += 1
         results += [FORGOTTEN] * (last_index + 1 - index)
@@ -104,8 +108,10 @@ class ResultCache:
 
 def _checked_batch(first_index: int, values: Sequence[Any]) -> tuple[list[Result], int]:
     """Return the results for the values of consecutive entries, and their total size."""
-    if VALUE_TYPES.issuperset(map(type, values)) and (size := sum(map(len, filter(None, values)))) <= RESULT_SIZE_MAX:
-        return [*values], size
+    if VALUE_TYPES.issuperset(map(type, values)):
+        size = sum(map(len, filter(None, values)))
+        if size <= RESULT_SIZE_MAX:
+            return [*values], size
     results = [checked(value, f"entry {index} was applied") for index, value in enumerate(values, first_index)]
     return results, sum(map(size_of, results))
 

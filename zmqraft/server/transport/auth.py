@@ -71,7 +71,9 @@ def role_for(message_type: bytes, frame_count: int) -> KeyRole:
         return KeyRole.WRITER
     # All remaining extensions are peer-to-peer messages.
     is_extension = message_type.startswith(constants.CAPABILITIES)
-    return KeyRole.PEER if is_extension or InboundRpcs.is_peer_type(message_type) else KeyRole.WRITER
+    if is_extension or InboundRpcs.is_peer_type(message_type):
+        return KeyRole.PEER
+    return KeyRole.WRITER
 
 
 class Access:
@@ -131,8 +133,9 @@ class Access:
         path = self.keys.authorized_path
         previous = self._observed_version
         self._observed_version = file_version(path)
+        is_stable = self._observed_version == previous
         try:
-            if self._authorized is None or previous == self._observed_version != self._loaded_version:
+            if self._authorized is None or (is_stable and self._observed_version != self._loaded_version):
                 # Read without the lock, so that a hung disk cannot block the peer.
                 authorized = read_authorized_keys(path) if path.exists() else {}
                 if self._authorized is not None:
@@ -156,7 +159,8 @@ class Access:
 
     def identify(self, key: str) -> Caller | None:
         """Return the identity of a key, or None if it is not authorized."""
-        if (found := self.roles.get(key)) is None:
+        found = self.roles.get(key)
+        if found is None:
             return None
         role, name = found
         return Caller(key, name or self.peer_ids.get(key, ""), role)
@@ -240,21 +244,31 @@ class ZapAuthenticator:
         next_refresh = 0.0
         with self._socket as socket:
             while not self._closing.is_set():
-                if (now := time.monotonic()) >= next_refresh:
+                now = time.monotonic()
+                if now >= next_refresh:
                     next_refresh = now + _REFRESH_INTERVAL
                     self._refresh()
-                while self._delayed and self._delayed[0][0] <= now:
-                    socket.send_multipart(self._delayed.popleft()[1])
-                deadline = min(next_refresh, self._delayed[0][0]) if self._delayed else next_refresh
+                deadline = min(next_refresh, self._send_delayed(now))
                 if socket.poll(math.ceil((deadline - now) * 1000)):
                     route, delimiter, *request = socket.recv_multipart()
                     if self._closing.is_set():
                         return
                     response = [route, delimiter, *self._respond(request)]
-                    if response[4] == _ZAP_OK or not self._is_flood(now):
+                    status_code = response[4]
+                    if status_code == _ZAP_OK or not self._is_flood(now):
                         socket.send_multipart(response)
                     else:
                         self._delayed.append((now + _REJECTION_DELAY_S, response))
+
+    def _send_delayed(self, now: float) -> float:
+        """Send the delayed rejections that are due. Return when the next one is due, or math.inf."""
+        while self._delayed:
+            send_at, response = self._delayed[0]
+            if send_at > now:
+                return send_at
+            self._delayed.popleft()
+            self._socket.send_multipart(response)
+        return math.inf
 
     def _refresh(self) -> None:
         problem = ""
@@ -274,7 +288,8 @@ class ZapAuthenticator:
         """
         self.rejected += 1
         if now >= self._window_end:
-            self._window_count, self._window_end = 0, now + 1.0
+            self._window_count = 0
+            self._window_end = now + 1.0
         self._window_count += 1
         return self._window_count > REJECTIONS_MAX
 
@@ -292,7 +307,9 @@ class ZapAuthenticator:
 
     def _report(self, public: str, address: str) -> None:
         now = time.monotonic()
-        if now < self._next_report.get(public, now if len(self._next_report) < _REPORTED_MAX else math.inf):
+        if public not in self._next_report and len(self._next_report) >= _REPORTED_MAX:
+            return
+        if now < self._next_report.get(public, now):
             return
         self._next_report[public] = now + _REPORT_INTERVAL
         logger.warning(

@@ -70,7 +70,9 @@ def bind_router(
     Returns:
         An address without encryption, preferring a non-loopback one, or None if there is none.
     """
-    peer_urls = [] if settings.router_bind else [peer.url for peer in settings.peers if peer.id != settings.id]
+    peer_urls = []
+    if not settings.router_bind:
+        peer_urls = [peer.url for peer in settings.peers if peer.id != settings.id]
 
     def listen(url: str, fallback: str | None = None) -> str:
         bound = []
@@ -85,7 +87,9 @@ def bind_router(
     if plain_url is not None:
         fallback_url = None
         if settings.router_bind is not None:
-            fallback_url = settings.router_bind.rpartition(":")[0] + ":" + plain_url.rpartition(":")[2]
+            scheme_and_host, _, _ = settings.router_bind.rpartition(":")
+            _, _, port = plain_url.rpartition(":")
+            fallback_url = f"{scheme_and_host}:{port}"
         plain_url = listen(plain_url, fallback_url)
     # CURVE applies only to endpoints that are bound afterwards.
     settings.keys.secure_server(router)
@@ -179,7 +183,9 @@ def _numeric_urls(url: str, peer_urls: Sequence[str], is_closing: Callable[[], b
 
 
 def _urls(endpoint: Endpoint) -> list[str]:
-    return [] if endpoint.is_resolving else [tcp_url(address, endpoint.port) for address in endpoint.addresses]
+    if endpoint.is_resolving:
+        return []
+    return [tcp_url(address, endpoint.port) for address in endpoint.addresses]
 
 
 def _is_interface(name: str) -> bool:

@@ -47,8 +47,10 @@ _LINGER_MS = 200
 _SUBSCRIBER_MESSAGE_SIZE_MAX = 1024
 #: Maximum number of subscriptions handled at once, so that a flood cannot stall the peer.
 _SUBSCRIPTIONS_MAX = 1000
-#: The first byte of a subscriber's message.
-_SUBSCRIBE, _UNSUBSCRIBE = b"\1", b"\0"
+#: The first byte of a message that subscribes.
+_SUBSCRIBE = b"\1"
+#: The first byte of a message that unsubscribes.
+_UNSUBSCRIBE = b"\0"
 
 
 class BroadcastStateMachine(StateMachineBase):
@@ -206,7 +208,8 @@ class BroadcastStateMachine(StateMachineBase):
         could be applied to the wrong connection. During that time every sender is disconnected, and legitimate
         subscribers reconnect and resubscribe.
         """
-        if (socket := self._socket) is None or now < self._accept_at:
+        socket = self._socket
+        if socket is None or now < self._accept_at:
             return
         self._accept_at = now + _ACCEPT_INTERVAL
         for _ in range(_SUBSCRIPTIONS_MAX):
@@ -275,7 +278,9 @@ class BroadcastStateMachine(StateMachineBase):
             self._store_at = now + _STORE_INTERVAL
         if self._is_leader and now >= self._heartbeat_at - _HEARTBEAT_SLACK * self._heartbeat_interval:
             self._publish(None)
-        deadlines = [self._heartbeat_at] if self._is_leader else []
+        deadlines = []
+        if self._is_leader:
+            deadlines.append(self._heartbeat_at)
         if self._last_applied != self._stored_index:
             deadlines.append(self._store_at)
         return min(deadlines, default=None)

@@ -32,7 +32,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import zmq
 
@@ -102,6 +102,15 @@ class _Authenticated:
     sent: int | None = None
 
 
+class _TcpInfo(NamedTuple):
+    """The kernel's statistics of a connection."""
+
+    since_send_ms: int
+    since_receive_ms: int
+    received_size: int
+    unsent_size: int
+
+
 #: All listeners in the process, which may belong to several peers.
 _listeners: list[_Listener] = []
 #: Authenticated connections by descriptor and remote address. The descriptor alone would be reused too quickly.
@@ -165,7 +174,9 @@ def _close_inherited() -> None:
     """
     global _lock
     _lock = threading.Lock()  # another thread may have held the old lock
-    for descriptor in _descriptors() if _listeners else ():
+    if not _listeners:
+        return
+    for descriptor in _descriptors():
         _with_peer_socket(descriptor, lambda inherited, _: os.close(inherited.fileno()))
     _listeners.clear()
 
@@ -192,7 +203,9 @@ def _address(query: Callable[..., int], descriptor: int) -> _Address | None:
     family = int.from_bytes(data[:2], sys.byteorder) if sys.platform == "linux" else data[1]
     if family not in (socket.AF_INET, socket.AF_INET6):
         return None
-    return socket.inet_ntop(family, data[4:8] if family == socket.AF_INET else data[8:24]), int.from_bytes(data[2:4])
+    host = data[4:8] if family == socket.AF_INET else data[8:24]
+    port = int.from_bytes(data[2:4])
+    return socket.inet_ntop(family, host), port
 
 
 def _remote_address(descriptor: int) -> _Address | None:
@@ -210,7 +223,8 @@ def _listener_of(descriptor: int) -> _Listener | None:
 
 def _with_peer_socket(descriptor: int, action: Callable[[socket.socket, _Listener], _Result]) -> _Result | None:
     """Call ``action`` if the descriptor is a peer's listening or accepted socket. Otherwise return None."""
-    if (listener := _listener_of(descriptor)) is None:
+    listener = _listener_of(descriptor)
+    if listener is None:
         return None
     with contextlib.suppress(OSError):
         # After `socket.setdefaulttimeout`, Python makes every socket that it wraps non-blocking, unless the type has
@@ -228,7 +242,9 @@ def _with_peer_socket(descriptor: int, action: Callable[[socket.socket, _Listene
 def _with_connection(descriptor: int, action: Callable[[socket.socket, _Listener], _Result]) -> _Result | None:
     """Call ``action`` if the descriptor is an open connection that a peer accepted. Otherwise return None."""
     # A listening socket has no remote address. Shutting it down would make libzmq abort the process.
-    return None if _remote_address(descriptor) is None else _with_peer_socket(descriptor, action)
+    if _remote_address(descriptor) is None:
+        return None
+    return _with_peer_socket(descriptor, action)
 
 
 def disconnect(descriptor: int, reason: str = "") -> None:
@@ -281,7 +297,9 @@ def disconnect_oversized(evictions: Counter[str]) -> None:
     """
 
     def size(connection: socket.socket, listener: _Listener) -> int | None:
-        return _tcp_info(connection)[2] if listener.evictions is evictions else None
+        if listener.evictions is not evictions:
+            return None
+        return _tcp_info(connection).received_size
 
     size_max = _OVERSIZE_FACTOR * _frame_size_max()
     for descriptor, client in _clients():
@@ -298,7 +316,9 @@ def connected_hosts(evictions: Counter[str]) -> Counter[str]:
     """Count the connections of the listener ``evictions`` by remote address. Empty while descriptors are exhausted."""
 
     def host(connection: socket.socket, listener: _Listener) -> str | None:
-        remote = _remote_address(connection.fileno()) if listener.evictions is evictions else None
+        if listener.evictions is not evictions:
+            return None
+        remote = _remote_address(connection.fileno())
         return None if remote is None else remote[0]
 
     with contextlib.suppress(OSError):
@@ -345,20 +365,28 @@ reclaimers.append(_evict_idle)
 
 def _idle_score(connection: socket.socket, listener: _Listener) -> int:
     """Return the idle time in milliseconds, plus the penalty if the connection is unauthenticated."""
-    sent_ms, received_ms, _, _ = _tcp_info(connection)
-    return 1 + min(sent_ms, received_ms) + (0 if is_authenticated(connection.fileno()) else _UNAUTHENTICATED_PENALTY_MS)
+    info = _tcp_info(connection)
+    score = 1 + min(info.since_send_ms, info.since_receive_ms)
+    if not is_authenticated(connection.fileno()):
+        score += _UNAUTHENTICATED_PENALTY_MS
+    return score
 
 
 def _stall_score(connection: socket.socket, listener: _Listener) -> int:
-    sent_ms, _, _, unsent_size = _tcp_info(connection)
-    return 1 + sent_ms if unsent_size else 0
+    info = _tcp_info(connection)
+    if not info.unsent_size:
+        return 0
+    return 1 + info.since_send_ms
 
 
-def _tcp_info(connection: socket.socket) -> tuple[int, int, int, int]:
-    """Return ``(ms since last send, ms since last receive, bytes received, bytes unsent)``."""
+def _received_size(connection: socket.socket, listener: _Listener) -> int:
+    return _tcp_info(connection).received_size
+
+
+def _tcp_info(connection: socket.socket) -> _TcpInfo:
     if not hasattr(socket, "TCP_INFO"):  # Not Linux: treat all connections alike.
-        return 0, 0, 0, 1
-    return _TCP_INFO.unpack(connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))
+        return _TcpInfo(since_send_ms=0, since_receive_ms=0, received_size=0, unsent_size=1)
+    return _TcpInfo(*_TCP_INFO.unpack(connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)))
 
 
 def disconnect_stalled() -> None:
@@ -428,14 +456,14 @@ def _watch_memory(stop: threading.Event) -> None:
 
 def _sent_unauthenticated() -> dict[int, int]:
     """Return the bytes received per unauthenticated descriptor, and prune closed connections from `_authenticated`."""
-    # Copy the keys first: another thread may add connections during the scan.
     sent = {}
+    # Copy the keys first: another thread may add connections during the scan.
     closed = {*_authenticated.copy()}
     for descriptor in _descriptors():
         if (remote := _remote_address(descriptor)) is not None:
             closed.discard((descriptor, remote))
             if (descriptor, remote) not in _authenticated:
-                sent[descriptor] = _with_peer_socket(descriptor, lambda connection, _: _tcp_info(connection)[2]) or 0
+                sent[descriptor] = _with_peer_socket(descriptor, _received_size) or 0
     for key in closed:
         _authenticated.pop(key, None)
     return sent

@@ -13,8 +13,9 @@ from zmqraft.protocol.keys import Caller
 from zmqraft.server.engine.clients.read_budget import FairQueue, ReadBudget, transfer_seconds
 from zmqraft.server.engine.engine import Engine
 
-#: The limits for the waiting requests of one key, and for their bytes.
+#: Maximum number of waiting requests per key.
 _COUNT_MAX: Final = 8192
+#: Maximum total bytes of those requests per key.
 _SIZE_MAX: Final = 32 * 1024 * 1024
 #: The bytes of memory that a frame takes besides its contents.
 _FRAME_OVERHEAD: Final = 48
@@ -44,8 +45,9 @@ class ReadScheduler:
         self._handle = handle
         self._now = now
         self._budget = ReadBudget(engine.written_at)
-        # The key, the frames and the size of each request, and the total size by key.
+        # The key, the frames and the size of each request.
         self._queue = FairQueue[tuple[str, Sequence[bytes], int]](self._budget)
+        # The total size of the waiting requests, by key.
         self._sizes = Counter[str]()
         self._last_index = engine.log.last_index
         #: When `serve` is due.
@@ -71,11 +73,13 @@ class ReadScheduler:
         if self._last_index != engine.log.last_index and engine.open_commands is None:
             # Only the leader of replicated objects knows whose writes these are.
             engine.written_at[""] = now
-        self._last_index, end = engine.log.last_index, now + _SLICE_SECONDS
+        self._last_index = engine.log.last_index
+        end = now + _SLICE_SECONDS
         while now < end and (request := self._queue.take(now)) is not None:
             key, frames, size = request
             self._sizes[key] -= size
-            if (caller := self._identify(key)) is None:
+            caller = self._identify(key)
+            if caller is None:
                 engine.dropped["not allowed"] += 1
                 continue
             started_at = now
@@ -84,8 +88,8 @@ class ReadScheduler:
             if REQUEST_ENTRIES in frames[2:3]:
                 engine.clients.streams.report_deferred((frames[0], frames[1]), partial(self._charge_deferred, caller))
             now = self._now()
-            size = size + engine.unread.pending_size - pending_size
-            budget.charge(caller, now - started_at + transfer_seconds(size), now)
+            reply_size = engine.unread.pending_size - pending_size
+            budget.charge(caller, now - started_at + transfer_seconds(size + reply_size), now)
         self.deadline = self._queue.ready_at()
 
     def _charge_deferred(self, caller: Caller, size: int) -> None:

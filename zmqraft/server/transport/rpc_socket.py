@@ -104,7 +104,8 @@ class ZmqRpcSocket(OutgoingConnection):
         """
         self.advance(now)
         if self.state is ConnectionState.CONNECTED:
-            self._connected_socket, self._down_since = self.socket, math.inf
+            self._connected_socket = self.socket
+            self._down_since = math.inf
             return None
         self._down_since = min(self._down_since, now)
         if self.failure is not None:
@@ -174,7 +175,9 @@ class ZmqRpcSocket(OutgoingConnection):
         """Return the link's state and last failure at the monotonic time ``now``; see docs/monitoring.md, "Status"."""
         failure = self.failure
         since = self._down_since
-        if failure is None and self._unanswered_since + _REPORT_AFTER_S < self._sent_at > now - _REPORT_AFTER_S:
+        is_overdue = self._sent_at > self._unanswered_since + _REPORT_AFTER_S
+        has_sent_recently = self._sent_at > now - _REPORT_AFTER_S
+        if failure is None and is_overdue and has_sent_recently:
             failure = Failure.NO_RESPONSE
             since = self._unanswered_since
         return {
@@ -198,7 +201,9 @@ class ZmqRpcSocket(OutgoingConnection):
 
     def receive(self) -> list[list[bytes]]:
         """Return the received messages, each as a list of frames, without blocking."""
-        messages = [] if self.socket is None else receive_messages(self.socket, _RECEIVE_MAX)
+        if self.socket is None:
+            return []
+        messages = receive_messages(self.socket, _RECEIVE_MAX)
         if messages:
             self.record_response()
         return messages
@@ -226,7 +231,8 @@ class ZmqRpcSocket(OutgoingConnection):
             # The wrong process may be listening at this address.
             self.endpoint.demote(self.address)
             self._close_socket()
-            self.state, self.deadline = ConnectionState.WAITING, self._started_at + _RESET_INTERVAL_MIN_S
+            self.state = ConnectionState.WAITING
+            self.deadline = self._started_at + _RESET_INTERVAL_MIN_S
         elif now > self._started_at + _STALLED_S:
             # Time out now, or periodic resets would keep the link from ever trying the next address.
             self._time_out(now)

@@ -22,6 +22,7 @@ from zmqraft.protocol.connections import source_of
 from zmqraft.protocol.keys import ANONYMOUS, Caller, KeyRole
 from zmqraft.protocol.outgoing import DEAD_CONNECTION_TIMEOUTS, set_options
 from zmqraft.protocol.url import is_loopback
+from zmqraft.server.engine.clients.router import RequestReader
 from zmqraft.server.engine.engine import Engine
 from zmqraft.server.engine.peers.outbound import LinkAction
 from zmqraft.server.engine.peers.remote_peer import Message
@@ -111,11 +112,13 @@ class PeerSockets:
     io_threads: IoThreads
 
     def __init__(self, engine: Engine, queues: Wakeup, on_wake: Callable[[], None], leader_count_max: int) -> None:
-        self._settings = settings = engine.settings
+        settings = engine.settings
+        self._settings = settings
         self._engine = engine
         self._on_wake = on_wake
         self._leader_count_max = leader_count_max
-        self._queues, self._wakeup = queues, Wakeup()
+        self._queues = queues
+        self._wakeup = Wakeup()
         #: Makes `receive` call ``on_wake`` and return.
         self.wake = self._wakeup.set
         self._loop_io: Any = None
@@ -125,7 +128,8 @@ class PeerSockets:
             self._access = Access(settings.keys, allow_plaintext=settings.plain_url is not None)
         self.update_keys()
         # Only now, because nothing would close these descriptors after an error above.
-        self._queues_fd, self._wakeup_fd = queues.fileno(), self._wakeup.fileno()
+        self._queues_fd = queues.fileno()
+        self._wakeup_fd = self._wakeup.fileno()
         if self._access is not None:
             # The commit loop has a copy of the roles, so it must leave.
             self._access.on_change = self.wake
@@ -143,7 +147,10 @@ class PeerSockets:
         self._is_flooded = False
         # When to close each connection of a revoked key, by routing id.
         self._revoked: dict[bytes, float] = {}
-        self._next_connection_check = self._next_client_check = self._next_key_check = self._next_count = -math.inf
+        self._next_connection_check = -math.inf
+        self._next_client_check = -math.inf
+        self._next_key_check = -math.inf
+        self._next_count = -math.inf
         # The number of connections per remote address.
         self._connections: dict[str, int] = {}
 
@@ -154,7 +161,8 @@ class PeerSockets:
         self.io_threads = IoThreads(self._context)
         if self._access is not None:
             self._authenticator = stack.enter_context(ZapAuthenticator(self._context, self._access, settings.id))
-        self.router = router = new_router(self._context)
+        router = new_router(self._context)
+        self.router = router
         stack.callback(lambda: router.close(self.linger_ms))
         stack.callback(self._close_links)
         # This limits the frame size. `RequestReader` limits the total message size.
@@ -220,7 +228,7 @@ class PeerSockets:
 
     # --- receiving --------------------------------------------------------------------------------------------------
 
-    def receive(self, deadline: float) -> None:
+    def receive(self, deadline: float) -> None:  # noqa: C901 (helpers would add calls to the hot path)
         """Poll until ``deadline`` and pass messages to the engine."""
         engine = self._engine
         io = self._loop_io
@@ -233,7 +241,8 @@ class PeerSockets:
             io.has_left = False
             io.unhandled_reply = None
             if reply is not None:
-                engine.receive_reply(reply[0], reply[1], started_at)
+                peer_id, frames = reply
+                engine.receive_reply(peer_id, frames, started_at)
         wait_ms = min(math.ceil(max(deadline - started_at, 0.0) * 1000), _POLL_MS_MAX) if deadline > 0 else 0
         readable = dict(self._poller.poll(wait_ms))
         if self._queues_fd in readable:
@@ -263,14 +272,11 @@ class PeerSockets:
         malformed = self._engine.malformed
         allows = None if access is None else access.allows
         while True:
-            reader = engine.open_reader(now := time.monotonic(), time.time())
+            now = time.monotonic()
+            reader = engine.open_reader(now, time.time())
             requests = reader.drain(self.router, self.request_count_max, self._message_size_max, allows)
-            for identity, descriptor in reader.new_connections:
-                limits.mark_authenticated(descriptor, identity)
-            if self._must_check_sizes and not cast(int, self.router.getsockopt(zmq.EVENTS)) & zmq.POLLIN:
-                self._must_check_sizes = False
-                limits.disconnect_oversized(engine.dropped)
-                reader.forget_connections()
+            if reader.new_connections or self._must_check_sizes:
+                self._check_connections(reader)
             callers = _ALL_ANONYMOUS if access is None else map(access.identify, reader.sender_keys)
             for (frames, entries), caller in zip(requests, callers, strict=False):
                 if malformed and malformed[frames[0]] >= _MALFORMED_MAX:
@@ -283,15 +289,8 @@ class PeerSockets:
                 if malformed and malformed[frames[0]] >= _MALFORMED_MAX:
                     # Forcing a reconnect throttles the sender.
                     limits.disconnect_clients({frames[0]})
-            if access is not None:
-                for key, count, frames in reader.denied:
-                    engine.deny(frames, access.explain(key, frames[2], count))
-                    if key not in access.roles:
-                        self._revoked.setdefault(frames[0], now + _REVOKED_GRACE)
-            if reader.flood_count:
-                engine.dropped["flood"] += reader.flood_count
-                if not limits.is_authenticated(reader.flood_source):
-                    limits.disconnect(reader.flood_source)
+            if reader.denied or reader.flood_count:
+                self._handle_rejected(reader, now)
             if not reader.is_skipping:
                 return
             # No legitimate message has this many frames.
@@ -300,6 +299,29 @@ class PeerSockets:
             # could start an election. A leader must return to send its own heartbeats.
             if engine.raft.is_leader:
                 return
+
+    def _check_connections(self, reader: RequestReader) -> None:
+        """Mark the new connections as authenticated, and check for oversized messages if that is due."""
+        for identity, descriptor in reader.new_connections:
+            limits.mark_authenticated(descriptor, identity)
+        if self._must_check_sizes and not cast(int, self.router.getsockopt(zmq.EVENTS)) & zmq.POLLIN:
+            self._must_check_sizes = False
+            limits.disconnect_oversized(self._engine.dropped)
+            reader.forget_connections()
+
+    def _handle_rejected(self, reader: RequestReader, now: float) -> None:
+        """Reply to the requests that their keys do not permit, and disconnect an unauthenticated source of a flood."""
+        engine = self._engine
+        access = self._access
+        if access is not None:
+            for key, count, frames in reader.denied:
+                engine.deny(frames, access.explain(key, frames[2], count))
+                if key not in access.roles:
+                    self._revoked.setdefault(frames[0], now + _REVOKED_GRACE)
+        if reader.flood_count:
+            engine.dropped["flood"] += reader.flood_count
+            if not limits.is_authenticated(reader.flood_source):
+                limits.disconnect(reader.flood_source)
 
     def _serve_read(self, frames: Sequence[bytes], now: float, caller: Caller) -> None:
         self._engine.receive_request(frames, None, now, caller)
@@ -389,26 +411,31 @@ class PeerSockets:
 
     def update_keys(self) -> None:
         """Accept the keys of all members, and this peer's own key unless the cluster has replaced it."""
-        if self._access is not None:
-            keys = self._access.keys
-            members = {*self._engine.members(time.monotonic())}
-            is_member = any(peer_id == self._settings.id for peer_id, _ in members)
-            keys.members = self._settings.keys_of(members) | (set() if is_member else {keys.public})
-            learners = self._engine.learners(time.monotonic()).items()
-            keys.learners = self._settings.keys_of(learners)
-            keys.presumed_members = self._settings.keys_of(self._engine.presumed_members(time.monotonic()).items())
-            self._access.peer_ids = {keys.public: self._settings.id} | {
-                key: peer[0] for peer in [*learners, *members] for key in self._settings.keys_of([peer])
-            }
-            self._access.update_roles()
-            moved = self._settings.moved_urls
-            configuration = self._engine.raft.configuration
-            if moved and not configuration.is_joint:
-                # Drop the overrides that the cluster has adopted, because a member may move back.
-                for old_url in [
-                    old_url for old_url, new_url in moved.items() if new_url in configuration.urls.values()
-                ]:
-                    del moved[old_url]
+        if self._access is None:
+            return
+        settings = self._settings
+        keys = self._access.keys
+        members = {*self._engine.members(time.monotonic())}
+        member_keys = settings.keys_of(members)
+        if not any(peer_id == settings.id for peer_id, _ in members):
+            member_keys |= {keys.public}
+        keys.members = member_keys
+        learners = self._engine.learners(time.monotonic()).items()
+        keys.learners = settings.keys_of(learners)
+        keys.presumed_members = settings.keys_of(self._engine.presumed_members(time.monotonic()).items())
+        peer_ids = {keys.public: settings.id}
+        for peer_id, url in [*learners, *members]:
+            for key in settings.keys_of([(peer_id, url)]):
+                peer_ids[key] = peer_id
+        self._access.peer_ids = peer_ids
+        self._access.update_roles()
+        moved = settings.moved_urls
+        configuration = self._engine.raft.configuration
+        if moved and not configuration.is_joint:
+            # Drop the overrides that the cluster has adopted, because a member may move back.
+            adopted = [old_url for old_url, new_url in moved.items() if new_url in configuration.urls.values()]
+            for old_url in adopted:
+                del moved[old_url]
 
     def check_keys(self, now: float) -> None:
         """Update the accepted keys periodically. Raises PeerFailedError if connections cannot be authenticated."""
@@ -432,7 +459,9 @@ class PeerSockets:
                 limits.disconnect_clients(due)
             if self._engine.unread.is_full:
                 limits.disconnect_stalled()
-        return min(self._reads.deadline, self._next_connection_check if self._is_flooded else math.inf)
+        if self._is_flooded:
+            return min(self._reads.deadline, self._next_connection_check)
+        return self._reads.deadline
 
     def status(self, now: float) -> dict[str, Any]:
         """Return the transport's fields of the peer status."""

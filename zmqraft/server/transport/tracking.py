@@ -28,7 +28,8 @@ def send_tracked(
     unread: UnreadReplies, socket: zmq.Socket[bytes], frames: Sequence[bytes], entries: EntryBatch | None = None
 ) -> None:
     """Send ``frames`` followed by one frame per entry, and count the message in ``unread``."""
-    if not unread.add_sent(frames[0], sum(map(len, frames[2:])) if entries is None else entries.size):
+    size = sum(map(len, frames[2:])) if entries is None else entries.size
+    if not unread.add_sent(frames[0], size):
         send_message(socket, frames, entries)
         return
     if entries is None:
