@@ -47,7 +47,9 @@ def _update_crc(crc: int, data: bytes | memoryview) -> int:
 def _entry_checksum(crc: int, index: int, end: int, mark: int) -> int:
     """Return an entry's checksum, given the CRC of its bytes before the final inversion."""
     crc = _update_crc(crc, POSITION.pack(index, end)) ^ 0xFFFFFFFF
-    return (crc ^ MARK_MASKS[mark]) & 0xFFFFFFFC | mark or 4
+    checksum = ((crc ^ MARK_MASKS[mark]) & 0xFFFFFFFC) | mark
+    # 0 is reserved for "no checksum".
+    return checksum or 4
 
 
 def crc32c(data: bytes | bytearray | memoryview, value: int = 0) -> int:
@@ -121,7 +123,8 @@ def count_matching(
     if not (0 <= low <= high <= len(ends) and high - low <= len(slots) and 0 <= first_index < _INDEX_LIMIT):
         raise ValueError(f"positions {shown(low)} to {shown(high)} are not in tables of {len(ends)} and {len(slots)}")
     view = memoryview(data).cast("B")
-    base = start = ends[low - 1] if low else 0
+    base = ends[low - 1] if low else 0
+    start = base
     for position in range(low, high):
         end = ends[position]
         slot = slots[position - low]
@@ -163,9 +166,12 @@ def find_end(
     if not (0 <= index < _INDEX_LIMIT and 0 <= start <= low <= _UINT32_MAX and step >= 1 and 0 <= slot <= _UINT32_MAX):
         raise ValueError(f"entry {shown(index)} cannot begin at {shown(start)} and end at {shown(low)} or later")
     view = memoryview(data).cast("B")
+    # No entry matches a missing checksum, or one with an invalid mark.
+    if slot == 0 or slot & 3 == 3:
+        return None
     crc = 0xFFFFFFFF
     done = start
-    for end in range(low, min(high, start + len(view) + 1, _UINT32_MAX), step) if slot and slot & 3 != 3 else ():
+    for end in range(low, min(high, start + len(view) + 1, _UINT32_MAX), step):
         crc = _update_crc(crc, view[done - start : end - start])
         done = end
         if _entry_checksum(crc, index, end, slot & 3) == slot:

@@ -67,7 +67,8 @@ class RequestIndex:
     ) -> None:
         self.clock = clock or time.time
         # In whole seconds, like the times in the ids.
-        ttl_s = math.ceil(ttl_s) if isinstance(ttl_s, float) and math.isfinite(ttl_s) else ttl_s
+        if isinstance(ttl_s, float) and math.isfinite(ttl_s):
+            ttl_s = math.ceil(ttl_s)
         self.ttl_s = _checked_limit(ttl_s, "the time to live of request ids")
         self.count_max = _checked_limit(count_max, "the number of request ids")
         self._indexes: dict[bytes, int] = {}
@@ -154,7 +155,8 @@ class RequestIndex:
         last_index = to_index(last_index)
         if not self._order:
             return 0
-        end = self._recent_seconds()[1] + (_SECONDS_MAX if self.ttl_s is None else self.ttl_s)
+        _, latest = self._recent_seconds()
+        end = latest + (_SECONDS_MAX if self.ttl_s is None else self.ttl_s)
         known = takewhile(lambda request_id: self._indexes[request_id] <= last_index, self._order)
         return max((seconds for seconds in map(request_id_seconds, known) if seconds <= end), default=0)
 
@@ -167,7 +169,9 @@ class RequestIndex:
         last_index = to_index(last_index)
         after_seconds = to_index(after_seconds)
         first_index = to_index(first_index)
-        parts = [] if self._ahead is None else [self._ahead.packed(last_index, after_seconds, first_index)]
+        parts = []
+        if self._ahead is not None:
+            parts.append(self._ahead.packed(last_index, after_seconds, first_index))
         for request_id in self._order:
             index = self._indexes[request_id]
             if index > last_index:
@@ -218,7 +222,9 @@ class RequestIndex:
         if not isinstance(request_id, bytes):
             raise TypeError(f"a request id must be bytes, not {type(request_id).__name__}")
         index = self._indexes.get(request_id)
-        return self._ahead.find(request_id) if index is None and self._ahead is not None else index
+        if index is None and self._ahead is not None:
+            return self._ahead.find(request_id)
+        return index
 
     def truncate_after(self, index: int) -> None:
         """Remove the ids of the entries after ``index``."""

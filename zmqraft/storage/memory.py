@@ -30,13 +30,17 @@ class MemorySnapshot(SnapshotBase):
         context: The configuration and request ids at ``index``.
     """
 
-    index = term = size = 0
+    index = 0
+    term = 0
+    size = 0
     context = SnapshotContext()
 
     def __init__(
         self, index: int = 0, term: int = 0, data: bytes = b"", context: SnapshotContext | None = None
     ) -> None:
-        self.index, self.term, self.size = index, term, len(data)
+        self.index = index
+        self.term = term
+        self.size = len(data)
         self.context = context or SnapshotContext()
         self._data = data
 
@@ -170,7 +174,10 @@ class MemoryLog(IndexedLog):
         return EntryBatch.from_frames(first, frames)
 
     def size_between(self, first: int, last: int) -> int:
-        return self.read(first, last, sum(map(len, self._frames))).size if first <= last else 0
+        if first > last:
+            return 0
+        total_size = sum(map(len, self._frames))
+        return self.read(first, last, total_size).size
 
     def begin_snapshot(self, index: int, context: SnapshotContext) -> Callable[[Iterable[bytes]], SnapshotBase]:
         term = self._term_of_snapshot(index)
@@ -189,7 +196,8 @@ class MemoryLog(IndexedLog):
         self._check_compaction(snapshot)
         self._finish_sync()
         count = snapshot.index - self._snapshot.index
-        del self._frames[:count], self._durable_frames[:count]
+        del self._frames[:count]
+        del self._durable_frames[:count]
         self._common_count = max(self._common_count - count, 0)
         self._snapshot = snapshot
 
@@ -203,6 +211,7 @@ class MemoryLog(IndexedLog):
         if self.term_at(snapshot.index) == snapshot.term:
             self.compact(snapshot)
         else:
+            # Start over as an empty log, but stay the same object.
             vars(self).update(vars(self._empty(snapshot)))
 
     def _empty(self, snapshot: SnapshotBase) -> MemoryLog:
@@ -231,7 +240,8 @@ class MemoryLog(IndexedLog):
         return log
 
     def _restore_requests(self, old: RequestIndex) -> None:
-        requests = self._indexes.requests = RequestIndex(old.ttl_s, old.count_max, old.clock)
+        requests = RequestIndex(old.ttl_s, old.count_max, old.clock)
+        self._indexes.requests = requests
         requests.expire_until(old.expired_until)
         requests.add_packed(old.packed(self.last_index), self.last_index)
 

@@ -121,7 +121,9 @@ class DiskSpace:
         if inodes < required_inodes:
             return f"{inodes} inodes are free at {self._path}, and {required_inodes} are needed; delete unrelated files"
         text = f"{free >> 10:,} KiB are free at {self._path}, and {required >> 10:,} KiB are needed to accept writes"
-        return f"{text}, including {snapshot_size >> 10:,} KiB for a snapshot" if snapshot_size else text
+        if snapshot_size:
+            text += f", including {snapshot_size >> 10:,} KiB for a snapshot"
+        return text
 
     def spare_size(self) -> int:
         """Return the bytes that may be written in order to free space, even during a shortage.
@@ -130,9 +132,13 @@ class DiskSpace:
             OSError: The disk cannot be queried.
         """
         free, reserve, inodes = self._measure()
-        return 0 if inodes < _RESERVE_INODES * _FLOOR else max(free - int(reserve * _FLOOR), 0)
+        if inodes < _RESERVE_INODES * _FLOOR:
+            return 0
+        return max(free - int(reserve * _FLOOR), 0)
 
     def _measure(self) -> tuple[int, int, float]:
         """Return the free bytes, the reserve in bytes, and the free inodes."""
-        (free, size), inodes = self._fs.free_space(self._path), self._fs.free_inodes(self._path)
-        return free, min(_RESERVE_MAX, size // _RESERVE_DIVISOR), math.inf if inodes is None else inodes
+        free, size = self._fs.free_space(self._path)
+        inodes = self._fs.free_inodes(self._path)
+        reserve = min(_RESERVE_MAX, size // _RESERVE_DIVISOR)
+        return free, reserve, math.inf if inodes is None else inodes

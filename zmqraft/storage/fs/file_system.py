@@ -219,13 +219,15 @@ def inherit_owner(path: str) -> None:
         return
     parent_path, name = os.path.split(os.path.abspath(path))
     with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
-        stack.callback(os.close, parent := _open(parent_path, os.O_RDONLY | _DIRECTORY))
+        parent = _open(parent_path, os.O_RDONLY | _DIRECTORY)
+        stack.callback(os.close, parent)
         owner = os.fstat(parent)
         # Anyone may use a world-writable directory, so its owner says nothing about the service.
         if owner.st_uid == 0 or owner.st_mode & stat.S_IWOTH:
             return
         # That user could replace the name with a link to someone else's file.
-        stack.callback(os.close, handle := os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=parent))
+        handle = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=parent)
+        stack.callback(os.close, handle)
         status = os.fstat(handle)
         if status.st_nlink == 1 or stat.S_ISDIR(status.st_mode):
             os.fchown(handle, owner.st_uid, owner.st_gid)
@@ -381,8 +383,10 @@ class OsFileSystem(FileSystem):
         except OSError:  # not on Linux
             return None
         # "1: FLOCK ADVISORY WRITE 4711 08:01:131074 0 EOF"; a line with "->" is a waiter.
-        found = [fields for fields in lines if fields[1:2] == ["FLOCK"] and fields[5:6] == [inode]]
-        return int(found[0][4]) if found else None
+        for fields in lines:
+            if fields[1:2] == ["FLOCK"] and fields[5:6] == [inode]:
+                return int(fields[4])
+        return None
 
     def now_seconds(self) -> float:
         return time.time()

@@ -43,7 +43,9 @@ class OverlayFileSystem(FileSystem):
 
     def pread(self, handle: int, size: int, offset: int) -> bytes:
         content = self._changed.get(self._paths[handle])
-        return self._base.pread(handle, size, offset) if content is None else bytes(content[offset : offset + size])
+        if content is None:
+            return self._base.pread(handle, size, offset)
+        return bytes(content[offset : offset + size])
 
     def pwrite(self, handle: int, data: bytes | memoryview, offset: int) -> None:
         content = self._content(handle)

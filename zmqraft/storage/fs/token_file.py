@@ -102,4 +102,6 @@ def read_meta(fs: FileSystem, handle: int, segments: dict[bytes, Segment]) -> di
         meta = msgpack.unpackb(fs.pread(handle, segment.length, segment.offset))
     except (ValueError, msgpack.UnpackException):
         return {}
-    return {key: value for key, value in meta.items() if isinstance(key, str)} if isinstance(meta, dict) else {}
+    if not isinstance(meta, dict):
+        return {}
+    return {key: value for key, value in meta.items() if isinstance(key, str)}

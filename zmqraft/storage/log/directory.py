@@ -16,7 +16,8 @@ from zmqraft.storage.fs.file_system import FileSystem
 from zmqraft.storage.fs.rotation import rotate_directory
 from zmqraft.storage.log.index_file import INDEX_FILE_SUFFIX, IndexFile, index_file_name
 
-_DIRECTORY_PATTERNS: Final = (re.compile(r"[0-9a-f]{5}", re.I), re.compile(r"[0-9a-f]{2}", re.I))
+_TOP_DIRECTORY_PATTERN: Final = re.compile(r"[0-9a-f]{5}", re.I)
+_SUBDIRECTORY_PATTERN: Final = re.compile(r"[0-9a-f]{2}", re.I)
 _FILE_PATTERN: Final = re.compile(r"[0-9a-f]{14}" + re.escape(INDEX_FILE_SUFFIX), re.I)
 
 
@@ -38,13 +39,14 @@ class LogDirectory:
         if self.fs.kind(self.path) is None:
             return []
         files = []
-        for a in self._subdirectories(self.path, _DIRECTORY_PATTERNS[0]):
-            for b in self._subdirectories(f"{self.path}/{a}", _DIRECTORY_PATTERNS[1]):
-                for c in self._subdirectories(f"{self.path}/{a}/{b}", _DIRECTORY_PATTERNS[1]):
-                    directory = f"{self.path}/{a}/{b}/{c}"
+        for top in self._subdirectories(self.path, _TOP_DIRECTORY_PATTERN):
+            for middle in self._subdirectories(f"{self.path}/{top}", _SUBDIRECTORY_PATTERN):
+                for leaf in self._subdirectories(f"{self.path}/{top}/{middle}", _SUBDIRECTORY_PATTERN):
+                    directory = f"{self.path}/{top}/{middle}/{leaf}"
                     for name in self.fs.listdir(directory):
                         if _FILE_PATTERN.fullmatch(name):
-                            files.append((self._index_of(f"{a}{b}{c}", directory, name), f"{directory}/{name}"))
+                            first_index = self._index_of(top + middle + leaf, directory, name)
+                            files.append((first_index, f"{directory}/{name}"))
         return sorted(files)
 
     def check_exists(self) -> None:

@@ -67,7 +67,8 @@ _ALLOCATION_SIZE: Final = 4 << 20
 _FILLED_BATCH_SIZE_MAX: Final = 128 << 10
 #: The bytes of data after which a new file is started while the disk is nearly full.
 _EARLY_ROLLOVER_SIZE: Final = 8 << 20
-
+#: The allocation in bytes that the commit loop sees for a file that grows as it is written.
+_TAIL_ALLOCATION_MAX: Final = 1 << 40
 
 _FIRST_INDEX: Final = attrgetter("first_index")
 
@@ -135,7 +136,7 @@ class FileLog(IndexedLog):
         self._dirty = False
         # Held from `begin_sync` until the sync has returned.
         self._syncing = threading.Lock()
-        #: The last index that a background sync has made durable, or 0 if the log may have changed otherwise since.
+        # The last index that a background sync has made durable. Reset to 0 before anything that may remove entries.
         self._background_index = 0
         self._tail = TailCache(limits.tail_cache_size_max)
         # LRU list of open files, excluding the newest.
@@ -296,28 +297,37 @@ class FileLog(IndexedLog):
         file = self._files[-1]
         limits = self._limits
         spare = self._spare
-        batches = [] if first > self._last_index else self._tail.suffix(first, size_max)
+        batches: list[EntryBatch] | None = []
+        if first <= self._last_index:
+            batches = self._tail.suffix(first, size_max)
         is_plain = type(self).append is FileLog.append and type(self).sync is FileLog.sync
-        if batches is None or not is_plain or self.failure is not None or not file.has_checksums or file.allocated < 0:
+        if batches is None or not is_plain:
             return None
-        allocated = min(file.allocated if limits.allocation_size else 1 << 40, 1 << 40)
-        has_spare = spare is not None and spare.first_index == file.next_file_index
+        if self.failure is not None or not file.has_checksums or file.allocated < 0:
+            return None
+        allocated = _TAIL_ALLOCATION_MAX
+        if limits.allocation_size:
+            allocated = min(file.allocated, _TAIL_ALLOCATION_MAX)
+        # The next file is needed once this one is more than half full, unless it already exists.
+        spare_count = file.capacity // 2 + 1
+        if spare is not None and spare.first_index == file.next_file_index:
+            spare_count = file.capacity + 1
         return LogTail(
-            batches,
-            file,
-            file.handle if type(self._directory.fs) is OsFileSystem else -1,
-            file.data_offset,
-            file.checksums_offset,
-            TABLE_OFFSET,
-            file.count,
-            file.capacity,
-            file.data_size,
-            min(limits.data_size_max - 1, allocated),
-            allocated,
-            limits.allocation_size,
-            file.capacity + 1 if has_spare else file.capacity // 2 + 1,
-            self._dirty,
-            self._syncing.locked(),
+            batches=batches,
+            file=file,
+            descriptor=file.handle if type(self._directory.fs) is OsFileSystem else -1,
+            data_offset=file.data_offset,
+            checksums_offset=file.checksums_offset,
+            table_offset=TABLE_OFFSET,
+            entry_count=file.count,
+            capacity=file.capacity,
+            data_size=file.data_size,
+            data_size_max=min(limits.data_size_max - 1, allocated),
+            allocated=allocated,
+            allocation_size=limits.allocation_size,
+            spare_count=spare_count,
+            is_dirty=self._dirty,
+            is_syncing=self._syncing.locked(),
         )
 
     def adopt(self, batch: EntryBatch, write_count: int) -> None:
@@ -352,7 +362,9 @@ class FileLog(IndexedLog):
             if size > file.allocated and self._limits.allocation_size:
                 file.allocate(size + self._limits.allocation_size // 4)
             self._batch_count += 1
-            mark = MARK_NONE if self._dirty else self._mark()
+            mark = MARK_NONE
+            if not self._dirty:
+                mark = self._mark()
             self._dirty = True
             file.write(part, mark)
             if count == len(batch):
@@ -413,6 +425,7 @@ class FileLog(IndexedLog):
         available = allocated - newest.data_size
         if 4 * available >= self._limits.allocation_size or allocated < 0 or not self._limits.allocation_size:
             return False
+        # Compares the available space with the remaining entries times their average size, without dividing.
         return available * count < (newest.capacity - count) * newest.data_size
 
     def preallocate(self) -> None:
@@ -423,17 +436,22 @@ class FileLog(IndexedLog):
                 with self.writing(f"allocate {newest.path}"):
                     newest.allocate(min(newest.data_size + limits.allocation_size, limits.data_size_max), is_idle=False)
             if self.failure is None and self._needs_spare:
-                first_index = newest.next_file_index
-                with self.writing(f"preallocate the file for entry {first_index}"):
-                    self._close_spare()
-                    self._spare = self._directory.create_spare(first_index, capacity_at(first_index, limits.capacity))
-                    # The next file will probably have about as much data as the newest file.
-                    size = max(newest.data_size * limits.capacity // newest.count, limits.allocation_size // 4)
-                    size = min(size, 4 * limits.allocation_size, limits.data_size_max)
-                    if newest.data_size < _FILLED_BATCH_SIZE_MAX * self._batch_count:
-                        self._spare.fill(size, lambda: self._files_contended)
-                    else:
-                        self._spare.allocate(size)
+                self._create_spare(newest)
+
+    def _create_spare(self, newest: IndexFile) -> None:
+        """Create and preallocate the file that follows ``newest``. The caller holds `_files_lock`."""
+        limits = self._limits
+        first_index = newest.next_file_index
+        with self.writing(f"preallocate the file for entry {first_index}"):
+            self._close_spare()
+            self._spare = self._directory.create_spare(first_index, capacity_at(first_index, limits.capacity))
+            # The next file will probably have about as much data as the newest file.
+            size = max(newest.data_size * limits.capacity // newest.count, limits.allocation_size // 4)
+            size = min(size, 4 * limits.allocation_size, limits.data_size_max)
+            if newest.data_size < _FILLED_BATCH_SIZE_MAX * self._batch_count:
+                self._spare.fill(size, should_stop=lambda: self._files_contended)
+            else:
+                self._spare.allocate(size)
 
     def _close_spare(self) -> None:
         spare = self._spare
@@ -588,8 +606,10 @@ class FileLog(IndexedLog):
         backups = []
         if not self._cleanup_failed:
             backups = rotated_paths(fs, self.path, self._snapshots.kept_max) + self._snapshots.surplus_paths()
-        paths = [] if keep_files is None else self.removable_files()
-        paths = paths[: max(len(paths) - (keep_files or 0), 0)]
+        paths: list[str] = []
+        if keep_files is not None:
+            removable = self.removable_files()
+            paths = removable[: max(len(removable) - keep_files, 0)]
         if not paths and not backups:
             return None
         files = self._files
@@ -601,9 +621,10 @@ class FileLog(IndexedLog):
             file.close()
 
         def remove() -> None:
-            self._cleanup_failed = self._cleanup_failed or not try_remove(fs, backups)
+            if not self._cleanup_failed:
+                self._cleanup_failed = not try_remove(fs, backups)
             with self._removing:
-                # Otherwise a snapshot has replaced the log, and its directory was archived.
+                # If a snapshot has replaced the log meanwhile, these files were archived with its directory.
                 if self._files is files:
                     with self.writing("remove files that are no longer needed"):
                         self._directory.remove_files(paths)
@@ -674,7 +695,8 @@ class FileLog(IndexedLog):
         first_index = snapshot.index + 1
         contents.files.append(self._directory.create_file(first_index, capacity_at(first_index, self._limits.capacity)))
         self._directory.finish_replacement()
-        self._indexes, self._files = contents, contents.files
+        self._indexes = contents
+        self._files = contents.files
         self._last_index = snapshot.index
 
     def close(self) -> None:
@@ -714,7 +736,8 @@ class FileLog(IndexedLog):
         self._recent[file.first_index] = file
         self._recent.move_to_end(file.first_index)
         if len(self._recent) >= self._limits.open_files_max:
-            self._recent.popitem(last=False)[1].release()
+            _, least_recent = self._recent.popitem(last=False)
+            least_recent.release()
 
     def __repr__(self) -> str:
         return f"<FileLog {self.path} with entries {self.first_index} to {self._last_index}>"

@@ -180,7 +180,7 @@ class IndexFile:
         header = head + bytes(_FIELD_SIZE * capacity) + encode_meta(fs)
         filler = encode_segment(_FILL, bytes(RECORD_SIZE))
         if len(header) % SECTOR_SIZE + len(filler) > SECTOR_SIZE:
-            # The status record and the head of its segment, which are just as long, would span two sectors.
+            # Keep the status record and the head of its segment in one sector. The filler has their combined size.
             header += filler
         header += encode_segment(CRCS, Record(FileState.OPEN).encode() + bytes(_FIELD_SIZE * capacity))
         handle = fs.open(path, write=True, create=True)
@@ -369,13 +369,14 @@ class IndexFile:
         """
         for low, high, data in self._chunks(first - self.first_index, last - self.first_index + 1, size_max):
             base = self.start_of(low)
-            # The entries from here on are not completely in the file.
+            # The position of the first entry that the end of the file cuts off, or `high` if there is none.
             complete = min(max(self.count_within(base + len(data)), low), high)
             unmatched = self.unmatched(data, low, complete)
             if not unmatched and complete == high:
                 yield from self._batches(data, low, high, None)
                 continue
-            for checksum, run in groupby(range(low, complete), dict(unmatched).get):
+            # Group by stored checksum, which is None for entries that match theirs.
+            for checksum, run in groupby(range(low, complete), key=dict(unmatched).get):
                 positions = list(run)
                 if checksum and not self.modified_by_zmq_raft:
                     yield from (Part(self.checksum_error(position), checksum) for position in positions)
@@ -405,10 +406,9 @@ class IndexFile:
             result = EntryBatch.from_table(first, data, self.ends, low, high)
         except RemoteProtocolError as error:
             if high - low > 1:
+                base = self.start_of(low)
                 for position in range(low, high):
-                    chunk = data[
-                        self.start_of(position) - self.start_of(low) : self.ends[position] - self.start_of(low)
-                    ]
+                    chunk = data[self.start_of(position) - base : self.ends[position] - base]
                     yield from self._batches(chunk, position, position + 1, checksum)
                 return
             result = self.entry_error(first, f": {error}")
@@ -447,6 +447,7 @@ class IndexFile:
             stored = checksums[position - low]
             mismatches.append((position, stored))
             position += 1
+            # Entries without a checksum come in long runs, and need no verification.
             while not stored and position < high and not checksums[position - low]:
                 mismatches.append((position, 0))
                 position += 1
@@ -494,7 +495,9 @@ class IndexFile:
                 raise
             if is_idle:
                 self._trim(always=True)
-            self.allocated = _UNBOUNDED if is_idle else _RELEASE_PENDING
+                self.allocated = _UNBOUNDED
+            else:
+                self.allocated = _RELEASE_PENDING
 
     def fill(self, size: int, should_stop: Callable[[], bool] = lambda: False) -> None:
         """Preallocate space and durably fill it with zeros.
@@ -584,9 +587,10 @@ class IndexFile:
         self._fs.fdatasync(self.handle)
 
     def record_durable(self, count: int) -> None:
-        """Let the status record count the first entries, which must be synced. This write itself needs no sync.
+        """Note in the status record that the first ``count`` entries are durable. They must be synced.
 
-        The marks say the same, but a damaged sector of checksums takes up to a thousand of them with it.
+        The sync marks carry the same information, but one damaged sector of checksums destroys many marks at once.
+        This write itself needs no sync.
         """
         record = Record(FileState.OPEN, count, self.start_of(count))
         if self.has_checksums and record != self.record:
@@ -622,7 +626,7 @@ class IndexFile:
     def adopt_foreign_entries(self, first: int) -> None:
         """Durably accept that zmq-raft has written the entries from the position ``first`` on.
 
-        Their stale checksums go first. With the new record, they would be taken for corruption.
+        Their stale checksums are cleared first, because with the new record they would be taken for corruption.
         """
         self._zero_checksums(first, self.capacity)
         self._fs.fdatasync(self.handle)

@@ -102,7 +102,9 @@ class IndexedLog(FailStop, LogBase):
 
     @property
     def last_term(self) -> int:
-        return self._snapshot.term if self._last_index == self._snapshot.index else self._indexes.terms.last_term or 0
+        if self._last_index == self._snapshot.index:
+            return self._snapshot.term
+        return self._indexes.terms.last_term or 0
 
     @property
     def snapshot(self) -> SnapshotBase:
@@ -111,7 +113,9 @@ class IndexedLog(FailStop, LogBase):
     def term_at(self, index: int) -> int | None:
         if self.first_index <= index <= self._last_index:
             return self._indexes.terms.term_at(index)
-        return self._snapshot.term if index == self._snapshot.index else None
+        if index == self._snapshot.index:
+            return self._snapshot.term
+        return None
 
     def term_runs(self) -> list[tuple[int, int]]:
         return self._indexes.terms.between(self.first_index, self._last_index)
@@ -165,7 +169,8 @@ class IndexedLog(FailStop, LogBase):
                 f"the snapshot of entry {snapshot.index} is not within the log, {self.first_index} to "
                 f"{self._last_index}"
             )
-        if (term := self.term_at(snapshot.index)) != snapshot.term:
+        term = self.term_at(snapshot.index)
+        if term != snapshot.term:
             raise ValueError(
                 f"the snapshot of entry {snapshot.index} has term {snapshot.term}, but the entry has term {term}"
             )

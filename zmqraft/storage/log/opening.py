@@ -30,7 +30,7 @@ from zmqraft.storage.request_index import RequestIndex
 from zmqraft.storage.snapshot.snapshot_file import SnapshotFile
 
 #: The largest power of two that can be the capacity of a file.
-_CAPACITY_MAX: Final = 1 << INDEX_FILE_CAPACITY_MAX.bit_length() - 1
+_CAPACITY_MAX: Final = 1 << (INDEX_FILE_CAPACITY_MAX.bit_length() - 1)
 #: Maximum bytes after the table for a file with an incomplete header to count as empty.
 _HEADER_REST_MAX: Final = 1 << 20
 #: The size of each record of `SnapshotContext.request_ids`: the id and the index.
@@ -103,7 +103,7 @@ def open_log(
         for file in contents.files:
             with findings.file_context(file.path):
                 check_end(file, snapshot.index, findings, is_newest=file is newest)
-        # Other corruption can look like a gap.
+        # Skipped after other corruption, which can look like a gap.
         if not findings.is_corrupt and not findings.is_partial:
             _remove_empty_files(directory, contents, findings)
             _check_gaps(contents.files, findings)
@@ -115,10 +115,11 @@ def open_log(
         if findings.is_corrupt:
             return contents
         matching = _match_snapshot(directory, contents, snapshot, findings)
-        for file in matching.files[-1:]:
-            _report_leftovers(file, findings)
-            file.begin()
-            directory.sync_path_of(file.path)
+        if matching.files:
+            last_file = matching.files[-1]
+            _report_leftovers(last_file, findings)
+            last_file.begin()
+            directory.sync_path_of(last_file.path)
         for file in matching.files[:-1]:
             file.finish(FileState.CONTINUED)
             file.release()
@@ -239,16 +240,7 @@ def _scan_file(
     first_stale: int | None = None
     for result, checksum in _corrected_parts(file, findings):
         if isinstance(result, CorruptionError):
-            index = result.index or 0
-            if index > snapshot.index:
-                findings.on_corruption(result)
-                continue
-            findings.on_ignored(result)
-            corrupt.add(index)
-            if index == snapshot.index:
-                # Its term determines whether the log matches the snapshot, and so whether later entries are kept.
-                runs = [(index, _infer_term(file, index, contents.terms.last_term or 1, snapshot.term))]
-                contents.terms.extend(_check_terms(file, contents, runs))
+            _handle_corrupt_entry(file, result, contents, snapshot, corrupt, findings)
             continue
         position = result.first_index - file.first_index
         if checksum is not None:
@@ -270,6 +262,27 @@ def _scan_file(
         # Backfill, so that these entries are verified from now on.
         file.store_checksums(checksums)
         file.sync()
+
+
+def _handle_corrupt_entry(
+    file: IndexFile,
+    error: CorruptionError,
+    contents: LogContents,
+    snapshot: SnapshotBase,
+    corrupt: set[int],
+    findings: Findings,
+) -> None:
+    """Report a corrupt entry. If the snapshot covers it, add its index to ``corrupt``, and carry on without it."""
+    index = error.index or 0
+    if index > snapshot.index:
+        findings.on_corruption(error)
+        return
+    findings.on_ignored(error)
+    corrupt.add(index)
+    if index == snapshot.index:
+        # Its term determines whether the log matches the snapshot, and so whether later entries are kept.
+        term = _infer_term(file, index, contents.terms.last_term or 1, snapshot.term)
+        contents.terms.extend(_check_terms(file, contents, [(index, term)]))
 
 
 def _corrected_parts(file: IndexFile, findings: Findings) -> Iterator[Part]:
@@ -336,11 +349,15 @@ def _expire_unreadable(requests: RequestIndex, snapshot: SnapshotBase, corrupt: 
     """
     if isinstance(snapshot, SnapshotFile):
         requests.expire_until(snapshot.requests_unknown_until)
+    if not corrupt:
+        return
     # An id missing from a zmqraft snapshot had already expired when the snapshot was taken.
-    known = snapshot.context.request_ids if corrupt else b""
+    known = snapshot.context.request_ids
     for start in range(0, len(known), _PACKED_SIZE):
-        if int.from_bytes(known[start + REQUEST_ID_SIZE : start + _PACKED_SIZE], "little") in corrupt:
-            requests.expire_until(request_id_seconds(known[start : start + REQUEST_ID_SIZE]))
+        index = int.from_bytes(known[start + REQUEST_ID_SIZE : start + _PACKED_SIZE], "little")
+        if index in corrupt:
+            request_id = known[start : start + REQUEST_ID_SIZE]
+            requests.expire_until(request_id_seconds(request_id))
 
 
 def discard_log(

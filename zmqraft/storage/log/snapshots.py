@@ -137,7 +137,9 @@ class _Receiver(SnapshotReceiver):
     """Writes a received snapshot to a file."""
 
     def __init__(self, writer: SnapshotWriter, size: int) -> None:
-        self.index, self.term, self.size = writer.index, writer.term, size
+        self.index = writer.index
+        self.term = writer.term
+        self.size = size
         self._writer = writer
 
     @property

@@ -101,7 +101,8 @@ class StoreLog(IndexedLog):
 
     def _recover(self) -> None:
         with self._guard.calling(f"open {self._name}"):
-            if (bounds := self._store.bounds()) is not None:
+            bounds = self._store.bounds()
+            if bounds is not None:
                 self._stored = range(bounds[0], bounds[1] + 1)
         stored = self._stored
         if not stored and self._fs.kind(str(self._marker)) is not None:
@@ -167,10 +168,12 @@ class StoreLog(IndexedLog):
 
     def read(self, first: int, last: int, size_max: int) -> EntryBatch:
         self._check_range(first, last)
-        if (cached := self._tail.read(first, last, size_max)) is not None:
+        cached = self._tail.read(first, last, size_max)
+        if cached is not None:
             return cached
         base = self._snapshot.index
-        last_fitting = base + bisect_right(self._ends, self._ends[first - 1 - base] + size_max) - 1
+        start = self._ends[first - 1 - base]
+        last_fitting = base + bisect_right(self._ends, start + size_max) - 1
         last = max(first, min(last, last_fitting))
         if last not in self._stored:
             self.sync()
@@ -210,7 +213,9 @@ class StoreLog(IndexedLog):
 
     def begin_sync(self) -> Callable[[], None] | None:
         self.check_writable()
-        return self._store_unsynced if self._unsynced else None
+        if not self._unsynced:
+            return None
+        return self._store_unsynced
 
     def _store_unsynced(self) -> None:
         with self._guard.lock, self.writing("append entries"):
@@ -218,9 +223,11 @@ class StoreLog(IndexedLog):
             if not batches:
                 return
             self._store.append([entry for batch in batches for entry in batch])
-            if not self._stored:
+            if self._stored:
+                first = self._stored.start
+            else:
                 self._set_marker(exists=True)
-            first = self._stored.start if self._stored else batches[0].first_index
+                first = batches[0].first_index
             self._stored = range(first, batches[-1].last_index + 1)
             # Removed only now, so that `sync` in another thread waits for this write.
             for _ in batches:
@@ -275,7 +282,9 @@ class StoreLog(IndexedLog):
         if self.lacks_request_ids:
             first_kept = min(first_kept, self.prune_index + 1)
         snapshots = self._snapshots
-        obsolete = snapshots.obsolete() if isinstance(snapshots, StoredSnapshots) else set()
+        obsolete: set[int] = set()
+        if isinstance(snapshots, StoredSnapshots):
+            obsolete = snapshots.obsolete()
         if not obsolete and not self._prunable(first_kept):
             return None
 

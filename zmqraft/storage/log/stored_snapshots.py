@@ -99,7 +99,7 @@ class StoredSnapshots:
         self._name = type(store).__name__
         self._current = _Manifest()
         self._next: _Manifest | None = None
-        # By number, each snapshot that may have parts in the store.
+        # A weak reference to the manifest of each snapshot that may have parts in the store, by number.
         self._known: dict[int, Callable[[], _Manifest | None]] = {}
         self._numbers = itertools.count(1)
 
@@ -107,7 +107,7 @@ class StoredSnapshots:
         """Return the current snapshot."""
         with self._guard.calling(f"list the keys of {self._name}"):
             keys = set(self._store.keys())
-        # Parts without a manifest are the remains of a crash.
+        # Parts count as remains of a crash, with a dead reference, unless their manifest is loaded below.
         self._known = {int(match[1]): lambda: None for match in map(_PART_KEY.fullmatch, keys) if match}
         if _CURRENT in keys:
             self._current = self._load(_CURRENT)
@@ -115,7 +115,9 @@ class StoredSnapshots:
             with contextlib.suppress(CorruptionError):
                 self._next = self._load(_NEXT)
             self._drop_outdated()
-        self._known |= {each.number: weakref.ref(each) for each in (self._next, self._current) if each and each.number}
+        for manifest in (self._next, self._current):
+            if manifest is not None and manifest.number:
+                self._known[manifest.number] = weakref.ref(manifest)
         self._numbers = itertools.count(max(self._known, default=0) + 1)
         return _StoredSnapshot(self._current, self._read_part)
 
@@ -187,7 +189,8 @@ class StoredSnapshots:
 
     def find_pending(self) -> SnapshotBase | None:
         """Implement `LogBase.find_snapshot`."""
-        if (manifest := self._next) is None:
+        manifest = self._next
+        if manifest is None:
             return None
         try:
             for position in range(len(manifest.checksums)):

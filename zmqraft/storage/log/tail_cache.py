@@ -58,10 +58,16 @@ class TailCache:
             return None
         found = []
         for batch in reversed(batches):
-            found.append(batch if batch.first_index >= first else batch.slice(first, batch.last_index))
-            if (size_max := size_max - found[-1].size) < 0 or batch.first_index <= first:
+            part = batch
+            if batch.first_index < first:
+                part = batch.slice(first, batch.last_index)
+            found.append(part)
+            size_max -= part.size
+            if size_max < 0:
+                return None
+            if batch.first_index <= first:
                 break
-        return found[::-1] if size_max >= 0 else None
+        return found[::-1]
 
     def read(self, first: int, last: int, size_max: int) -> EntryBatch | None:
         """Read entries from ``first``, which must not be after the last entry, up to ``last``.

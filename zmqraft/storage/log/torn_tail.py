@@ -46,9 +46,10 @@ from zmqraft.storage.log.index_file import TABLE_OFFSET, IndexFile
 
 _log = get_logger(__name__)
 
-#: The most bytes in which `_restore_lost_bit` searches, and the most trailing zeros that `_find_ends` tries for the
-#: last entry. Each candidate matches by chance with probability 2**-30, so there must be few.
+#: The most bytes in which `_restore_lost_bit` searches. Each candidate matches by chance with probability 2**-30, so
+#: there must be few.
 _LOST_SIZE_MAX: Final = 32
+#: The most trailing zeros that `_find_ends` tries for the last entry. This is small for the same reason.
 _TRAILING_ZEROS_MAX: Final = 64
 
 
@@ -118,7 +119,8 @@ def rebuild_offsets(file: IndexFile, findings: Findings) -> bool:
 
 def _rebuild_next_run(file: IndexFile, findings: Findings) -> bool:
     for run in _unverified_runs(file):
-        if ends := _find_ends(file, run):
+        ends = _find_ends(file, run)
+        if ends:
             first = file.first_index + run.start
             message = f"restoring the offsets of entries {first} to {first + len(ends) - 1}, which are complete"
             findings.on_repair(file.path, message, TABLE_OFFSET + 4 * run.start, first)
@@ -134,10 +136,15 @@ def _unverified_runs(file: IndexFile) -> Iterator[range]:
     stop = file.record.entry_count if file.record.state is FileState.TRUNCATING else file.capacity
     positions = [position for position, _ in file.all_unmatched()]
     positions.append(file.count)
+    # Consecutive positions have the same difference from their place in the list.
     for _, numbered in groupby(enumerate(positions), key=lambda pair: pair[1] - pair[0]):
         run = [position for _, position in numbered]
-        if run[0] < stop:
-            yield range(run[0], stop if run[-1] == file.count else run[-1] + 1)
+        if run[0] >= stop:
+            continue
+        if run[-1] == file.count:
+            yield range(run[0], stop)
+        else:
+            yield range(run[0], run[-1] + 1)
 
 
 def _find_ends(file: IndexFile, run: range) -> list[int]:
@@ -175,6 +182,7 @@ def _find_ends(file: IndexFile, run: range) -> list[int]:
         if found >= written_end:
             return ends
         start = found
+    # No matching entry follows the last end, so it may have matched by chance.
     return ends[:-1]
 
 
@@ -263,13 +271,16 @@ def _count_durable(file: IndexFile) -> int:
         mark = mark_of(checksums[position])
         if mark == MARK_DURABLE or (mark == MARK_SYNCING and follows_syncing):
             return position
-        follows_syncing = follows_syncing or mark == MARK_SYNCING
+        if mark == MARK_SYNCING:
+            follows_syncing = True
     return record.entry_count
 
 
 def _count_before_torn(file: IndexFile, durable: int, snapshot_index: int, findings: Findings) -> int:
     """Return how many entries of an open file precede the first torn one, or raise CorruptionError."""
-    kept = _count_written(file) if findings.follows_zmq_raft else file.count
+    kept = file.count
+    if findings.follows_zmq_raft:
+        kept = _count_written(file)
     for position, checksum in file.all_unmatched():
         if not checksum and (findings.follows_zmq_raft or _is_checkpoint(file, position)):
             continue
@@ -279,13 +290,27 @@ def _count_before_torn(file: IndexFile, durable: int, snapshot_index: int, findi
             # This is not the work of a crash, so the zeros in other entries prove nothing either.
             if checksum and is_needed:
                 raise file.checksum_error(position)
-        elif position < kept and not _is_one_bit_off(file, position, checksum):
-            kept = position
-        elif position < kept and is_needed and not _restore_lost_bit(file, position, checksum, lost, findings):
-            if not findings.is_only_member:
-                raise _suspect_error(file, position)
+        elif position < kept and _is_torn(file, position, checksum, lost, findings, is_needed=is_needed):
             kept = position
     return kept
+
+
+def _is_torn(
+    file: IndexFile, position: int, checksum: int, lost: list[range], findings: Findings, *, is_needed: bool
+) -> bool:
+    """Return whether to drop an entry with ``lost`` parts. If it lacks only one bit, try to restore it instead.
+
+    Raises `SuspectEntryError` if a bit flip explains the damage, too, and other peers can tell.
+    """  # noqa: DOC501
+    if not _is_one_bit_off(file, position, checksum):
+        return True
+    if not is_needed:
+        return False
+    if _restore_lost_bit(file, position, checksum, lost, findings):
+        return False
+    if not findings.is_only_member:
+        raise _suspect_error(file, position)
+    return True
 
 
 def _is_checkpoint(file: IndexFile, position: int) -> bool:

@@ -193,23 +193,26 @@ def _size_and_segments(fs: FileSystem, path: str) -> dict[str, Any]:
 
 def _inspect_state_file(fs: FileSystem, path: str) -> FileInfo:
     values: dict[str, Any] = {}
-    records = unverified = 0
+    records = 0
+    has_checksums = True
     torn_offset: int | None = None
     error: CorruptionError | None = None
     size, content = read_state_file(fs, path)
     for item in content:
         if isinstance(item, CorruptionError):
-            error = error or item
+            if error is None:
+                error = item
         elif isinstance(item, TornRecord):
             torn_offset = item.offset
         else:
             records += 1
-            unverified += not item.has_checksum
+            if not item.has_checksum:
+                has_checksums = False
             # Other string values identify the owner. This skips ``crc32c``, which is a number.
             identity = {key: value for key, value in item.content.items() if isinstance(value, str)}
             values.update({**identity, **item.values})
     request_id = values.get("peersUpdateRequest")
     if isinstance(request_id, bytes):
         values["peersUpdateRequest"] = request_id_to_base64(request_id)
-    counts = {"records": records, "checksums": not unverified, "tornAt": torn_offset, "fileSize": size}
+    counts = {"records": records, "checksums": has_checksums, "tornAt": torn_offset, "fileSize": size}
     return FileInfo({**values, **counts}, error)

@@ -48,7 +48,8 @@ def find_corrupt_entries(error: CorruptionError, *, fs: FileSystem = OS_FILE_SYS
     with contextlib.closing(file):
         if not file.has_checksums or not 0 <= index - file.first_index <= min(file.count, file.capacity - 1):
             return None
-        first = stop = index
+        first = index
+        stop = index
         # After zmq-raft wrote to the file, a mismatch is not necessarily corruption, so repair one entry at a time.
         run_max = 1 if file.modified_by_zmq_raft else _RUN_MAX
         while stop - index < run_max and _is_corrupt(file, stop):
@@ -56,7 +57,9 @@ def find_corrupt_entries(error: CorruptionError, *, fs: FileSystem = OS_FILE_SYS
         # The error may be caused by a wrong end offset of the previous entry.
         while first > file.first_index and index - first < _RUN_MAX and _is_corrupt(file, first - 1):
             first -= 1
-        return CorruptEntries(path, first, stop - 1) if stop > first else None
+        if stop <= first:
+            return None
+        return CorruptEntries(path, first, stop - 1)
 
 
 def _is_corrupt(file: IndexFile, index: int) -> bool:

@@ -157,7 +157,8 @@ def _verify_once(fs: FileSystem, path: str) -> list[FileReport]:
     if index_files:
         if snapshot is None and kind is PathKind.DATA and not reports:
             snapshot = MemorySnapshot()
-        _verify_log(fs, path if kind is PathKind.LOG else f"{path}/log", index_files, snapshot, collector)
+        log_path = path if kind is PathKind.LOG else f"{path}/log"
+        _verify_log(fs, log_path, index_files, snapshot, collector)
         reports += collector.reports.values()
     if snapshot is not None:
         collector.last_term = max(collector.last_term, snapshot.term)
@@ -254,8 +255,9 @@ class _Collector(Findings):
 
     def __init__(self, paths: Iterable[str]) -> None:
         super().__init__()
-        #: Whether the log has a usable file, and the term of its last entry.
+        #: Whether the log has a usable file.
         self.has_files = False
+        #: The term of the log's last entry.
         self.last_term = 0
         self.reports = {path: FileReport(PathKind.INDEX, path) for path in paths}
 
@@ -314,7 +316,9 @@ def _verify_log(
 ) -> None:
     """Verify the given index files. Without a snapshot, the log may start at any index."""
     directory = LogDirectory(OverlayFileSystem(fs), path)
-    snapshot = snapshot or MemorySnapshot(files[0][0] - 1)
+    if snapshot is None:
+        first_index, _ = files[0]
+        snapshot = MemorySnapshot(first_index - 1)
     try:
         contents = open_log(directory, files, snapshot, INDEX_FILE_CAPACITY, RequestIndex(1), collector)
     except CorruptionError as error:
@@ -334,7 +338,7 @@ def _verify_index_file(fs: FileSystem, path: str) -> FileReport:
     if len(parents) >= 4:
         with contextlib.suppress(OSError, CorruptionError):
             files = LogDirectory(fs, str(parents[3])).index_files()
-    selected = [file for file in files if file[1] == path]
+    selected = [(first_index, file_path) for first_index, file_path in files if file_path == path]
     if selected:
         selected += [file for file in files[-2:] if file > selected[0]]
     else:

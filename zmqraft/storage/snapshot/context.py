@@ -94,7 +94,8 @@ def decode_context(path: str, segments: Mapping[bytes, Segment], read: Callable[
     peers = None
     peers_index = 0
     is_zmqraft = False
-    if (segment := segments.get(_CONF)) is not None:
+    segment = segments.get(_CONF)
+    if segment is not None:
         try:
             value = decode_json(read(segment.length, segment.offset))
             if not isinstance(value, dict) or not isinstance(value.get("index"), int) or value["index"] < 0:
@@ -108,10 +109,11 @@ def decode_context(path: str, segments: Mapping[bytes, Segment], read: Callable[
             ) from None
     request_ids = b""
     expired_until = 0
-    if (segment := segments.get(_REQS)) is not None:
+    segment = segments.get(_REQS)
+    if segment is not None:
         data = read(segment.length, segment.offset)
         if len(data) < _REQS_HEAD.size or _REQS_HEAD.unpack_from(data)[0] != _VERSION:
             raise corruption_error(path, f"bad request ids at offset {segment.offset}", segment.offset)
-        expired_until = _REQS_HEAD.unpack_from(data)[1]
+        _, expired_until = _REQS_HEAD.unpack_from(data)
         request_ids = data[_REQS_HEAD.size :]
     return SnapshotContext(peers, peers_index, request_ids, expired_until, is_zmqraft)

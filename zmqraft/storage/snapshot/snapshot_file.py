@@ -79,7 +79,9 @@ class SnapshotFile(SnapshotBase):
         has_checksum: Whether the file has a checksum. If so, it was verified on opening.
     """
 
-    index = term = size = 0
+    index = 0
+    term = 0
+    size = 0
 
     def __init__(self, fs: FileSystem, path: str) -> None:
         self._fs = fs
@@ -195,7 +197,8 @@ class SnapshotFile(SnapshotBase):
 
     def _read_blocks(self) -> int:
         """Read all data, record the CRC32C of each block, and return the CRC32C of the whole."""
-        data_crc = offset = 0
+        data_crc = 0
+        offset = 0
         while offset < self.size:
             data = memoryview(self._read(offset, min(_BLOCKS_PER_READ * _BLOCK_SIZE, self.size - offset)))
             data_crc = crc32c(data, data_crc)
@@ -276,7 +279,7 @@ class SnapshotFile(SnapshotBase):
         if length <= 0:
             return b""
         first = offset // _BLOCK_SIZE
-        stop = -(-(offset + length) // _BLOCK_SIZE)
+        stop = (offset + length + _BLOCK_SIZE - 1) // _BLOCK_SIZE
         start = first * _BLOCK_SIZE
         with self._reading():
             data = self._read(start, min(stop * _BLOCK_SIZE, self.size) - start)
@@ -284,10 +287,12 @@ class SnapshotFile(SnapshotBase):
         for block in range(first, stop):
             block_offset = block * _BLOCK_SIZE - start
             if crc32c(view[block_offset : block_offset + _BLOCK_SIZE]) != self._blocks[block]:
-                block_offset += self.data_offset + start
-                problem = f"the data from offset {block_offset} on, of the snapshot of index {self.index}, has changed"
-                raise corruption_error(self.path, f"{problem} since it was opened", block_offset)
-        return data if length == len(data) else data[offset - start : offset - start + length]
+                file_offset = self.data_offset + start + block_offset
+                problem = f"the data from offset {file_offset} on, of the snapshot of index {self.index}, has changed"
+                raise corruption_error(self.path, f"{problem} since it was opened", file_offset)
+        if length == len(data):
+            return data
+        return data[offset - start : offset - start + length]
 
     def _read(self, offset: int, size: int) -> bytes:
         """Read exactly ``size`` bytes, or raise CorruptionError if the file was truncated since opening."""
@@ -427,9 +432,8 @@ class SnapshotWriter(FailStop):
         """
         handle = self._open_handle()
         with self.writing("finish the file"):
-            self._fs.pwrite(
-                handle, self._header_prefix(_checksum(self._header_prefix(0) + self._header_suffix, self._data_crc)), 0
-            )
+            checksum = _checksum(self._header_prefix(0) + self._header_suffix, self._data_crc)
+            self._fs.pwrite(handle, self._header_prefix(checksum), 0)
             self._fs.fdatasync(handle)
             self._close()
             replace_file(self._fs, self._temporary_path, self._path, kept_max=self._kept_max)

@@ -155,7 +155,8 @@ class FilePersistence(FailStop):
                     f"{self.path} belongs to another cluster or peer: its {key} is {stored!r}, not {expected!r}; "
                     "use another data directory, or the id and the secret that it was created with"
                 )
-        self._identity_stored = self._identity_stored or all(key in record for key in self._identity)
+        if all(key in record for key in self._identity):
+            self._identity_stored = True
 
     def __getitem__(self, key: str) -> Any:
         """Return the value of a key."""
@@ -211,7 +212,9 @@ class FilePersistence(FailStop):
         return field.encode(value)
 
     def _write(self, record: dict[str, Any], values: dict[str, Any]) -> None:
-        data = encode_record(record if self._identity_stored else {**self._identity, **record})
+        if not self._identity_stored:
+            record = {**self._identity, **record}
+        data = encode_record(record)
         if self._torn or self._size + len(data) > self._size_max:
             self._start_file(values)
             return
@@ -237,8 +240,10 @@ class FilePersistence(FailStop):
             self._fs.close(handle)
             raise
         self._fs.close(self._handle)
-        self._handle, self._size = handle, len(data)
-        self._torn = self._dirty = False
+        self._handle = handle
+        self._size = len(data)
+        self._torn = False
+        self._dirty = False
         self._identity_stored = True
 
     def close(self) -> None:

@@ -44,7 +44,9 @@ def cluster_hash(secret: bytes) -> str:
 
 def _peers(value: object) -> PeersValue:
     # Unlike a configuration, the file format allows an empty list.
-    return [] if value in ([], ()) else ClusterConfiguration.from_value(value).to_value()
+    if value in ([], ()):
+        return []
+    return ClusterConfiguration.from_value(value).to_value()
 
 
 def _request_id(value: object) -> bytes:

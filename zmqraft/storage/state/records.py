@@ -62,6 +62,7 @@ class Field(NamedTuple):
 
 def encode_record(record: Mapping[str, Any]) -> bytes:
     """Encode a record with its checksum."""
+    # The placeholder makes MessagePack choose a uint32, whose 4 bytes are then replaced with the checksum.
     data = msgpack.packb({**record, _CHECKSUM_KEY: 0xFFFFFFFF})[:-_CRC_SIZE]
     return b"".join((data, crc32c(data).to_bytes(_CRC_SIZE, "big")))
 
@@ -78,7 +79,10 @@ def _checksum_problem(record: Mapping[Any, Any], data: bytes) -> str | None:
 def _ends_with_checksum(tail: bytes) -> bool:
     """Return whether ``tail`` ends with a checksum trailer, allowing for one corrupt byte."""
     end = tail[-len(_TRAILER) - _CRC_SIZE : -_CRC_SIZE]
-    return len(end) == len(_TRAILER) and sum(map(int.__ne__, end, _TRAILER)) <= 1
+    if len(end) != len(_TRAILER):
+        return False
+    wrong_count = sum(found != expected for found, expected in zip(end, _TRAILER, strict=True))
+    return wrong_count <= 1
 
 
 class StateRecord(NamedTuple):
