@@ -58,7 +58,7 @@ class PersistenceBase(ABC):
 
     @property
     def is_from_zmq_raft(self) -> bool:
-        """Whether zmq-raft has written the last update. The next `update_vote` must end that, even without a change."""
+        """Whether zmq-raft has written the last update. If so, `update_vote` must write even if nothing changes."""
         return False
 
     @abstractmethod

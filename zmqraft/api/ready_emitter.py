@@ -21,7 +21,7 @@ class Emitter:
     """
 
     def __init__(self) -> None:
-        # Only atomic operations are used. A signal handler could interrupt the holder of a lock, and close the peer.
+        # No lock, only atomic operations: a signal handler that closes the peer could deadlock with the lock's holder.
         self._callbacks: dict[str, list[Callback]] = {}
 
     def on(self, event: str, callback: Callback) -> Callback:

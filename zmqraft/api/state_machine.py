@@ -105,8 +105,11 @@ class StateMachineBase:
         """
         results: list[bytes | CommandError | None] = []
         for entry in entries:
+            if not entry.is_state:
+                results.append(None)
+                continue
             try:
-                results.append(self.apply(entry) if entry.is_state else None)
+                results.append(self.apply(entry))
             except CommandError as error:
                 results.append(error)
             except Exception as error:

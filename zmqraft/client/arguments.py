@@ -79,6 +79,7 @@ class ClientOptions:
             raise ConfigurationError(f"secret must be bytes or str, not {type(self.secret).__name__}")
         if self.keys is not None and not isinstance(self.keys, Keys):
             object.__setattr__(self, "keys", Keys(self.keys))
+        # Called only to validate the timeouts.
         deadline_after(self.timeout, 0.0)
         deadline_after(self.idle_timeout, 0.0)
         for name in ("rpc_timeout", "election_grace_delay", "broadcast_timeout", "heartbeat_interval"):
@@ -116,7 +117,13 @@ class ClientKeywords(TypedDict, total=False):
 
 def parse_urls(urls: Urls, options: ClientOptions) -> list[tuple[str | None, str]]:
     """Return the id (or None) and canonical URL of each peer. Raises ConfigurationError if ``urls`` is invalid."""
-    items = [urls] if isinstance(urls, str) else urls.items() if isinstance(urls, Mapping) else urls
+    items: Iterable[str | tuple[str, str]]
+    if isinstance(urls, str):
+        items = [urls]
+    elif isinstance(urls, Mapping):
+        items = urls.items()
+    else:
+        items = urls
     peers: list[tuple[str | None, str]] = []
     for item in items:
         match item:

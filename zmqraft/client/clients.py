@@ -99,7 +99,9 @@ class EntriesStream(_BlockingStream["LogEntry | SnapshotChunk"]):
 
     def __next__(self) -> LogEntry | SnapshotChunk:
         entry = self._stream.next_entry()
-        return super().__next__() if entry is None else entry
+        if entry is not None:
+            return entry
+        return super().__next__()
 
     def batches(self) -> Iterator[EntryBatch | SnapshotChunk]:
         """Iterate over entry batches and snapshot chunks. This can be mixed with iterating over single entries."""
@@ -120,7 +122,9 @@ class UpdatesStream(_BlockingStream[int]):
 
     def __next__(self) -> int:
         index = self._stream.next_index()
-        return super().__next__() if index is None else index
+        if index is not None:
+            return index
+        return super().__next__()
 
 
 class ZmqProtocolSocket(LogClientBase):
@@ -587,7 +591,8 @@ class ZmqRaftClient(ClusterClientBase, RaftRequests):
             RequestError: The state machine raised another exception, hangs, or returned an invalid result.
             ClosedError: The client is closed.
         """
-        return cast("bytes | None", self._result(run(self._submit(self._queries, None, data, timeout))))
+        future = run(self._submit(self._queries, None, data, timeout))
+        return cast("bytes | None", self._result(future))
 
     def transfer_leadership(self, peer_id: str | None = None, *, timeout: float | None = None) -> str:
         """Make another member the leader, and wait until it leads (Raft thesis, §3.10).
@@ -667,7 +672,10 @@ class ZmqRaftSubscriber(SubscriberBase, ZmqRaftClient):
             HistoryLostError: The cluster was recovered, restored or replaced.
             ClosedError: The subscriber is closed.
         """
-        return self._reader.next_entry() or run(self._reader.entry(timeout))
+        entry = self._reader.next_entry()
+        if entry is not None:
+            return entry
+        return run(self._reader.entry(timeout))
 
     def get_batch(self, timeout: float | None = None) -> EntryBatch | SnapshotChunk:
         """Return the next entry batch or snapshot chunk. This works like `get`, and can be mixed with it.
@@ -690,7 +698,10 @@ class ZmqRaftSubscriber(SubscriberBase, ZmqRaftClient):
         return self
 
     def __next__(self) -> LogEntry | SnapshotChunk:
-        return self._reader.next_entry() or next_item(self._read_or_stop(self._reader.entry()))
+        entry = self._reader.next_entry()
+        if entry is not None:
+            return entry
+        return next_item(self._read_or_stop(self._reader.entry()))
 
 
 class ZmqRaftPeerSub(PeerSubBase, ZmqRaftPeerClient):

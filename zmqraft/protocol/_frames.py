@@ -344,7 +344,8 @@ class MessageCodec:
             raise RemoteProtocolError(f"{self._name}: expected a list of frames, not {type(frames).__name__}")
         if len(frames) < self._required:
             raise RemoteProtocolError(f"{self._name} must have at least {self._required} frames, not {len(frames)}")
-        single = len(self._fields) - self._repeated
+        # The number of fields that take one frame each.
+        single = len(self._fields) - 1 if self._repeated else len(self._fields)
         present = min(len(frames), single)
         values: list[Any] = []
         position = 0

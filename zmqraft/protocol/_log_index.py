@@ -35,7 +35,9 @@ def _checked_index(index: object) -> int:
 
 def _frozen(data: Frame) -> Frame:
     """Return a copy of a mutable frame, and anything else as it is."""
-    return bytes(data) if is_frame(data) and not memoryview(data).readonly else data
+    if is_frame(data) and not memoryview(data).readonly:
+        return bytes(data)
+    return data
 
 
 @final

@@ -25,9 +25,11 @@ _LOOKUP_DELAY_MAX_S = 2.0
 _LOOKUP_WAIT_S = 0.05
 _THREADS_MAX = 64
 _ENDPOINTS_MAX = 1024
-#: Timing of the probes for a server's security mechanism, in seconds.
+#: The timeout of a probe for a server's security mechanism, in seconds.
 _PROBE_TIMEOUT_S = 2.0
+#: The minimum interval between such probes, in seconds.
 _PROBE_INTERVAL_S = 1.0
+#: How long the result of a probe stays valid, in seconds.
 _PROBE_TTL_S = 5.0
 #: The start of a ZMTP greeting (https://rfc.zeromq.org/spec/23/).
 _GREETING = b"\xff" + bytes(8) + b"\x7f\3\0"
@@ -63,7 +65,9 @@ class Endpoint:
         """Start a lookup, unless one is in flight or has just ended."""
         with self._lock:
             now = time.monotonic()
-            if self._lookup_started_at is None and now >= self._next_lookup_at and _in_background(self._look_up):
+            if self._lookup_started_at is not None or now < self._next_lookup_at:
+                return
+            if _in_background(self._look_up):
                 self._lookup_started_at = now
 
     @property
@@ -76,8 +80,9 @@ class Endpoint:
         found: list[str] | None
         try:
             results = socket.getaddrinfo(self.host, self.port, type=socket.SOCK_STREAM)
+            resolved = [str(socket_address[0]) for *_, socket_address in results]
             # IPv4 first: zmq-raft peers, and peers bound to 0.0.0.0, do not listen on IPv6.
-            found = sorted((str(info[4][0]) for info in results), key=lambda address: ":" in address)
+            found = sorted(resolved, key=lambda address: ":" in address)
             error = None
         except OSError as failure:
             # The old address of a deleted name may belong to another machine by now.
@@ -85,9 +90,16 @@ class Endpoint:
             error = failure.strerror or str(failure)
         with self._lock:
             if found is not None:
-                self.addresses = tuple(dict.fromkeys([*(old for old in self.addresses if old in found), *found]))
-            self._delay_s = min(2 * self._delay_s, _LOOKUP_DELAY_MAX_S) if error and self.error else _LOOKUP_DELAY_MIN_S
-            self.error, self._next_lookup_at, self._lookup_started_at = error, time.monotonic() + self._delay_s, None
+                # Known addresses keep their order, so that demoted ones stay behind the others.
+                kept = [old for old in self.addresses if old in found]
+                self.addresses = tuple(dict.fromkeys(kept + found))
+            if error and self.error:
+                self._delay_s = min(2 * self._delay_s, _LOOKUP_DELAY_MAX_S)
+            else:
+                self._delay_s = _LOOKUP_DELAY_MIN_S
+            self.error = error
+            self._next_lookup_at = time.monotonic() + self._delay_s
+            self._lookup_started_at = None
 
     def demote(self, address: str) -> None:
         """Move an address to the end of `addresses`."""
@@ -139,7 +151,9 @@ def read_mechanism(connection: socket.socket) -> str | None:
         connection.sendall(_GREETING)
         while len(greeting) < _MECHANISM.stop and (part := connection.recv(_MECHANISM.stop)):
             greeting += part
-    return greeting[_MECHANISM].rstrip(b"\0").decode("latin-1") if greeting else None
+    if not greeting:
+        return None
+    return greeting[_MECHANISM].rstrip(b"\0").decode("latin-1")
 
 
 def _in_background(work: Callable[[], None]) -> bool:

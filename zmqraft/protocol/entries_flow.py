@@ -106,11 +106,13 @@ class EntriesFlow:
     @property
     def position(self) -> Position:
         """The arguments of the next request in this stream."""
-        return self.previous_index, self.count, self._snapshot.offset if self._snapshot else self._snapshot_offset
+        offset = self._snapshot.offset if self._snapshot else self._snapshot_offset
+        return self.previous_index, self.count, offset
 
     def restart(self, same_peer: bool) -> None:
         """Prepare to request the stream again. On another peer, a snapshot restarts, as its bytes may differ."""
-        self._expects_more = self._expects_more or self._more_follow
+        if self._more_follow:
+            self._expects_more = True
         self._more_follow = False
         if not same_peer and self._snapshot is not None:
             self._snapshot = None
@@ -126,7 +128,8 @@ class EntriesFlow:
             OutOfOrderError: There is a gap before the entries.
             RemoteProtocolError: The response is malformed.
         """
-        batch = unpack(0, *frames) if value is True and len(frames) == 2 else EntryBatch.from_frames(0, frames)
+        is_packed = value is True and len(frames) == 2
+        batch = unpack(0, *frames) if is_packed else EntryBatch.from_frames(0, frames)
         if status not in (ENTRIES_MORE, ENTRIES_LAST) or last_index is None or last_index < len(batch):
             raise RemoteProtocolError(
                 f"RequestEntries reply: status {status} with {len(batch)} entries up to {last_index}"
@@ -190,7 +193,9 @@ class EntriesFlow:
         self._expects_more = False
         if ended_early:
             return Received(new, restart=True)
-        return Received(new, None if finished else (self.previous_index, self.count, None), finished)
+        if finished:
+            return Received(new, finished=True)
+        return Received(new, acknowledgement=(self.previous_index, self.count, None))
 
     def _receive_next_chunk(self, chunk: SnapshotChunk) -> Received:
         self._more_follow = True

@@ -133,7 +133,10 @@ def check_private(path: Path) -> None:
     belongs_to_root = False
     with contextlib.suppress(OSError):
         belongs_to_root = path.stat().st_uid == 0
-    _check_mode(path, stat.S_IRWXO | stat.S_IWGRP | (0 if belongs_to_root else stat.S_IRWXG), "read")
+    forbidden = stat.S_IRWXO | stat.S_IWGRP
+    if not belongs_to_root:
+        forbidden |= stat.S_IRWXG
+    _check_mode(path, forbidden, "read")
 
 
 class Keys:
@@ -222,7 +225,8 @@ def file_version(path: Path) -> tuple[int, ...] | None:
 
 def new_secret_key() -> str:
     """Return a new secret key."""
-    return z85.decode(zmq.curve_keypair()[1]).hex()
+    _, secret = zmq.curve_keypair()
+    return z85.decode(secret).hex()
 
 
 def public_key_of(secret: str) -> str:

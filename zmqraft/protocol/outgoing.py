@@ -208,11 +208,14 @@ class OutgoingConnection:
 
     def diagnose(self) -> Failure:
         """Return the most likely reason for a missing response."""
-        return self.failure or {
+        if self.failure is not None:
+            return self.failure
+        by_state = {
             ConnectionState.RESOLVING: Failure.UNRESOLVED,
             ConnectionState.HANDSHAKE: Failure.NO_HANDSHAKE,
             ConnectionState.CONNECTED: Failure.NO_RESPONSE,
-        }.get(self.state, Failure.TIMED_OUT)
+        }
+        return by_state.get(self.state, Failure.TIMED_OUT)
 
     def progress_at(self, received_at: float, now: float) -> float:
         """Detect transfer progress of the first handshake or of an incomplete message.
@@ -227,7 +230,10 @@ class OutgoingConnection:
         is_open = self.state is ConnectionState.CONNECTED or (
             self.state is ConnectionState.HANDSHAKE and not self.failures
         )
-        if not is_open or (info := _tcp_info(self._tcp_fd)) is None:
+        if not is_open:
+            return -math.inf
+        info = _tcp_info(self._tcp_fd)
+        if info is None:
             return -math.inf
         retransmits, sent_ms, arrived_ms, unsent_size = info
         sent_at = now - sent_ms / 1000
@@ -236,7 +242,10 @@ class OutgoingConnection:
             received_at = max(received_at, self._started_at + self.setup_s)
         is_receiving = arrived_at > received_at + _TCP_INFO_RESOLUTION_S and not self._has_input()
         # The kernel of a frozen process still acknowledges small requests, so only a backlog counts.
-        return max(arrived_at if is_receiving else -math.inf, sent_at if unsent_size and not retransmits else -math.inf)
+        is_sending = unsent_size > 0 and not retransmits
+        receive_progress_at = arrived_at if is_receiving else -math.inf
+        send_progress_at = sent_at if is_sending else -math.inf
+        return max(receive_progress_at, send_progress_at)
 
     def abandon(self, now: float) -> None:
         """Close the connection. If an attempt has stalled, the next connection to this URL tries another address."""
@@ -258,7 +267,8 @@ class OutgoingConnection:
 
     def close(self) -> None:
         """Close the socket and drop its unsent messages. Idempotent."""
-        self.state, self.deadline = ConnectionState.CLOSED, math.inf
+        self.state = ConnectionState.CLOSED
+        self.deadline = math.inf
         self._close_socket()
 
     def _has_input(self) -> bool:
@@ -281,7 +291,9 @@ class OutgoingConnection:
         if self.endpoint.is_resolving and now < self._started_at + _CONNECT_TIMEOUT_S:
             # Polling avoids a cross-thread wake-up mechanism in every owner. Most lookups finish before the first poll.
             self.deadline = now + min(0.001 + (now - self._started_at) / 2, _BACKOFF_MAX_S)
-        elif addresses := self.endpoint.addresses:
+            return
+        addresses = self.endpoint.addresses
+        if addresses:
             first, *self._untried = addresses
             self._attempt(first, now)
         else:
@@ -304,18 +316,21 @@ class OutgoingConnection:
 
     def _open_socket(self, address: str) -> None:
         self._close_socket()
-        self.socket = sock = self._context.socket(self._socket_type)
+        sock = self._context.socket(self._socket_type)
+        self.socket = sock
         set_options(sock, {zmq.LINGER: 0, zmq.IPV6: int(":" in address), **DEAD_CONNECTION_TIMEOUTS, **self._options})
         set_options(sock, {zmq.RECONNECT_IVL: _RECONNECT_NEVER_MS, zmq.RECONNECT_IVL_MAX: 0})
         # Create the receiver first. If that failed after `monitor`, `disable_monitor` would block forever.
-        self._monitor = monitor = self._context.socket(zmq.PAIR)
+        monitor = self._context.socket(zmq.PAIR)
+        self._monitor = monitor
         monitor_url = f"inproc://zmqraft.monitor.{next(_monitor_numbers)}"
         sock.monitor(monitor_url)
         monitor.connect(monitor_url)
         self.monitor_fd = int(monitor.getsockopt(zmq.FD))
         if self._watcher is not None:
             self._watcher.watch(sock, self.monitor_fd)
-        connect(sock, with_key(tcp_url(address, self.endpoint.port), split_key(self.url)[1]), self._keys)
+        _, key = split_key(self.url)
+        connect(sock, with_key(tcp_url(address, self.endpoint.port), key), self._keys)
 
     def _close_socket(self) -> None:
         if self.socket is None:
@@ -342,11 +357,15 @@ class OutgoingConnection:
 
     def _handle_event(self, event: int, value: int, now: float) -> None:
         if event == zmq.EVENT_CONNECTED:
-            self.state, self.deadline, self._tcp_fd = ConnectionState.HANDSHAKE, now + _HANDSHAKE_TIMEOUT_S, value
+            self.state = ConnectionState.HANDSHAKE
+            self.deadline = now + _HANDSHAKE_TIMEOUT_S
+            self._tcp_fd = value
         elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
             if self.failure is Failure.REFUSED:
                 self.failures = 0  # This is a new process, so the backoff says nothing about it.
-            self.state, self.deadline, self.failure = ConnectionState.CONNECTED, math.inf, None
+            self.state = ConnectionState.CONNECTED
+            self.deadline = math.inf
+            self.failure = None
             self.established += 1
             self.setup_s = now - self._started_at
         elif event == zmq.EVENT_CONNECT_RETRIED:
@@ -370,12 +389,13 @@ class OutgoingConnection:
             return self.failure
         if mechanism == ENCRYPTED:
             return Failure.OTHER_KEY if self._keys else Failure.KEYS_NEEDED
-        return Failure.NO_KEYS if mechanism == PLAIN and self._keys else Failure.HUNG_UP
+        if mechanism == PLAIN and self._keys:
+            return Failure.NO_KEYS
+        return Failure.HUNG_UP
 
     def _time_out(self, now: float) -> None:
-        self._attempt_failed(
-            Failure.TIMED_OUT if self.state is ConnectionState.CONNECTING else Failure.NO_HANDSHAKE, now
-        )
+        failure = Failure.TIMED_OUT if self.state is ConnectionState.CONNECTING else Failure.NO_HANDSHAKE
+        self._attempt_failed(failure, now)
 
     def _attempt_failed(self, failure: Failure, now: float) -> None:
         assert self.address is not None
@@ -385,12 +405,16 @@ class OutgoingConnection:
         if self._untried:
             self._attempt(self._untried.pop(0), now)
         else:
-            self._back_off(max(self._observed, key=[*Failure].index), now)
+            most_informative = max(self._observed, key=list(Failure).index)
+            self._back_off(most_informative, now)
 
     def _back_off(self, failure: Failure, now: float) -> None:
-        limit_s = self._disconnect_backoff_max_s if failure in (Failure.HUNG_UP, Failure.LOST) else _BACKOFF_MAX_S
         if failure.is_key_error:
             limit_s = _KEY_ERROR_BACKOFF_MAX_S
+        elif failure in (Failure.HUNG_UP, Failure.LOST):
+            limit_s = self._disconnect_backoff_max_s
+        else:
+            limit_s = _BACKOFF_MAX_S
         self.state = ConnectionState.WAITING
         self.failure = failure
         self.deadline = now + min(self._backoff_min_s * 2 ** min(self.failures, 10), limit_s)

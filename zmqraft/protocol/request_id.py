@@ -57,7 +57,10 @@ def new_request_id(seconds: float | None = None) -> bytes:
     Returns:
         12 bytes: a timestamp (4), a random process identifier (5) and a counter (3).
     """
-    return _generator.next(int(time.time() if seconds is None else seconds) & 0xFFFFFFFF, 1)[0]
+    if seconds is None:
+        seconds = time.time()
+    (request_id,) = _generator.next(int(seconds) & 0xFFFFFFFF, 1)
+    return request_id
 
 
 def new_request_ids(count: int) -> list[bytes]:
@@ -94,7 +97,8 @@ def request_id_from_text(text: str) -> bytes:
     """
     request_id = b""
     with contextlib.suppress(ValueError):
-        request_id = bytes.fromhex(text) if len(text) == 2 * REQUEST_ID_SIZE else base64.b64decode(text, validate=True)
+        is_hex = len(text) == 2 * REQUEST_ID_SIZE
+        request_id = bytes.fromhex(text) if is_hex else base64.b64decode(text, validate=True)
     # Both decoders accept whitespace or padding, so a text of the right length can decode to fewer bytes.
     if len(request_id) != REQUEST_ID_SIZE:
         raise ValueError(f"not a request id: {text!r}; expected 24 hexadecimal digits or 16 characters of base64")

@@ -134,14 +134,16 @@ def _codec(name: str, schema: str, first: bytes | None) -> tuple[MessageCodec, t
         repeated = kind.endswith("*")
         if optional or repeated:
             kind = kind[:-1]
-            required = len(fields) if required is None else required
+            if required is None:
+                required = len(fields)
         elif required is not None:
             raise ValueError(f"{name}: required field {field} follows an optional field")
         if kind not in _KINDS:
             raise ValueError(f"{name}: unknown type {kind!r} of {field}; expected one of {', '.join(_KINDS)}")
         fields.append(field)
         kinds += _KINDS[kind]
-    required = len(fields) if required is None else required
+    if required is None:
+        required = len(fields)
     return MessageCodec(name, tuple(fields), kinds, required, repeated, first), tuple(fields)
 
 

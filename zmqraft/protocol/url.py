@@ -85,12 +85,14 @@ def parse_host_port(text: str, rest: str, port_default: int) -> tuple[str, int]:
     host, separator, port = _split(text, rest)
     if separator and not (_PORT.match(port) and 1 <= int(port) <= _PORT_MAX):
         raise _error(text, f"the port must be between 1 and {_PORT_MAX}, not {port!r}")
-    return _canonical_host(text, host), int(port) if separator else port_default
+    port_number = int(port) if separator else port_default
+    return _canonical_host(text, host), port_number
 
 
 def host_and_port(url: str) -> tuple[str, int]:
     """Return the host of a canonical URL, without brackets, and its port."""
-    host, _, port = split_key(url)[0].removeprefix(_SCHEME).rpartition(":")
+    address, _ = split_key(url)
+    host, _, port = address.removeprefix(_SCHEME).rpartition(":")
     return host.strip("[]"), int(port)
 
 

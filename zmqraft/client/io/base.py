@@ -108,7 +108,8 @@ class RequestFutureBase:
 
     def cancel_request(self) -> None:
         """Cancel the request, unless it has finished."""
-        if (client := self._client) is not None:
+        client = self._client
+        if client is not None:
             client._driver.call_if_open(self._cancel)
 
     def _cancel(self, _now: float) -> None:
@@ -143,7 +144,8 @@ class Futures:
     def deliver(self, outcomes: Sequence[object], /) -> None:
         """Complete the first futures, each with a value or an exception."""
         client = None
-        size = count = 0
+        size = 0
+        count = 0
         for future, outcome in zip(self._futures, outcomes, strict=False):
             if future._client is None:  # cancelled
                 continue
@@ -153,7 +155,8 @@ class Futures:
             client = future._client
             size += future._size
             count += 1
-            future._client = future._request = None
+            future._client = None
+            future._request = None
             future.resolve(outcome)
         if client is not None:
             client._limit.release(size, count)
@@ -218,7 +221,8 @@ class LogClientBase:
     _closed = True
 
     def __init__(self, urls: Urls, options: ClientOptions | None = None, **keywords: Unpack[ClientKeywords]) -> None:
-        self._options = options = dataclasses.replace(options or ClientOptions(), **keywords)
+        options = dataclasses.replace(options or ClientOptions(), **keywords)
+        self._options = options
         self._secret = options.secret_bytes
         self._session = ClientSession(
             parse_urls(urls, options),
@@ -274,7 +278,9 @@ class LogClientBase:
         self._driver.check()
         if timeout is None:
             timeout = self._options.timeout
-        return math.inf if timeout is None else deadline_after(timeout, self._driver.now())
+        if timeout is None:
+            return math.inf
+        return deadline_after(timeout, self._driver.now())
 
     def _send(self, request: Request, timeout: float | None) -> Any:
         """Send a request, and return a future of its result."""
@@ -283,7 +289,9 @@ class LogClientBase:
     def _send_until(self, request: Request, deadline: float) -> Any:
         request.deadline = deadline
         future = self._driver.new_future()
-        future._client, future._request, request.sink = self, request, cast(Any, future)
+        request.sink = cast(Any, future)
+        future._client = self
+        future._request = request
         try:
             self._driver.call(partial(self._session.start, request))
         except BaseException:
@@ -357,7 +365,8 @@ class LogClientBase:
             raise LocalProtocolError(
                 f"the {what} has {len(content)} bytes, but data_size_max is {self._options.data_size_max}"
             )
-        return encode_request_id(request_id) if request_id else None, content, self._deadline(timeout), None
+        encoded_id = encode_request_id(request_id) if request_id else None
+        return encoded_id, content, self._deadline(timeout), None
 
     async def _submit(self, queue: UpdateQueue, request_id: bytes | None, data: Bytes, timeout: float | None) -> Any:
         """Wait for in-flight capacity, add an update or a query to a queue, and return its future."""
@@ -379,8 +388,10 @@ class LogClientBase:
             raise ClosedError("the client is closed")
 
         def make(item: object) -> Update:
-            request_id, data = item if isinstance(item, tuple) and len(item) == 2 else (None, item)
-            return self._new_update(request_id, data, timeout)
+            if isinstance(item, tuple) and len(item) == 2:
+                request_id, data = item
+                return self._new_update(request_id, data, timeout)
+            return self._new_update(None, item, timeout)
 
         return UpdatesStream(self._driver, self._session, self._limit, source, make, in_flight)
 

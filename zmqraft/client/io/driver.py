@@ -72,7 +72,8 @@ class Driver(ABC):
         # The latest result of `step`. Until then, no timeout can fire.
         self._due_at = -math.inf
         # Arrival times of the last complete reply and broadcast.
-        self._replied_at = self._published_at = -math.inf
+        self._replied_at = -math.inf
+        self._published_at = -math.inf
         self._context = options.context or zmq.Context.instance()
         self._link = 0
         self._poll_urls: tuple[str, ...] = ()
@@ -204,7 +205,10 @@ class Driver(ABC):
             due_at = self._tick(now)
         self._sync_connections()
         self._flush()
-        self._due_at = self._next_advance_at if due_at is None else min(due_at, self._next_advance_at)
+        if due_at is None:
+            self._due_at = self._next_advance_at
+        else:
+            self._due_at = min(due_at, self._next_advance_at)
         return self._due_at
 
     def _tick(self, now: float) -> float | None:
@@ -213,7 +217,8 @@ class Driver(ABC):
         if self._feed is None:
             return self._session.next_time()
         self._feed.tick(now)
-        return min((at for at in (self._session.next_time(), self._feed.next_time()) if at is not None), default=None)
+        times = (self._session.next_time(), self._feed.next_time())
+        return min((at for at in times if at is not None), default=None)
 
     def receive(self, now: float) -> int:
         """Handle a bounded number of messages from each socket, and return their total."""
@@ -255,7 +260,8 @@ class Driver(ABC):
         if feed is None or self.subscriber is None:
             return 0
         while count < _ITERATION_MESSAGES_MAX and not feed.paused:
-            if (frames := self.subscriber.receive()) is None:
+            frames = self.subscriber.receive()
+            if frames is None:
                 break
             feed.receive(frames, now)
             self._published_at = now
@@ -380,16 +386,22 @@ class Driver(ABC):
             _log.warning("%s", problem)
         return problem
 
-    def _flush(self) -> None:
-        dealer = self.dealer
-        session = self._session
-        target = (
-            next((peer for peer in self.poll_connections if peer.connected), None) if self.poll_connections else None
-        )
-        if target is not None and (request := session.take_poll()) is not None:
+    def _send_poll(self) -> None:
+        """Send the session's pending poll, if any, to the next connected peer in round-robin order."""
+        target = next((peer for peer in self.poll_connections if peer.connected), None)
+        if target is None:
+            return
+        request = self._session.take_poll()
+        if request is not None:
             target.try_send(request)
             self.poll_connections.remove(target)
             self.poll_connections.append(target)
+
+    def _flush(self) -> None:
+        dealer = self.dealer
+        session = self._session
+        if self.poll_connections:
+            self._send_poll()
         if dealer is None:
             return
         while (frames := session.next_frames()) is not None:

@@ -83,8 +83,10 @@ def _in_signal_handler() -> bool:
     while frame is not None and (interrupted := frame.f_back) is not None:
         names, rest, _, values = inspect.getargvalues(frame)
         arguments = [values.get(name) for name in names]
-        if rest is not None and isinstance(more := values.get(rest), tuple):
-            arguments += more
+        if rest is not None:
+            more = values.get(rest)
+            if isinstance(more, tuple):
+                arguments += more
         if any(argument is interrupted for argument in arguments):
             return True
         frame = interrupted
@@ -201,13 +203,15 @@ class _PollInterrupt:
         self.reader, self.writer = socket.socketpair()
         self.reader.setblocking(False)
         self.writer.setblocking(False)
-        # One byte is enough between two calls of `clear`. A plain flag could be set just after it was cleared.
+        # `set` sends at most one byte between two calls of `clear`, and these counts are equal once it has. A plain
+        # flag would lose wakeups, because a slow `set` could raise it just after `clear` has drained the byte.
         self._clear_count = 0
         self._set_at_count = -1
 
     def set(self) -> None:
         """Make `reader` readable. Thread-safe."""
-        if self._set_at_count != (count := self._clear_count):
+        count = self._clear_count
+        if self._set_at_count != count:
             # Send first, because KeyboardInterrupt can occur in between. An extra byte is harmless.
             with contextlib.suppress(BlockingIOError):
                 self.writer.send(b"\0")
@@ -239,8 +243,9 @@ class IoThread(Driver):
         self._wakeup: _PollInterrupt | None = _PollInterrupt()
         self._wakeup_fd = self._wakeup.reader.fileno()
         self._closing = False
-        # The blocked calls that have a result, but whose threads have not run yet. The signal says that none is left.
+        # The blocked calls that have a result, but whose threads have not run yet.
         self._released: set[object] = set()
+        # Set when `_released` becomes empty.
         self._all_resumed = ThreadSignal(lambda: None)
         # The events that each socket is polled for.
         self._polled: dict[zmq.Socket[bytes], int] = {}
@@ -310,9 +315,11 @@ class IoThread(Driver):
 
     def _wake(self) -> bool:
         """Interrupt the thread's poll, or return False if it has stopped."""
-        if (wakeup := self._wakeup) is not None:
-            wakeup.set()
-        return wakeup is not None
+        wakeup = self._wakeup
+        if wakeup is None:
+            return False
+        wakeup.set()
+        return True
 
     # --- in the I/O thread ------------------------------------------------------------------------------------------
 
@@ -381,7 +388,8 @@ class IoThread(Driver):
             self._poller.modify(polled.socket, events)
 
     def _poll(self, timeout_s: float) -> None:
-        for polled, _ in self._poller.poll(math.ceil(min(max(timeout_s, 0.0), _POLL_MAX_S) * 1000)):
+        timeout_ms = math.ceil(min(max(timeout_s, 0.0), _POLL_MAX_S) * 1000)
+        for polled, _ in self._poller.poll(timeout_ms):
             if not isinstance(polled, int):
                 self.receive(time.monotonic())
             elif polled == self._wakeup_fd and self._wakeup is not None:

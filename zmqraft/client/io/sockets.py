@@ -52,7 +52,9 @@ class ZmqSocketBase(OutgoingConnection):
         if self.socket is None:
             self._check_open()
             return False
-        return self.state is ConnectionState.CONNECTED and send_message(self.socket, frames)
+        if self.state is not ConnectionState.CONNECTED:
+            return False
+        return send_message(self.socket, frames)
 
     def receive(self) -> list[bytes] | None:
         """Return the frames of the next message, or None if none is available."""

@@ -83,14 +83,16 @@ class EntryReader:
     async def entry(self, timeout: float | None = None) -> LogEntry | SnapshotChunk:
         """Return the next entry or chunk. For the errors, see `ItemQueue.get`."""
         while (entry := self.next_entry()) is None:
-            if (chunk := await self._next_item(timeout)) is not None:
+            chunk = await self._next_item(timeout)
+            if chunk is not None:
                 return chunk
         return entry
 
     async def batch(self, timeout: float | None = None) -> EntryBatch | SnapshotChunk:
         """Return the rest of the current batch, or the next batch or chunk."""
         while self._position == len(self._batch):
-            if (chunk := await self._next_item(timeout)) is not None:
+            chunk = await self._next_item(timeout)
+            if chunk is not None:
                 return chunk
         rest = self._batch.slice(self._batch.first_index + self._position, self._batch.last_index)
         self._position = len(self._batch)
@@ -120,7 +122,8 @@ class EntriesStream(Stream["LogEntry | SnapshotChunk"]):
     def __init__(self, driver: Driver, session: ClientSession, request: EntriesRequest) -> None:
         self._driver = driver
         self._cancel = lambda _now: session.cancel(request)
-        self._queue = request.sink = ItemQueue[EntriesItem](driver)
+        self._queue = ItemQueue[EntriesItem](driver)
+        request.sink = self._queue
         self._queue.on_consume = lambda _: driver.call_if_open(partial(request.consumed, session))
         self._reader = EntryReader(self._queue, request.flow.previous_index)
         #: Returns the next entry of the current batch without waiting, or None.
@@ -199,11 +202,12 @@ class _Batch:
             return  # An earlier update has failed, but a closing session still reports later updates.
         if isinstance(outcome, int):
             self.indexes[position] = outcome
+            self._pending_count -= 1
         else:
             self.error = outcome
             self.cancel(position + 1)
             del self.indexes[position:]
-        self._pending_count = self._pending_count - 1 if isinstance(outcome, int) else self.indexes.count(0)
+            self._pending_count = self.indexes.count(0)
         if self.error is outcome or not self._pending_count:
             self._pipeline.on_batch_outcome(self, is_done=not self._pending_count)
 
@@ -273,7 +277,8 @@ class _Pipeline(UpdateQueue):
     def _cancel_after(self, batch: _Batch | None) -> None:
         self.is_stopped = True
         batches = list(self.batches)
-        for later_batch in batches[batches.index(batch) + 1 if batch in batches else 0 :]:
+        start = batches.index(batch) + 1 if batch in batches else 0
+        for later_batch in batches[start:]:
             if not later_batch.is_done:
                 later_batch.is_done = True
                 later_batch.cancel()
@@ -363,12 +368,14 @@ class UpdatesStream(Stream[int]):
             if self._error is None and batches and batches[0].is_done:
                 batch = batches.popleft()
                 self._count -= batch.count
-                self._indexes, self._error = iter(batch.indexes), batch.error
+                self._indexes = iter(batch.indexes)
+                self._error = batch.error
             elif self._error is None and (self._count or not self._source.ended):
                 await self._pipeline.signal.wait()
             else:
                 await self._finish()
-                if (error := self._error or self._source_error) is not None:
+                error = self._error or self._source_error
+                if error is not None:
                     raise error
         if index is None:
             raise StopAsyncIteration
@@ -393,7 +400,8 @@ class UpdatesStream(Stream[int]):
                 if item is NOT_READY:
                     return
                 update = self._make_update(item)
-                if not self._limit.take(len(update[1])):
+                _, data, _, _ = update
+                if not self._limit.take(len(data)):
                     await self._acquire_capacity(update, item)
                 pipeline.put(update)
             except StopIteration:
@@ -406,8 +414,9 @@ class UpdatesStream(Stream[int]):
             self._count += 1
 
     async def _acquire_capacity(self, update: Update, item: object) -> None:
+        _, data, deadline, _ = update
         try:
-            await self._limit.acquire(len(update[1]), update[2])
+            await self._limit.acquire(len(data), deadline)
         except BaseException as error:
             if not isinstance(error, Exception):  # the read was cancelled
                 self._source.put_back(item)

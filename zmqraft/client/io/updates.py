@@ -49,7 +49,8 @@ class UpdateQueue(ABC):
         # The driver counts and then drains the queue. Appending before reading the count ensures that no update is
         # missed.
         self._updates.append(update)
-        if self._scheduled_at_count == (count := self._send_count):
+        count = self._send_count
+        if self._scheduled_at_count == count:
             if len(self._updates) == self._count_max:
                 self._driver.flush_early()
             return
@@ -67,7 +68,10 @@ class UpdateQueue(ABC):
         self._send_count += 1
         while self._updates:
             updates = self._take()
-            if updates and (sink := self.sink_for(updates)) is not None:
+            if not updates:
+                continue
+            sink = self.sink_for(updates)
+            if sink is not None:
                 self._start(updates, sink, now)
 
     def _take(self) -> list[Update]:
@@ -76,8 +80,8 @@ class UpdateQueue(ABC):
         batch = []
         with contextlib.suppress(IndexError):  # once the client is closed, `put` removes updates as well
             batch.append(waiting.popleft())
-            size = len(batch[0][1])
-            deadline = batch[0][2]
+            _, data, deadline, _ = batch[0]
+            size = len(data)
             while waiting and len(batch) < self._count_max:
                 _, data, next_deadline, _ = waiting[0]
                 size += len(data)
@@ -87,7 +91,7 @@ class UpdateQueue(ABC):
         return batch
 
     def _start(self, updates: Sequence[Update], sink: BatchSink, now: float) -> None:
-        deadline = updates[-1][2]
+        _, _, deadline, _ = updates[-1]
         if len(updates) > 1:
             ids = new_request_ids(len(updates))
             pairs = [(own_id or new_id, data) for new_id, (own_id, data, _, _) in zip(ids, updates, strict=True)]

@@ -73,8 +73,10 @@ class InFlightLimit:
         # Callers append to it, and the driver removes from it.
         self._waiting: deque[_BlockedUpdate] = deque()
         self._callers_lock = threading.RLock()
-        self._taken_count = self._taken_size = 0
-        self._released_count = self._released_size = 0
+        self._taken_count = 0
+        self._taken_size = 0
+        self._released_count = 0
+        self._released_size = 0
 
     @property
     def count(self) -> int:
@@ -134,9 +136,9 @@ class InFlightLimit:
 
     def _has_capacity(self, size: int) -> bool:
         count = self._taken_count - self._released_count
-        return count == 0 or (
-            count < self._count_max and self._taken_size - self._released_size + size <= self._size_max
-        )
+        if count == 0:
+            return True
+        return count < self._count_max and self._taken_size - self._released_size + size <= self._size_max
 
     # --- in the driver's thread -------------------------------------------------------------------------------------
 
@@ -147,6 +149,7 @@ class InFlightLimit:
         self._admit()
 
     def _reserve(self, size: int) -> None:
+        # Only callers may change the totals of what was taken, so the driver counts this as a negative release.
         self._released_count -= 1
         self._released_size -= size
 
@@ -160,7 +163,10 @@ class InFlightLimit:
     def _abandon(self, waiter: _BlockedUpdate) -> None:
         if waiter.is_admitted:
             self.release(waiter.size)
-        elif waiter in (waiting := self._waiting.copy()):  # Callers may append during a search.
+            return
+        # Search a copy, because callers may append meanwhile.
+        waiting = self._waiting.copy()
+        if waiter in waiting:
             del self._waiting[waiting.index(waiter)]
             self._admit()
 

@@ -63,7 +63,8 @@ class ApplyRequest(UpdateRequest):
         return True
 
     def on_commit(self, index: int, rest: Sequence[bytes], session: RequestContext, now: float) -> None:
-        (outcome,) = results.to_outcomes(results.decode(rest[0]) if rest else [results.FORGOTTEN], 1, index)
+        decoded = results.decode(rest[0]) if rest else [results.FORGOTTEN]
+        (outcome,) = results.to_outcomes(decoded, 1, index)
         session.record_commit(self, index, now)
         _finish_one(self, outcome, session)
 

@@ -192,12 +192,16 @@ class LinearizableEntriesRequest(EntriesRequest):
     __slots__ = ()
 
     def prepare(self, session: RequestContext, now: float) -> bool:
-        return super().prepare(session, now) if self.flow.least_index else _prepare_read(self, session, now)
+        if self.flow.least_index:
+            return super().prepare(session, now)
+        return _prepare_read(self, session, now)
 
     def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
         if self.flow.least_index:
             super().receive(frames, session, now)
-        elif index := _receive_read_index(self, frames, session, now):
+            return
+        index = _receive_read_index(self, frames, session, now)
+        if index:
             self.flow.least_index = index
             session.resend(self, now)
 
@@ -226,7 +230,8 @@ def _receive_read_index(request: Request, frames: Sequence[bytes], session: Requ
         index, leader_id = Protocols.READ_INDEX.decode_response(frames)
         if index is None:
             session.on_not_leader(request, decode_leader_id(leader_id), now)
-        return None if index is None else int(index)
+            return None
+        return int(index)
     if len(frames) >= _CONFIG_FRAMES:
         info = decode_cluster_info(frames)
         if not info.is_leader:

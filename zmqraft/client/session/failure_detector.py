@@ -24,16 +24,20 @@ from zmqraft.client.session.requests import UNSENT, Liveness, Request
 
 #: Poll interval while the leader is unresponsive, as a fraction of the RPC timeout.
 _POLL_INTERVAL_RATIO: Final = 0.1
-#: Maximum delay before a probe, in the same unit. A leader that is only slow must respond to it before the timeout.
+#: Maximum delay before a probe, as a fraction of the RPC timeout. A slow leader needs the rest to respond.
 _POLL_DELAY_RATIO_MAX: Final = 0.8
-#: Delay between a poll's reply and the next poll after the leader has refused a connection: the minimum in seconds, and
-#: the fraction of the time since the refusal. Waiting for the reply keeps many clients from delaying the election.
-_REPOLL_DELAY_MIN_S, _REPOLL_DELAY_RATIO = 0.005, 0.25
-#: Minimum size of a request that is allowed extra transfer time, in bytes, and the assumed rate, in bytes per second.
-_LARGE_SIZE, _TRANSFER_RATE_MIN = 64 * 1024, 500_000
+#: Minimum delay between a poll's reply and the next poll after the leader has refused a connection, in seconds. Waiting
+#: for the reply keeps many clients from delaying the election.
+_REPOLL_DELAY_MIN_S: Final = 0.005
+#: That delay as a fraction of the time since the refusal.
+_REPOLL_DELAY_RATIO: Final = 0.25
+#: Minimum size of a request that is allowed extra transfer time, in bytes.
+_LARGE_SIZE: Final = 64 * 1024
+#: The transfer rate that is assumed for such a request, in bytes per second.
+_TRANSFER_RATE_MIN: Final = 500_000
 #: Maximum backoff, as a multiple of the RPC timeout.
 _BACKOFF_MAX: Final = 16
-#: Maximum allowance for the latency of a busy leader, in the same unit.
+#: Maximum allowance for the latency of a busy leader, as a multiple of the RPC timeout.
 _QUEUE_DELAY_RATIO_MAX: Final = 4
 
 
@@ -72,10 +76,12 @@ class FailureDetector:
         self._poll_interval_s = timeout_s * _POLL_INTERVAL_RATIO if can_poll else math.inf
         #: What the timeout allows for the queue of a busy leader.
         self._queue_delay_s = 0.0
-        #: The peer that was last watched, and the factor of its timeout.
+        #: The peer that was last watched.
         self._url: str | None = None
+        #: The factor of that peer's timeout.
         self._backoff = 1
-        self._responded_at = self._committed_at = -math.inf
+        self._responded_at = -math.inf
+        self._committed_at = -math.inf
         #: Time of the last partial transfer or first handshake. A hung peer also completes later handshakes.
         self.transfer_at = 0.0
         #: Time of the next probe or poll, if a reply is still outstanding by then.
@@ -146,7 +152,8 @@ class FailureDetector:
 
     def on_connect(self, setup_s: float, now: float) -> None:
         """Record that the handshake is complete, and has taken ``setup_s``."""
-        self._setup_s, self._progress_at = setup_s, max(self._progress_at, now)
+        self._setup_s = setup_s
+        self._progress_at = max(self._progress_at, now)
 
     def on_progress(self, progress_at: float, *, is_first_connection: bool) -> None:
         """Record that part of a handshake or message was transferred, which restarts the timeouts."""
@@ -157,7 +164,8 @@ class FailureDetector:
     def on_refused(self, now: float) -> None:
         """Record that the peer refuses connections, which usually means that its process has ended."""
         if self._refused_at is None:
-            self._refused_at = self._poll_at = now
+            self._refused_at = now
+            self._poll_at = now
             self._poll_delay_s = 0.0
 
     def on_message(self, latency_s: float, now: float) -> None:
@@ -214,15 +222,20 @@ class FailureDetector:
         """Return when `next_action` must be called, or infinity."""
         if not self._waiting:
             return self._probe_at
-        return min(self._probe_at, self._poll_at, max(self.oldest.touched_at + self.timeout_s, self._extended_until))
+        overdue_at = max(self.oldest.touched_at + self.timeout_s, self._extended_until)
+        return min(self._probe_at, self._poll_at, overdue_at)
 
     def next_action(self, now: float, *, is_probing: bool) -> Action | None:
         """Return what to do next, if anything. ``is_probing`` is whether a probe is outstanding."""
-        while self._waiting and (request := self.oldest).touched_at + self.timeout_s <= now:
+        while self._waiting:
+            request = self.oldest
+            if request.touched_at + self.timeout_s > now:
+                break
             self._extended_until = max(self._extended_until, self._progress_at + self.timeout_s)
             if self._extended_until > now:
                 break
-            if (action := self._judge_overdue(request, now, is_probing)) is not None:
+            action = self._judge_overdue(request, now, is_probing)
+            if action is not None:
                 return action
         if now >= self._probe_at:
             self._probe_at = now + self._probe_interval_s
@@ -253,7 +266,8 @@ class FailureDetector:
             self.await_reply(request, now)
             return Action.PROBE
         allowed_s = self.timeout_s * self._backoff + max(map(_transfer_time_s, self._waiting.values()))
-        if (deadline := max(request.touched_at, self._progress_at) + allowed_s) > now:
+        deadline = max(request.touched_at, self._progress_at) + allowed_s
+        if deadline > now:
             self._extended_until = min(deadline, now + self.timeout_s)
             self._poll_at = min(self._poll_at, now + self._poll_interval_s)
             return None

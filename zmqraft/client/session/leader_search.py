@@ -33,8 +33,10 @@ class LeaderSearch:
         self._seeds = list(seeds)
         #: A client with keys uses only URLs with a public key, and a client without keys only those without.
         self.has_keys = any(split_key(url)[1] for _, url in seeds)
-        #: The factor of the probe timeout, and whether a probe of this pass has used up that time.
-        self.backoff, self._has_timed_out = 1, False
+        #: The factor of the probe timeout.
+        self.backoff = 1
+        #: Whether a probe of this pass has timed out.
+        self._has_timed_out = False
         self._url_by_id: dict[str, str] = {}
         self._order: list[str] = []
         self._probed: set[str] = set()
@@ -101,7 +103,8 @@ class LeaderSearch:
         The first two passes probe it only if another peer still reports it as the leader.
         """
         self._probed = set()
-        self._leader_id = self._deferred_url = None
+        self._leader_id = None
+        self._deferred_url = None
         self._responded = {}
         self._foreign = set()
         self._problems = {}
@@ -136,7 +139,8 @@ class LeaderSearch:
 
     def on_response(self, url: str, leader_id: str | None, *, is_prompt: bool) -> None:
         """Record a peer's response, after `learn`. ``is_prompt`` is whether it has needed no backoff."""
-        self._responded[url], self._leader_id = True, leader_id
+        self._responded[url] = True
+        self._leader_id = leader_id
         addresses = {split_key(member_url)[0] for _, member_url in self._reported or ()}
         self.is_indirect = bool(addresses) and split_key(url)[0] not in addresses
         if is_prompt:
@@ -181,17 +185,24 @@ class LeaderSearch:
         if not self._has_responses:
             problems = [*self._problems.values()][:_PROBLEMS_MAX]
             # Joining would turn a `Problem` into a plain string, without its kind of failure.
-            return problems[0] if len(problems) == 1 else "; ".join(problems) or None
+            if len(problems) == 1:
+                return problems[0]
+            return "; ".join(problems) or None
         leader_url = self._url_by_id.get(self._leader_id or "", "")
         if self._responded.get(leader_url) is False:
             advice = "; if you connect through a tunnel, forward the port of every member" if self.is_indirect else ""
             return f"the leader, {self._leader_id}, cannot be reached at {split_key(leader_url)[0]}{advice}"
         ids = {url: peer_id for peer_id, url in self._url_by_id.items()}
         missing = [ids.get(url, split_key(url)[0]) for url, responded in self._responded.items() if not responded]
-        return "the cluster has no leader" + (f"; no response from {', '.join(sorted(missing))}" if missing else "")
+        if missing:
+            return f"the cluster has no leader; no response from {', '.join(sorted(missing))}"
+        return "the cluster has no leader"
 
     def _skippable(self, urls: set[str]) -> set[str]:
-        return set(urls) if any(url not in urls for url in self._order) else set()
+        """Return the peers to skip: ``urls``, unless that would leave no peer to probe."""
+        if all(url in urls for url in self._order):
+            return set()
+        return set(urls)
 
     def _take(self, url: str) -> str:
         self._probed.add(url)

@@ -229,7 +229,8 @@ class Request:
         self.sink = sink
         self.deadline = deadline
         self.live = False
-        self.sent_at = self.touched_at = 0.0
+        self.sent_at = 0.0
+        self.touched_at = 0.0
         self.number = 0
         self.sequence = 0
         self.duplicates: list[Request] | None = None
@@ -275,8 +276,9 @@ class UpdateRequest(Request):
         super().__init__([encode_request_id(request_id), *frames], sink, deadline)
 
     def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
-        # What follows a successful index is up to `on_commit`.
-        ok, value, reason = Protocols.REQUEST_UPDATE.decode_response(frames[:2] if frames and frames[0] else frames)
+        # In a positive reply, the frames after the index are left to `on_commit`.
+        fields = frames[:2] if frames and frames[0] else frames
+        ok, value, reason = Protocols.REQUEST_UPDATE.decode_response(fields)
         if not ok:
             if reason is not None:
                 session.fail(self, DiskFullError(f"the leader refused the update: {reason}"))

@@ -95,18 +95,24 @@ class _Deadlines:
         self._added_count += 1
         heapq.heappush(self._heap, (deadline, self._added_count, request))
         if len(self._heap) >= self._sweep_size:
-            self._heap = sorted(item for item in self._heap if item[2].live)
+            self._heap = sorted((at, number, each) for at, number, each in self._heap if each.live)
             self._sweep_size = max(2 * len(self._heap), _SWEEP_MIN)
 
     def next_time(self) -> float:
         """Return the earliest deadline, or infinity if there is none."""
-        while self._heap and not self._heap[0][2].live:
+        while self._heap:
+            deadline, _, request = self._heap[0]
+            if request.live:
+                return deadline
             heapq.heappop(self._heap)
-        return self._heap[0][0] if self._heap else math.inf
+        return math.inf
 
     def pop_due(self, now: float) -> Request | None:
         """Remove and return the request with the earliest expired deadline, if any."""
-        return heapq.heappop(self._heap)[2] if self.next_time() <= now else None
+        if self.next_time() > now:
+            return None
+        _, _, request = heapq.heappop(self._heap)
+        return request
 
 
 class ClientSession:
@@ -154,8 +160,9 @@ class ClientSession:
         self.cluster_id: str | None = None
         #: The cluster id that the peer has reported on the current connection, if any.
         self.link_cluster_id: str | None = None
-        #: Cluster id of the last seed that responded, and the id of the leader to which the session is connected.
+        #: Cluster id of the last seed that responded.
         self._seed_cluster_id: str | None = None
+        #: The id of the leader to which the session is connected.
         self._leader_id: str | None = None
         #: URLs by peer id that override the advertised URLs.
         self.local_urls: dict[str, str] = {}
@@ -174,7 +181,8 @@ class ClientSession:
         self._peers = LeaderSearch(peers)
         self._phase = _LinkPhase.IDLE
         self._phase_deadline = math.inf
-        self._next_id = self._started_count = 0
+        self._next_id = 0
+        self._started_count = 0
         #: The callers' requests by message id, in start order.
         self._requests: dict[bytes, Request] = {}
         #: The probe that awaits a reply, if any.
@@ -222,7 +230,8 @@ class ClientSession:
             self._add_duplicate(self._requests[request.id], request)
             return
         if not request.id:
-            request.id = request.frames[0] = self.new_id(request.id_prefix)
+            request.id = self.new_id(request.id_prefix)
+            request.frames[0] = request.id
         self._requests[request.id] = request
         if self._phase is _LinkPhase.READY:
             self._send_request(request, now)
@@ -376,25 +385,21 @@ class ClientSession:
         """Return the latest time at which `tick` must be called, or None if no timer is pending."""
         if self._phase is _LinkPhase.READY:
             earliest = self.detector.next_time()
+        elif self._phase is _LinkPhase.IDLE and self._needs_leader:
+            earliest = -math.inf
         else:
-            earliest = -math.inf if self._phase is _LinkPhase.IDLE and self._needs_leader else self._phase_deadline
+            earliest = self._phase_deadline
         earliest = min(earliest, self._deadlines.next_time())
         return earliest if earliest < math.inf else None
 
     def tick(self, now: float) -> None:
         """Process all timers that have expired at ``now``."""
         while (request := self._deadlines.pop_due(now)) is not None:
-            if (deadline := min(request.deadline, self.detector.transfer_at + self._idle_timeout_s)) > now:
+            deadline = min(request.deadline, self.detector.transfer_at + self._idle_timeout_s)
+            if deadline > now:
                 self._deadlines.add(request, deadline)
-                continue
-            self.detector.on_abandon(request)
-            problem = self.explain()
-            reason = "" if problem is None else f" ({problem})"
-            self.remove(request)
-            for single in request.unbatch():
-                error = RequestTimeoutError(single.timeout_message() + reason)
-                error.problem = problem
-                single.sink.set_exception(error)
+            else:
+                self._time_out(request)
         if self.ready:
             while action := self.detector.next_action(now, is_probing=self._probe is not None):
                 self._act(action, now)
@@ -404,10 +409,26 @@ class ClientSession:
         elif now >= self._phase_deadline:
             self._end_phase(now, is_timeout=True)
 
+    def _time_out(self, request: Request) -> None:
+        """Remove a request whose deadline has passed, and fail each of its callers with RequestTimeoutError."""
+        self.detector.on_abandon(request)
+        problem = self.explain()
+        reason = "" if problem is None else f" ({problem})"
+        self.remove(request)
+        for single in request.unbatch():
+            error = RequestTimeoutError(single.timeout_message() + reason)
+            error.problem = problem
+            single.sink.set_exception(error)
+
     def explain(self) -> str | None:
         """Return the likely reason why requests get no response, if known."""
-        is_searching = self._phase in (_LinkPhase.PROBING, _LinkPhase.PAUSED)
-        return self.problem or (self._peers.explain() if is_searching else None) or self.diagnose()
+        if self.problem:
+            return self.problem
+        if self._phase in (_LinkPhase.PROBING, _LinkPhase.PAUSED):
+            problem = self._peers.explain()
+            if problem:
+                return problem
+        return self.diagnose()
 
     def close(self, error: Exception | None = None) -> None:
         """Fail all pending requests with ``error`` or ClosedError. Idempotent."""
@@ -539,7 +560,8 @@ class ClientSession:
         successor = duplicates[0]
         request.duplicates = None
         successor.duplicates = duplicates[1:]
-        successor.sequence, successor.sent_at = request.sequence, request.sent_at
+        successor.sequence = request.sequence
+        successor.sent_at = request.sent_at
         self._requests[request.id] = successor
         self.detector.replace(request, successor)
         self._outbox = deque((successor if item is request else item, frames) for item, frames in self._outbox)
@@ -554,7 +576,8 @@ class ClientSession:
         """Request a new connection, and reset all per-connection state."""
         self.link += 1
         self.url = url
-        self.is_zmqraft = self.has_response = False
+        self.is_zmqraft = False
+        self.has_response = False
         self.link_cluster_id = None
         self.detector.reset()
         self._outbox.clear()
@@ -597,8 +620,10 @@ class ClientSession:
     def _send_probe(self, now: float) -> Request:
         probe = _Probe(self.secret)
         probe.live = True
-        probe.touched_at = probe.sent_at = now
-        probe.id = probe.frames[0] = self.new_id()
+        probe.touched_at = now
+        probe.sent_at = now
+        probe.id = self.new_id()
+        probe.frames[0] = probe.id
         self._probe = probe
         self._outbox.append((probe, probe.frames))
         return probe
@@ -629,7 +654,8 @@ class ClientSession:
         # Only zmqraft peers send the cluster id frame. It is empty until the first commit.
         self.is_zmqraft = fields[3] is not None
         if info.is_leader:
-            self.cluster_id, self._leader_id = self.cluster_id or info.cluster_id, info.leader_id
+            self.cluster_id = self.cluster_id or info.cluster_id
+            self._leader_id = info.leader_id
         if self._phase is _LinkPhase.PROBING:
             if self.url is not None:
                 is_prompt = now < probe.touched_at + self.detector.base_timeout_s
@@ -671,7 +697,8 @@ class ClientSession:
         self._phase = _LinkPhase.READY
         self._phase_deadline = math.inf
         self.detector.start(self.url, now)
-        self.counters.leaders += self.follows_leader
+        if self.follows_leader:
+            self.counters.leaders += 1
         for request in sorted(self._requests.values(), key=lambda request: request.number):
             self._send_request(request, now)
 

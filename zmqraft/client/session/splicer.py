@@ -48,6 +48,7 @@ class Splicer:
     def add_published(self, batch: EntryBatch) -> None:
         """Buffer published entries until `take` returns them."""
         self.observe_index(batch.last_index)
+        # The last index that is already buffered or returned, or the one before the batch if there is a gap.
         end = self._buffered[-1].last_index if self._buffered else max(batch.first_index - 1, self.position)
         unseen = batch.slice(end + 1, batch.last_index)
         if unseen and (not self._buffered or self._buffered_size + unseen.size <= self._buffer_size_max):

@@ -154,11 +154,9 @@ class PeerBroadcast(Feed):
             self._request_url(now)
 
     def next_time(self) -> float | None:
-        return (
-            None
-            if self._url_query is not None or self._received_at is None
-            else self._received_at + self._idle_timeout_s
-        )
+        if self._url_query is not None or self._received_at is None:
+            return None
+        return self._received_at + self._idle_timeout_s
 
 
 class Subscription(Feed):
@@ -256,8 +254,10 @@ class Subscription(Feed):
             return None
         if self._history.is_pending:
             times = [self._history.retry_at]
+        elif self._fetch is None and self._fetch_needed:
+            times = [self._fetch_at]
         else:
-            times = [self._fetch_at] if self._fetch is None and self._fetch_needed else []
+            times = []
         if self._url_query is None and self._received_at is not None:
             times.append(self._received_at + self._idle_timeout_s)
         return min((t for t in times if t is not None), default=None)
@@ -304,7 +304,8 @@ class Subscription(Feed):
         self._url_query = None
         self._received_at = now
         # The first response needs no fetch, because the initial fetch is still running.
-        self._fetch_requested = self._fetch_requested or query.error is not None or self._url_link > 0
+        if query.error is not None or self._url_link > 0:
+            self._fetch_requested = True
         self._fetch_at = None
         if query.error is not None:
             return
@@ -353,7 +354,8 @@ class Subscription(Feed):
             fetch.request.consumed(self._session, now)
         gap_end = self._splicer.gap_end
         if fetch.done and not fetch.items:
-            self._has_last_index = self._has_last_index or fetch.error is None
+            if fetch.error is None:
+                self._has_last_index = True
             self._fetch = None
         elif gap_end is not None and self._splicer.position >= gap_end:
             self._session.cancel(fetch.request)
@@ -524,7 +526,8 @@ def _valid_url(url: str | None) -> str | None:
 
 def broadcast_size(message: Broadcast) -> int:
     """Return the approximate memory size of a message, in bytes."""
-    return ITEM_OVERHEAD + message[2].size
+    _, _, entries = message
+    return ITEM_OVERHEAD + entries.size
 
 
 def _decode_broadcast(frames: list[bytes], secret: bytes) -> Broadcast:
