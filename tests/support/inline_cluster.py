@@ -19,9 +19,10 @@ from zmqraft.replicated.caller.call_queue import QUERY, Call
 from zmqraft.replicated.caller.calls import Channel
 from zmqraft.replicated.caller.session import Routine
 from zmqraft.replicated.leader.clock import LeaderClock
-from zmqraft.replicated.leader.executor import reject, state_size
 from zmqraft.replicated.leader.inline import InlineLeader
 from zmqraft.replicated.leader.invoker import Series
+from zmqraft.replicated.leader.round import state_size
+from zmqraft.replicated.leader.services import reject
 from zmqraft.replicated.messages import POSTPONED
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import Store

@@ -8,11 +8,12 @@ from zmqraft.replicated import manifests
 from zmqraft.replicated.caller.direct import BlockingPath, DirectPath
 from zmqraft.replicated.caller.keeper import LeaseKeeper
 from zmqraft.replicated.caller.session import CallSession
-from zmqraft.replicated.leader import executor, migration, scheduler
+from zmqraft.replicated.leader import migration, scheduler, timer_runner
 from zmqraft.replicated.leader.clock import LeaderClock
 from zmqraft.replicated.leader.executor import Executor
 from zmqraft.replicated.leader.invoker import Invoker
 from zmqraft.replicated.leader.leadership import Leadership
+from zmqraft.replicated.leader.migrator import Migrator
 from zmqraft.replicated.leader.reads import Reads, ReadWorker
 from zmqraft.replicated.leader.waiters import Waiters
 from zmqraft.replicated.leader.watches import Watches
@@ -195,7 +196,7 @@ OBJECTS = (
     Mutant(
         "objects: a timer stays after it has fired",
         "",
-        changed(executor, "_fire", "transaction.cancel_timer(timer_id)", "pass"),
+        changed(timer_runner, "_fire", "transaction.cancel_timer(timer_id)", "pass"),
     ),
     # User code can only fail its own call.
     Mutant(
@@ -258,7 +259,7 @@ OBJECTS = (
     RareMutant(
         "objects: an upgrade waits for a member that is down",
         "",
-        changed(Executor, "_plan", "self._clock.alive(members, now)", "members"),
+        changed(Migrator, "_plan", "self._clock.alive(members, now)", "members"),
         ("unit/replicated/test_migration.py::test_upgrade_stops_waiting_for_silent_member", {"has_reported": True}),
     ),
     # Waiting.

@@ -31,8 +31,8 @@ def test_expired_key_is_invisible_before_it_is_deleted() -> None:
     leader = Leader(kv := KeyValue())
     revision = leader.apply(kv.update, dict.fromkeys("abcdez", 7), ttl=1)
     live = leader.apply(kv.put, "live", 1, ttl=3)
-    leader.executor._scheduler.next_due_us = lambda _: math.inf
-    leader.executor._scheduler.due_queues = lambda *_: []
+    leader.executor._timers._scheduler.next_due_us = lambda _: math.inf
+    leader.executor._timers._scheduler.due_queues = lambda *_: []
     leader.pass_time(1)
     assert len(kv._items) == 7
     assert (kv.get("a"), kv.get_with_revision("a"), "a" in kv) == (None, (None, 0), False)
@@ -48,7 +48,7 @@ def test_expired_key_is_invisible_before_it_is_deleted() -> None:
     assert leader.apply(kv.put, "b", 1, revision=0)
     assert (leader.apply(kv.incr, "c"), kv.ttl("c")) == (1, None)
     assert [leader.apply(kv.delete_prefix, "", limit=1) for _ in range(4)] == [1, 1, 1, 0]
-    del leader.executor._scheduler.next_due_us, leader.executor._scheduler.due_queues
+    del leader.executor._timers._scheduler.next_due_us, leader.executor._timers._scheduler.due_queues
     leader.apply(kv.put, "next", 1, ttl=5)
     assert [*kv._items] == ["next"]
 

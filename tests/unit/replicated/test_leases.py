@@ -296,13 +296,13 @@ def test_wall_clock_step_does_not_change_expiry(cluster: Cluster, offset: float)
 
 def test_lease_starts_no_earlier_than_its_request(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The executor stalls at the start of a round, and the request arrives meanwhile."""
-    leader, start_round = cluster.leader, cluster.leader.executor._round
+    leader, start_round = cluster.leader, cluster.leader.executor._run_round
 
     def stall(now: float) -> Any:
         leader.wall_us += 400_000 * len(leader.executor.inbox)
         return start_round(now)
 
-    monkeypatch.setattr(leader.executor, "_round", stall)
+    monkeypatch.setattr(leader.executor, "_run_round", stall)
     cluster.call(WRITER, "grant", lease=1, ttl=1.0)
     lease = timers.read_lease(leader.store.space(timers.LEASES), 1)
     assert lease is not None

@@ -9,8 +9,9 @@ from typing import Any, Final, cast
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated import manifests
 from zmqraft.replicated.leader.clock import LeaderClock
-from zmqraft.replicated.leader.executor import Executor, ExecutorHost, PendingRequest, Proposal, Services
+from zmqraft.replicated.leader.executor import Executor, ExecutorHost, PendingRequest, Proposal
 from zmqraft.replicated.leader.invoker import Invoker
+from zmqraft.replicated.leader.services import Services
 from zmqraft.replicated.leader.worker import TimedCall
 from zmqraft.replicated.messages import Commands, Invocation, OpenSession, Operation, Status
 from zmqraft.replicated.store import entries

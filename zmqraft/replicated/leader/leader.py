@@ -23,9 +23,10 @@ from typing import Final
 
 from zmqraft.errors import CommandError
 from zmqraft.replicated import manifests
-from zmqraft.replicated.leader.executor import PendingRequest, Services
+from zmqraft.replicated.leader.executor import PendingRequest
 from zmqraft.replicated.leader.leadership import Leadership, StartWorker
 from zmqraft.replicated.leader.reads import ENCODED_REFRESH, Reads, ReadWorker
+from zmqraft.replicated.leader.services import Services
 from zmqraft.replicated.leader.writes import Writes
 from zmqraft.replicated.messages import (
     REFRESH,

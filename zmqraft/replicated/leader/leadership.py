@@ -8,7 +8,8 @@ from typing import Final
 
 from zmqraft.protocol.keys import ANONYMOUS
 from zmqraft.replicated.leader.clock import LeaderClock
-from zmqraft.replicated.leader.executor import PendingRequest, Services
+from zmqraft.replicated.leader.executor import PendingRequest
+from zmqraft.replicated.leader.services import Services
 from zmqraft.replicated.leader.worker import Steps, Worker
 from zmqraft.replicated.messages import (
     OpenSession,

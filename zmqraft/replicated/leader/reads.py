@@ -18,9 +18,10 @@ from zmqraft.constants import OBJECT_QUERY
 from zmqraft.errors import AccessDeniedError
 from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.protocol.packing import pack
-from zmqraft.replicated.leader.executor import PendingRequest, reject
+from zmqraft.replicated.leader.executor import PendingRequest
 from zmqraft.replicated.leader.invoker import Series
 from zmqraft.replicated.leader.leadership import PENDING_COUNT_MAX, PENDING_SIZE_MAX, Leadership
+from zmqraft.replicated.leader.services import reject
 from zmqraft.replicated.leader.waiters import Waiters
 from zmqraft.replicated.leader.watches import Watches, read_table
 from zmqraft.replicated.leader.worker import Steps

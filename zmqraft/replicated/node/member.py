@@ -35,10 +35,12 @@ from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.replicated import compatibility, manifests
 from zmqraft.replicated.caller.session import Routing
 from zmqraft.replicated.leader import migration, sessions
-from zmqraft.replicated.leader.executor import Executor, PendingRequest, Services, describe_largest, state_size
+from zmqraft.replicated.leader.executor import Executor, PendingRequest
 from zmqraft.replicated.leader.invoker import Invoker
 from zmqraft.replicated.leader.leader import Leader
 from zmqraft.replicated.leader.reads import POLL_TIMEOUT
+from zmqraft.replicated.leader.round import describe_largest, state_size
+from zmqraft.replicated.leader.services import Services
 from zmqraft.replicated.leader.worker import Steps, Worker
 from zmqraft.replicated.messages import (
     Commands,
