@@ -53,36 +53,47 @@ class Report(NamedTuple):
 
 def check(catalog: Catalog, store: Store, *, expects_all_objects: bool) -> Report:
     """Compare code with the data."""
-    spaces, names = store.spaces, [key.decode() for key in store.space(SCHEMAS).keys()]  # noqa: SIM118
+    spaces = store.spaces
+    names = [key.decode() for key in store.space(SCHEMAS).keys()]  # noqa: SIM118
     lacking = [name for name in names if name not in catalog.definitions]
     added = sorted(catalog.definitions.keys() - names)
-    report = Report([], [], [f"object {name}" for name in lacking if expects_all_objects])
+    report = Report(errors=[], warnings=[], orphans=[])
+    if expects_all_objects:
+        report.orphans.extend(f"object {name}" for name in lacking)
     if added and (lost := [name for name in lacking if any(manifests.codes_of(spaces, name))]):
         report.errors.append(
             f"it adds the object {added[0]} and lacks {lost[0]}, which looks like a rename. To keep the data, pass "
             f"{{{lost[0]!r}: ...}} as the objects. Otherwise, add and remove them in separate deploys, members first"
         )
     for name, definition in catalog.definitions.items():
-        if (schema := read_schema(spaces, name)) is None:
-            continue
-        try:
-            check_code(schema, name, definition.code, "this process")
-        except SchemaError as error:
-            (report.errors if definition.version == schema.version else report.warnings).append(str(error))
-        # An upgrade can turn plain values and collections into each other. Without one, only a plain value can change.
-        for path, old, new in _changed_kinds(definition, spaces) if definition.version >= schema.version else ():
-            if NESTED in (old, new):
-                report.errors.append(f"{_describe_change(path, old, new)}; give the new attribute another name")
-            elif old in COLLECTIONS and new in COLLECTIONS and definition.version == schema.version:
-                report.errors.append(
-                    f"{_describe_change(path, old, new)}; raise `version`, and convert it in upgrade()"
-                )
-        if definition.version > schema.version:
-            report.errors.extend(_hidden_attributes(definition, spaces))
-        elif definition.version == schema.version:
-            report.errors.extend(_renamed_classes(definition, schema, spaces))
-            report.orphans.extend(_orphans(definition, schema, spaces))
+        if (schema := read_schema(spaces, name)) is not None:
+            _check_object(definition, schema, spaces, report)
     return report
+
+
+def _check_object(definition: Definition, schema: Schema, spaces: Mapping[str, Space], report: Report) -> None:
+    """Compare the code of one object with its stored data, and add the findings to a report."""
+    try:
+        check_code(schema, definition.name, definition.code, "this process")
+    except SchemaError as error:
+        if definition.version == schema.version:
+            report.errors.append(str(error))
+        else:
+            report.warnings.append(str(error))
+    if definition.version < schema.version:
+        return
+    is_upgrade = definition.version > schema.version
+    # An upgrade can turn plain values and collections into each other. Without one, only a plain value can change.
+    for path, old, new in _changed_kinds(definition, spaces):
+        if NESTED in (old, new):
+            report.errors.append(f"{_describe_change(path, old, new)}; give the new attribute another name")
+        elif old in COLLECTIONS and new in COLLECTIONS and not is_upgrade:
+            report.errors.append(f"{_describe_change(path, old, new)}; raise `version`, and convert it in upgrade()")
+    if is_upgrade:
+        report.errors.extend(_hidden_attributes(definition, spaces))
+    else:
+        report.errors.extend(_renamed_classes(definition, schema, spaces))
+        report.orphans.extend(_orphans(definition, schema, spaces))
 
 
 def leftovers(definition: Definition, schema: Schema, spaces: Mapping[str, Space]) -> Iterator[str]:
@@ -141,13 +152,13 @@ def _describe_change(path: str, old: bytes, new: bytes | None) -> str:
 
 
 def _renamed_classes(definition: Definition, schema: Schema, spaces: Mapping[str, Space]) -> Iterator[str]:
-    """Unlike a field, a class that is missing causes an error when it is read. So only stored classes matter."""
+    """Describe each stored class that the code seems to have renamed. Its instances could not be read anymore."""
     own = definition.codec.names.keys()
     if added := sorted(own - schema.fields.keys()):
         deployed = {name for code in manifests.codes_of(spaces, definition.name) for name in code.names}
         lost = deployed.intersection(schema.fields).difference(own)
-        for name in sorted(lost.intersection(stored_layouts(spaces, definition.name, lost))):
-            name = name.removeprefix(ENUM_PREFIX)
+        for stored_name in sorted(lost.intersection(stored_layouts(spaces, definition.name, lost))):
+            name = stored_name.removeprefix(ENUM_PREFIX)
             yield (
                 f"it adds the class {added[0].removeprefix(ENUM_PREFIX)} and lacks the stored class {name}, which "
                 f"looks like a rename; keep that class, or write `__zmqraft_name__ = {name!r}` in its replacement"
@@ -168,7 +179,10 @@ def undecodable(definition: Definition, spaces: Mapping[str, Space]) -> Iterator
 
 
 def _place(definition: Definition, name: str, key: bytes) -> tuple[str, bytes | None]:
-    return (f"{name}.{key.decode()}", None) if name in definition.classes else (name, key)
+    """Return where a record is, for an error message: the path of an attribute, or a collection and a key."""
+    if name in definition.classes:
+        return f"{name}.{key.decode()}", None
+    return name, key
 
 
 def _reachable(definition: Definition, schema: Schema, spaces: Mapping[str, Space]) -> dict[str, Space]:
@@ -190,7 +204,9 @@ def _reachable(definition: Definition, schema: Schema, spaces: Mapping[str, Spac
 def _hidden_attributes(definition: Definition, spaces: Mapping[str, Space]) -> Iterator[str]:
     for path, cls in definition.classes.items():
         is_stored = path == definition.name or record_of(spaces, path) == NESTED
-        for name in map(bytes.decode, spaces.get(path, EMPTY).keys() if is_stored else ()):
+        if not is_stored:
+            continue
+        for name in map(bytes.decode, spaces.get(path, EMPTY).keys()):
             if hasattr(cls, name):
                 text = f"upgrade() cannot read the stored {path}.{name}, because the class defines that name"
                 yield f"{text}; leave at most an annotation there until the next deploy"
@@ -213,5 +229,6 @@ def _orphans(definition: Definition, schema: Schema, spaces: Mapping[str, Space]
             yield f"class {label} in {definition.name}"
         else:
             kind = "enum member" if name.startswith(ENUM_PREFIX) else "field"
-            for field in sorted(lacking[name].intersection(frozenset[str]().union(*layouts[name]))):
+            stored_fields = {field for layout in layouts[name] for field in layout}
+            for field in sorted(lacking[name].intersection(stored_fields)):
                 yield f"{kind} {label}.{field} in {definition.name}"

@@ -60,7 +60,8 @@ def encode(catalog: Catalog) -> bytes:
 @functools.lru_cache(maxsize=16)
 def decode(manifest: bytes) -> dict[str, Interface]:
     """Return the objects of a manifest, by name. Raises ValueError if it is malformed."""
-    if not isinstance(objects := unpack_untrusted(manifest), dict):
+    objects = unpack_untrusted(manifest)
+    if not isinstance(objects, dict):
         raise ValueError("a manifest must be a map")
     return {name: _decode_interface(name, fields) for name, fields in objects.items()}
 
@@ -82,7 +83,9 @@ def stored(spaces: Mapping[str, Space], member_id: str) -> bytes | None:
 def code_of(spaces: Mapping[str, Space], member_id: str, name: str) -> Code | None:
     """Return a member's code for an object, or None if it lacks the object or has not announced itself."""
     manifest = stored(spaces, member_id)
-    interface = None if manifest is None else decode(manifest).get(name)
+    if manifest is None:
+        return None
+    interface = decode(manifest).get(name)
     return None if interface is None else decode_code(interface.code)
 
 
@@ -101,15 +104,19 @@ def update_schemas(writes: WriteSet, members: Collection[str]) -> None:
         updated = schema
         running = NO_SCHEMA
         is_settled = True
-        for code in (code for code in codes.values() if code is not None and code.version == schema.version):
+        for code in codes.values():
+            if code is None or code.version != schema.version:
+                continue
             if any(conflicts(code, updated)):
                 # Refused code must not displace what its member ran before, or its second start would pass.
                 is_settled = False
             else:
                 updated = with_code(updated, code)
                 running = with_code(running, code)
-        deployed = updated.deployed | running.deployed if is_settled else updated.deployed
-        versions = {member_id: code and code.version for member_id, code in codes.items()}
+        deployed = updated.deployed
+        if is_settled:
+            deployed = deployed | running.deployed
+        versions = {member_id: None if code is None else code.version for member_id, code in codes.items()}
         failure = schema.failure if versions == schema.members else None
         write_schema(writes, name, updated._replace(deployed=deployed, members=versions, failure=failure))
 
@@ -130,8 +137,10 @@ def successor(spaces: Mapping[str, Space], name: str, leader_id: str, reachable:
     runnable: dict[str, set[str]] = {}
     since: dict[str, bytes] = {}
     for key, data in spaces.get(MEMBERS, EMPTY).items():
-        if (member_id := key.decode()) == leader_id or member_id in reachable:
-            runnable[member_id], since[member_id] = _runnable(spaces, data[_TIME_SIZE:]), data[:_TIME_SIZE]
+        member_id = key.decode()
+        if member_id == leader_id or member_id in reachable:
+            runnable[member_id] = _runnable(spaces, data[_TIME_SIZE:])
+            since[member_id] = data[:_TIME_SIZE]
     # Leadership moves only toward more complete or newer code, so it cannot bounce.
     best = [member_id for member_id, own in runnable.items() if not any(own < other for other in runnable.values())]
     candidates = [

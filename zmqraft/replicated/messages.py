@@ -222,14 +222,20 @@ def encode_request(operation: Operation) -> tuple[bytes, list[bytes]]:
             for method, key, arguments, code in operation.calls:
                 calls.append((method, key, len(arguments), codes.setdefault(code, len(codes))))
                 body.append(arguments)
-            header = _pack(name, *operation[:-2], calls, [*codes], operation.wait_max)
-            return OBJECT_CALL if isinstance(operation, Commands) else OBJECT_QUERY, [header, b"".join(body)]
+            batch = (calls, [*codes], operation.wait_max)
+            if isinstance(operation, Queries):
+                return OBJECT_QUERY, [_pack(name, *batch), b"".join(body)]
+            header = _pack(name, operation.session_id, operation.number, operation.member_id, *batch)
+            return OBJECT_CALL, [header, b"".join(body)]
         case ReadTable() | WatchTable():
-            return OBJECT_QUERY, [_pack(name, *operation[:-1]), operation.code]
+            *fields, _ = operation  # The last field is the code, which is the body.
+            return OBJECT_QUERY, [_pack(name, *fields), operation.code]
         case Announce():
             header = _pack(name, operation.member_id, operation.wall_us, operation.format_min, operation.format_max)
             return OBJECT_ANNOUNCE, [header, operation.manifest]
-    return OBJECT_CALL if isinstance(operation, OpenSession) else OBJECT_QUERY, [_pack(name, *operation), b""]
+        case OpenSession():
+            return OBJECT_CALL, [_pack(name), b""]
+    return OBJECT_QUERY, [_pack(name, *operation), b""]
 
 
 def decode_request(message_type: bytes, frames: Sequence[bytes]) -> Operation:
@@ -249,39 +255,72 @@ def decode_request(message_type: bytes, frames: Sequence[bytes]) -> Operation:
         raise RemoteProtocolError(str(error)) from error
     except ValueError as error:
         raise RemoteProtocolError(f"malformed request for replicated objects: {error}") from None
-    if message_type == OBJECT_CALL:
-        match fields:
-            # In Python 3.11, a pattern such as `int(number)` raises and catches an exception, which is slow.
-            case ("Commands", bytes() as session, int() as number, None | str() as member, calls, codes, float()):
-                return Commands(session, number, member, _decode_calls(calls, codes, body, len(body)), fields[-1])
-            case ("OpenSession",):
-                return OpenSession()
-    elif message_type == OBJECT_QUERY:
-        match fields:
-            case ("Queries", calls, codes, float() as wait) if len(body) <= BATCH_SIZE + QUERY_SIZE_MAX:
-                return Queries(_decode_calls(calls, codes, body, QUERY_SIZE_MAX), wait)
-            case ("ReadState", int(index), None | (str(), bytes()) as cursor):
-                return ReadState(index, cursor)
-            case ("ReadEntries", int(index), int(term)) if index >= 0:
-                return ReadEntries(index, term)
-            case ("ReadTable", str(space), bytes(start), bytes() | None as stop):
-                return ReadTable(space, start, stop, _checked_code(body))
-            case ("Wait", tuple() as queues, int() as waiter_id, bytes() as ticket) if len(ticket) <= _TICKET_SIZE:
-                if all(type(each) is str for each in queues):
-                    return Wait(tuple(dict.fromkeys(queues)), waiter_id, ticket)
-            case ("WatchTable", str(space), bytes(start), bytes() | None as stop, int(revision), seen, bool(), bool()):
-                options = fields[-2], fields[-1], _checked_code(body)
-                match seen:
-                    case None if revision >= 0:
-                        return WatchTable(space, start, stop, revision, None, *options)
-                    case (bytes(origin), int(term), int(index)) if min(revision, index) >= 0:
-                        return WatchTable(space, start, stop, revision, Position(origin, term, index), *options)
-    elif message_type == OBJECT_ANNOUNCE:
-        match fields:
-            case ("Announce", str(member_id), int(wall_us), int(lowest), int(highest), *_):
-                if 0 <= wall_us < 2**57 and lowest <= formats.FORMAT <= highest:
-                    return Announce(member_id, wall_us, _checked_manifest(body), lowest, highest)
-    raise RemoteProtocolError(f"unknown or invalid request of type {message_type!r}: {errors.shown(fields)}")
+    # Batches are decoded here, to save them a Python call.
+    match fields:
+        # In Python 3.11, a pattern such as `int(number)` raises and catches an exception, which is slow.
+        case (
+            "Commands",
+            bytes() as session,
+            int() as number,
+            None | str() as member,
+            calls,
+            codes,
+            float() as wait,
+        ) if message_type == OBJECT_CALL:
+            return Commands(session, number, member, _decode_calls(calls, codes, body, len(body)), wait)
+        case ("Queries", calls, codes, float() as wait) if (
+            message_type == OBJECT_QUERY and len(body) <= BATCH_SIZE + QUERY_SIZE_MAX
+        ):
+            return Queries(_decode_calls(calls, codes, body, QUERY_SIZE_MAX), wait)
+    operation = _decode_other(message_type, fields, body)
+    if operation is None:
+        raise RemoteProtocolError(f"unknown or invalid request of type {message_type!r}: {errors.shown(fields)}")
+    return operation
+
+
+def _decode_other(message_type: bytes, fields: Any, body: bytes) -> Operation | None:
+    """Return a request that is not a batch of calls, or None if it is unknown or invalid."""
+    if message_type == OBJECT_QUERY:
+        return _decode_read(fields, body)
+    match fields:
+        case ("OpenSession",) if message_type == OBJECT_CALL:
+            return OpenSession()
+        case ("Announce", str(member_id), int(wall_us), int(lowest), int(highest), *_):
+            if message_type == OBJECT_ANNOUNCE and 0 <= wall_us < 2**57 and lowest <= formats.FORMAT <= highest:
+                return Announce(member_id, wall_us, _checked_manifest(body), lowest, highest)
+    return None
+
+
+def _decode_read(fields: Any, body: bytes) -> Operation | None:
+    """Return a request that a reader may send, other than `Queries`, or None if it is unknown or invalid."""
+    match fields:
+        case ("ReadState", int(index), None | (str(), bytes()) as cursor):
+            return ReadState(index, cursor)
+        case ("ReadEntries", int(index), int(term)) if index >= 0:
+            return ReadEntries(index, term)
+        case ("ReadTable", str(space), bytes(start), bytes() | None as stop):
+            return ReadTable(space, start, stop, _checked_code(body))
+        case ("Wait", tuple() as queues, int() as waiter_id, bytes() as ticket) if len(ticket) <= _TICKET_SIZE:
+            if all(type(each) is str for each in queues):
+                return Wait(tuple(dict.fromkeys(queues)), waiter_id, ticket)
+        case (
+            "WatchTable",
+            str(space),
+            bytes(start),
+            bytes() | None as stop,
+            int(revision),
+            seen,
+            bool() as wait,
+            bool() as is_stream,
+        ):
+            code = _checked_code(body)
+            match seen:
+                case None if revision >= 0:
+                    return WatchTable(space, start, stop, revision, None, wait, is_stream, code)
+                case (bytes(origin), int(term), int(index)) if min(revision, index) >= 0:
+                    position = Position(origin, term, index)
+                    return WatchTable(space, start, stop, revision, position, wait, is_stream, code)
+    return None
 
 
 def not_understood(error: Exception) -> bytes:
@@ -325,7 +364,9 @@ def _decode_calls(calls: object, codes: Any, body: bytes, size_max: int) -> list
     indexes = range(len(codes))
     for call in calls:
         # A match statement would take three times as long.
-        name, key, size, index = call if type(call) is tuple and len(call) == 4 else (None, None, None, None)
+        if type(call) is not tuple or len(call) != 4:
+            raise RemoteProtocolError(f"invalid call: {errors.shown(call)}")
+        name, key, size, index = call
         if not (type(name) is str and type(size) is type(index) is int and 0 <= size <= size_max and index in indexes):
             raise RemoteProtocolError(f"invalid call: {errors.shown(call)}")
         if key is not None and (type(key) is not bytes or len(key) != _KEY_FIELD_SIZE):
@@ -358,7 +399,7 @@ class Status(enum.IntEnum):
     PARTIAL = 6
 
 
-#: Calling an enum is slow.
+#: By value. This lookup is much faster than ``Status(value)``.
 _STATUSES: Final = {status.value: status for status in Status}
 
 
@@ -376,6 +417,7 @@ class Response(NamedTuple):
 
 def encode_without_index(status: Status, value: Any, origin: bytes, term: int) -> bytes:
     """Return an encoded `Response` without its last field, the log index, which a queue appends once it is known."""
+    # MessagePack encodes the placeholder 0 as a single byte.
     return _pack(status, value, origin, term, 0)[:-1]
 
 
@@ -386,7 +428,8 @@ def decode_response(frames: Sequence[bytes]) -> Response:
         if not frame.startswith(formats.PREFIX):
             formats.check(frame, "the response of the cluster")
             raise ValueError("it has no format number")
-        match fields := msgpack.unpackb(memoryview(frame)[len(formats.PREFIX) :], use_list=False):
+        fields = msgpack.unpackb(memoryview(frame)[len(formats.PREFIX) :], use_list=False)
+        match fields:
             case (int() as status, value, bytes() as origin, int() as term, int() as index) if status in _STATUSES:
                 return Response(_STATUSES[status], value, Position(origin, term, index))
         raise ValueError(errors.shown(fields))
@@ -399,13 +442,15 @@ def decode_response(frames: Sequence[bytes]) -> Response:
 
 # --- results of calls -------------------------------------------------------------------------------------------------
 
-#: The first byte of a result. It is followed by the encoded return value, ...
+# The first byte of a result is one of these.
+
+#: The call has returned. The encoded value follows.
 RETURNED: Final = b"\0"
-#: ... or by the encoded exception, ...
+#: The call has raised an exception, whose encoding follows.
 RAISED: Final = b"\1"
-#: ... or by the name and message of one of the library's errors.
+#: The call has failed with one of the library's errors. Its name and message follow.
 REFUSED: Final = b"\2"
-#: ... or by ``[defaults, encoded return value]``, if the value may lack fields that the caller has.
+#: The call has returned a value that may lack some of the caller's fields. ``[defaults, encoded value]`` follows.
 RETURNED_WITH_DEFAULTS: Final = b"\3"
 #: The call was not run, for the reason that follows in UTF-8. Submit it again after a delay.
 POSTPONED: Final = b"\4"
@@ -440,12 +485,16 @@ def decode_refusal(result: bytes) -> errors.ZmqRaftError:
         name, message = msgpack.unpackb(result[1:])
     except (ValueError, TypeError, LookupError) as error:
         raise RemoteProtocolError(f"malformed result of a call: {error}") from None
-    return next((cls for cls, known in _ERROR_NAMES.items() if known == name), errors.CommandError)(message)
+    error_class = next((cls for cls, known in _ERROR_NAMES.items() if known == name), errors.CommandError)
+    return error_class(message)
 
 
 def returned(data: bytes, defaults: Defaults | None) -> bytes:
     """Return the result for an encoded value."""
-    return RETURNED_WITH_DEFAULTS + msgpack.packb((defaults, data)) if defaults else RETURNED + data
+    if defaults:
+        packed: bytes = msgpack.packb((defaults, data))
+        return RETURNED_WITH_DEFAULTS + packed
+    return RETURNED + data
 
 
 def split_returned(result: bytes) -> tuple[bytes, Defaults]:
@@ -462,9 +511,13 @@ def split_returned(result: bytes) -> tuple[bytes, Defaults]:
 def decode_result(codec: Codec, result: bytes) -> Any:
     """Return what a call has returned, or raise its exception."""
     kind = result[:1]
+    if kind == RAISED:
+        raise codec.decode_error(result[1:])
     if kind != RETURNED and kind != RETURNED_WITH_DEFAULTS:
-        raise codec.decode_error(result[1:]) if kind == RAISED else decode_refusal(result)
+        raise decode_refusal(result)
     try:
-        return codec.decode(result[1:]) if kind == RETURNED else codec.decode(*split_returned(result))
+        if kind == RETURNED:
+            return codec.decode(result[1:])
+        return codec.decode(*split_returned(result))
     except errors.DecodeError as error:
         raise errors.DecodeError(f"the call has succeeded, but its result cannot be read: {error}") from None

@@ -56,9 +56,12 @@ class Replica:
                     entry_term = batch.term(offset)
                     if batch.type(offset) == EntryType.STATE:
                         computed = known.get((entry_term, index + 1))
-                        store = computed or entries.apply(store, entry_term, batch.payload(offset))
+                        if computed is not None:
+                            store = computed
+                        else:
+                            store = entries.apply(store, entry_term, batch.payload(offset))
                     term = entry_term
-                    index = index + 1
+                    index += 1
             except ReplicaFailedError as error:
                 self._record_failure(f"cannot apply entry {index + 1}: {error}")
             self.state = State(Position(store.origin, term, index), store)
@@ -80,5 +83,6 @@ class Replica:
         self._on_change()
 
     def _record_failure(self, reason: str) -> None:
-        self.failure, self.failure_count = reason, self.failure_count + 1
+        self.failure = reason
+        self.failure_count += 1
         logger.error("%s: %s; the objects stay at their last state until the leader's is copied", self._name, reason)

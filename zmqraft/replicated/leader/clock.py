@@ -33,7 +33,7 @@ _REPORT_TTL: Final = 2.5 * REPORT_INTERVAL
 _SILENCE_MAX: Final = 1.5 * REPORT_INTERVAL
 #: A new leader trusts its own clock at once if it is at most this many seconds after the last entry.
 _TOLERANCE: Final = 1.0
-#: Otherwise it waits this many seconds for the reports of a majority.
+#: A new leader that does not trust its own clock waits this many seconds for the reports of a majority.
 _WAIT_MAX: Final = 2.0
 #: The rate of the cluster time while the clocks of a majority are behind it.
 _SLOW_RATE: Final = 0.9
@@ -65,12 +65,14 @@ class LeaderClock:
         self.pending_leap_us = 0
         self._leap_at = 0.0
         self._leap_seen_us = int.from_bytes(store.space(LEAP).get(b"") or b"")
-        self._time_us, self._uptime_us = store.time_us, store.uptime_us
-        self._read_at = self.started_at = now
+        self._time_us = store.time_us
+        self._uptime_us = store.uptime_us
+        self.started_at = now
+        self._read_at = now
         self._is_set = False
         # By member id: when its report arrived, and its wall clock then. Replaced instead of modified.
         self._reports: dict[str, tuple[float, int]] = {}
-        # The members that were asked to take over since their last report. Also replaced.
+        # The members that were asked to take over since their last report. Replaced instead of modified.
         self._asked: frozenset[str] = frozenset()
 
     def report(self, member_id: str, wall_us: int, now: float) -> None:
@@ -96,7 +98,9 @@ class LeaderClock:
 
     def awaited(self, members: Collection[str], now: float) -> Collection[str]:
         """Return the members that may be reachable: all of them, until they have had time to report to this leader."""
-        return members if now < self.started_at + REPORT_INTERVAL else self.reachable(members, now)
+        if now < self.started_at + REPORT_INTERVAL:
+            return members
+        return self.reachable(members, now)
 
     def alive(self, members: Collection[str], now: float) -> Collection[str]:
         """Return the `awaited` members that have not missed a report."""
@@ -105,7 +109,9 @@ class LeaderClock:
 
     def estimate(self, now: float) -> float | None:
         """Return the approximate cluster time in seconds, or None while it is unknown or frozen."""
-        return self._time_us / 1e6 + now - self._read_at if self._is_set and not self._is_frozen else None
+        if not self._is_set or self._is_frozen:
+            return None
+        return self._time_us / 1e6 + now - self._read_at
 
     def resume(self, store: Store) -> None:
         """Undo a `set_back` that is not part of ``store``, because the log has refused it."""
@@ -118,10 +124,12 @@ class LeaderClock:
             CommandError: Too few clocks are known, the admin's clock disagrees with them, or the time is not ahead.
         """
         clocks = sorted([int(wall_seconds * 1e6), *self.reachable(members, now).values()])
-        if len(clocks) < (majority := len(members) // 2 + 1):
+        majority = len(members) // 2 + 1
+        if len(clocks) < majority:
             raise CommandError("too few members have reported their clocks to the leader; try again in a few seconds")
         time_us = clocks[majority - 1]
-        if not abs(difference := admin_seconds - time_us / 1e6) <= _CONFIRMATION_TOLERANCE:
+        difference = admin_seconds - time_us / 1e6
+        if not abs(difference) <= _CONFIRMATION_TOLERANCE:
             raise CommandError(
                 f"the clock of this host differs from those of the members by {difference:+,.0f} s; correct it or them"
             )
@@ -146,7 +154,9 @@ class LeaderClock:
             time_us = wall_us
         elif majority == 1 and self._time_us and wall_us - time_us > self._leap_min * 1e6:
             if not previous_leap_us:
-                self._leap_at = now + LEAP_DELAY - (max(wall_us - seen_us, 0) / 1e6 if seen_us else 0)
+                # Part of the delay may have passed before a restart.
+                waited_us = max(wall_us - seen_us, 0) if seen_us else 0
+                self._leap_at = now + LEAP_DELAY - waited_us / 1e6
             if now < self._leap_at:
                 self.pending_leap_us = wall_us - time_us
             else:

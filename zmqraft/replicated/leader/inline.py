@@ -31,7 +31,8 @@ class InlineLeader:
         #: The committed state. As on a follower, it results from applying the entries.
         self.store = store
         #: The virtual Unix time, in microseconds.
-        self.wall_us = self._started_us = wall_us
+        self.wall_us = wall_us
+        self._started_us = wall_us
         self._responses: dict[PendingRequest, tuple[Status, Any]] = {}
         self._session_id = b""
         self._batch_number = 0
@@ -75,10 +76,14 @@ class InlineLeader:
     def run(self) -> None:
         """Do everything that is due."""
         outcome = None
-        while (
-            isinstance(step := self._steps.send(outcome), TimedCall) or step <= self.now() or self.executor.has_backlog
-        ):
-            outcome = step.function() if isinstance(step, TimedCall) else None
+        while True:
+            step = self._steps.send(outcome)
+            if isinstance(step, TimedCall):
+                outcome = step.function()
+            elif step <= self.now() or self.executor.has_backlog:
+                outcome = None
+            else:
+                return
 
     def pass_time(self, seconds: float) -> None:
         """Advance the clocks, and stop at each timer."""
@@ -91,7 +96,8 @@ class InlineLeader:
 
     def request(self, operation: Operation, caller: Caller = _CALLER) -> tuple[Status, Any]:
         """Return the response to a write request."""
-        self.executor.inbox.append(request := PendingRequest(operation, caller, None, lambda _: None, 0))
+        request = PendingRequest(operation, caller, None, lambda _: None, 0)
+        self.executor.inbox.append(request)
         self.run()
         return self._responses.pop(request)
 
@@ -102,4 +108,5 @@ class InlineLeader:
             status, results = self.request(Commands(self._session_id, self._batch_number, None, [invocation]))
             if status is Status.OK:
                 return cast(bytes, results[0])
-            (_, self._session_id), self._batch_number = self.request(OpenSession()), 0
+            _, self._session_id = self.request(OpenSession())
+            self._batch_number = 0

@@ -35,8 +35,9 @@ logger = get_logger(__name__)
 
 #: Seconds from which a command or query counts as slow.
 _SLOW_SECONDS: Final = 0.01
-#: A slow command is blamed on a plain attribute from this many bytes, or on a scan from this many items.
+#: A plain attribute of this many bytes can explain why a command is slow.
 _LARGE_ATTRIBUTE_SIZE: Final = 32 * 1024
+#: A scan of this many items can explain why a command is slow.
 _LARGE_SCAN_COUNT: Final = 1000
 #: The time limit of a timer whose command has recently exceeded the full one, in seconds.
 _SUSPECT_TIMEOUT: Final = 0.1
@@ -47,8 +48,9 @@ _BUGS: Final = (NameError, AttributeError, TypeError, ImportError, DecodeError)
 _RAISE: Final = bytes([dis.opmap["RAISE_VARARGS"]])
 #: The number of the application's frames that an error names.
 _FRAME_COUNT_MAX: Final = 8
-#: The file names of the standard library start with one of these, and those of installed packages contain one of these.
+#: The file names of the standard library start with one of these.
 _STANDARD_LIBRARY: Final = (os.path.join(sysconfig.get_path("stdlib"), ""), "<frozen ")
+#: The file names of installed packages contain one of these.
 _PACKAGE_DIRECTORIES: Final = ("site-packages", "dist-packages")
 
 #: The ids of the transactions for which the garbage collector is disabled. A process can have several peers.
@@ -120,16 +122,20 @@ class Series:
     def run(self, call: Callable[..., Outcome], now: Callable[[], float], deadline: float, size_max: int) -> Outcome:
         """Run ``call(source, target, arguments)`` at least once, and return the last outcome."""
         count, _, source, _ = self.progress
+        room = size_max
         while True:
             outcome = call(source, self.target, self.calls[count])
-            count = count + 1
-            size_max = size_max - len(outcome.result) - len(outcome.record)
-            if outcome.error is not None or count == len(self.calls) or size_max <= 0 or (at := now()) >= deadline:
+            count += 1
+            room -= len(outcome.result) + len(outcome.record)
+            if outcome.error is not None or count == len(self.calls) or room <= 0:
+                return outcome
+            started_at = now()
+            if started_at >= deadline:
                 return outcome
             self.results.append(outcome.result)
             self.records.append(outcome.record)
             following = source.successor()
-            self.progress = (count, source, following, at)
+            self.progress = (count, source, following, started_at)
             source = following
 
 
@@ -180,7 +186,8 @@ class Invoker:
         if transaction.context.versioning.is_upgrade:
             run = partial(_without_collector, transaction, run, 2 * timeout)
         ending = yield TimedCall(run, timeout)
-        self._close_transaction(name, transaction, seconds := now() - started_at, is_bulk)
+        seconds = now() - started_at
+        self._close_transaction(name, transaction, seconds, is_bulk)
         if is_suspect and isinstance(ending, Aborted):
             message = f"{name} was aborted early, because it has recently exceeded ObjectLimits.command_timeout"
             ending = Outcome(refusal(CommandError(message)), message)
@@ -199,7 +206,8 @@ class Invoker:
         call = partial(self._run_transaction, name, False, Transaction.invoke)
         ending = yield self._start(series, call, first, started_at, deadline, size_max)
         count, previous, last, last_started_at = series.progress
-        self._close_transaction(name, last, seconds := self._now() - last_started_at, False)
+        seconds = self._now() - last_started_at
+        self._close_transaction(name, last, seconds, is_bulk=False)
         outcome = self._account(name, ending, seconds, "command_timeout", count, last_started_at - started_at)
         results = [*series.results[:count], outcome.result]
         record = b"".join([*series.records[:count], outcome.record])
@@ -274,7 +282,9 @@ class Invoker:
             ending = Outcome(refusal(CommandError(message)), message)
         # The steps of a migration may be slow, and their failures are reported separately.
         if limit == "command_timeout":
-            counters = self._counters.get(name) or self._counters.setdefault(name, _MethodCounters())
+            counters = self._counters.get(name)
+            if counters is None:
+                counters = self._counters.setdefault(name, _MethodCounters())
             counters.calls += count + 1
             counters.seconds += earlier + seconds
             if ending.error is not None or seconds >= _SLOW_SECONDS:
@@ -286,7 +296,8 @@ class Invoker:
             counters.aborted += 1
             self._incidents[name, "aborted"] = (self._now(), f"{self._limits.command_timeout:g} s")
             return
-        counters.failed += outcome.error is not None
+        if outcome.error is not None:
+            counters.failed += 1
         if outcome.is_bug:
             if not counters.bugs:
                 logger.error("%s: %s seems to have a bug: %s", self._id, name, outcome.error)
@@ -322,7 +333,8 @@ class Invoker:
         return Outcome(RAISED + definition.codec.encode_error(error, scope), text, b"", summary, is_bug, is_mismatch)
 
     def _explain_slowness(self, name: str, transaction: Transaction, seconds: float) -> None:
-        (size, attribute), (count, collection) = transaction.largest_attribute(), transaction.largest_scan()
+        size, attribute = transaction.largest_attribute()
+        count, collection = transaction.largest_scan()
         if size >= _LARGE_ATTRIBUTE_SIZE and size / _LARGE_ATTRIBUTE_SIZE >= count / _LARGE_SCAN_COUNT:
             cause = (
                 f"it pays for all {size:,} bytes of the plain attribute {attribute}. Make that a Table or a Queue, "
@@ -352,7 +364,7 @@ def _without_collector(transaction: Transaction, run: Callable[[], Outcome], sec
                 gc.disable()
         return run()
     finally:
-        # In small steps, for the same reason.
+        # Freeing all writes at once would hold the GIL for long, too.
         while transaction.writes:
             del transaction.writes[-1024:]
         _resume_collector(transaction)
@@ -406,10 +418,14 @@ def _is_deliberate(trace: TracebackType | None, definition: Definition) -> bool:
 
 
 def _encode_result(scope: Any, name: str, value: object) -> bytes:
+    data: bytes
     try:
         data, defaults = scope.encode_result(value)
     except (TypeError, ValueError) as error:
-        raise (TypeError if isinstance(error, TypeError) else ValueError)(f"the result of {name}: {error}") from None
+        error_class = TypeError if isinstance(error, TypeError) else ValueError
+        raise error_class(f"the result of {name}: {error}") from None
     if len(data) > SIZE_MAX:
         raise CommandError(f"the result of {name} has {len(data)} bytes, but the limit is {SIZE_MAX}")
-    return returned(data, defaults) if defaults else RETURNED + data
+    if defaults:
+        return returned(data, defaults)
+    return RETURNED + data

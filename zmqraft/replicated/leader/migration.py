@@ -57,13 +57,17 @@ def migrate(
     definition = catalog.definitions[name]
     schema = read_schema(spaces(), name)
     if schema is not None and definition.version > schema.version:
-        upgrade = Step(f"{name}.upgrade", partial(_upgrade, catalog, definition, unconverted_timers), is_upgrade=True)
-        is_ok = not lagging_members(schema, definition.version, alive) and (yield upgrade)
+        if lagging_members(schema, definition.version, alive):
+            return
+        upgrade = partial(_upgrade, catalog, definition, unconverted_timers)
+        is_ok = yield Step(f"{name}.upgrade", upgrade, is_upgrade=True)
     else:
         is_ok = definition.may_access(spaces())
         if is_ok and schema != _merged(definition, schema):
             is_ok = yield Step(f"{name}.__init__", partial(_introduce, definition))
-    for path in definition.classes if is_ok else ():
+    if not is_ok:
+        return
+    for path in definition.classes:
         for key, marker in definition.initial.get(path, EMPTY).items():
             if marker in COLLECTIONS and spaces().get(path, EMPTY).get(key) not in MARKERS:
                 yield from _convert(definition, path, key, marker)
@@ -75,7 +79,9 @@ def lagging_members(schema: Schema, version: int, alive: Collection[str]) -> lis
     Once a majority is ``alive`` and has that version, the members that are down no longer count.
     """
     lagging = {member_id for member_id, each in schema.members.items() if each != version}
-    return sorted(lagging & {*alive} if 2 * len({*alive} - lagging) > len(schema.members) else lagging)
+    if 2 * len({*alive} - lagging) > len(schema.members):
+        return sorted(lagging & {*alive})
+    return sorted(lagging)
 
 
 def _merged(definition: Definition, schema: Schema | None) -> Schema:
@@ -108,7 +114,8 @@ def _introduce(definition: Definition, transaction: Transaction) -> None:
                 continue
             transaction.put(path, key, data)
             if data in COLLECTIONS:
-                transaction.add((name := f"{path}.{key.decode()}", None, data == TABLE))
+                name = f"{path}.{key.decode()}"
+                transaction.add((name, None, data == TABLE))
                 items = definition.initial.get(name, EMPTY)
                 for item_key in items.keys():  # noqa: SIM118
                     transaction.put(name, item_key, items.get(item_key))

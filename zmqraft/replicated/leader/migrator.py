@@ -89,7 +89,8 @@ class Migrator:
 
     def reject_or_hand_over(self, name: str, target: Target | None, code: bytes | None) -> bytes:
         """Return the result of a command that must not run now, and hand over if another member can run it."""
-        if (root := name.partition(".")[0]) in self.running:
+        root = name.partition(".")[0]
+        if root in self.running:
             return POSTPONED + f"{root} is being migrated".encode()
         result, successor = reject(
             self._services, self._clock, self._round.members, self._round.spaces, name, target, code

@@ -43,7 +43,8 @@ class Scheduler:
         # By paused object: the command that could not run.
         self._paused: dict[str, str] = {}
         self._resume_at = math.inf
-        # By command: that difference, kept between 0 and `_FAILURES_MAX`, so that one success restores the order.
+        # By command: its failures minus its successes. It stays between 0 and `_FAILURES_MAX`, so that one success
+        # restores the order.
         self._failures: dict[str, int] = {}
         # By index: the space that was last searched, and the first item of each queue. Most rounds change no timer.
         self._heads: dict[str, tuple[Space, list[timers.QueueItem]]] = {}
@@ -62,7 +63,8 @@ class Scheduler:
     ) -> list[TimerQueue]:
         """Return the queues that have a timer to run. ``ready`` has the commands that can certainly run."""
         if now >= self._resume_at:
-            self._paused, self._resume_at = {}, math.inf
+            self._paused = {}
+            self._resume_at = math.inf
         elif self._paused:
             self._paused = {name: command for name, command in self._paused.items() if command not in ready}
         if now >= self._review_at:
@@ -80,10 +82,14 @@ class Scheduler:
             item = min((each for each in heads if self._queue_of(index_name, each) == queue), default=None)
         elif index_name != timers.WAITING:
             item = timers.next_in_queue(index, name)
-        elif (item := timers.next_in_queue(index, name, self._reviews[name])) is None:
-            del self._reviews[name]
-            self._catching_up.discard(name)
-        return item if item is not None and _due_us(index_name, item) <= time_us else None
+        else:
+            item = timers.next_in_queue(index, name, self._reviews[name])
+            if item is None:  # The review is complete.
+                del self._reviews[name]
+                self._catching_up.discard(name)
+        if item is None or _due_us(index_name, item) > time_us:
+            return None
+        return item
 
     def advance(self, queue: TimerQueue, item: timers.QueueItem, command: str, has_failed: bool) -> None:
         """Move past a timer that was tried. Only a waiting one can still be in its queue."""
@@ -126,7 +132,10 @@ class Scheduler:
     def _queue_of(self, index_name: str, item: timers.QueueItem) -> TimerQueue:
         is_failing = self._failures.get(item.name, 0) >= _FAILURES_MAX
         is_sweep = index_name == timers.SCHEDULE and item.name.endswith(timers.SWEEP_SUFFIX)
-        return TimerQueue(index_name, item.name.partition(".")[0], item.name if is_failing or is_sweep else "")
+        object_name = item.name.partition(".")[0]
+        if is_failing or is_sweep:
+            return TimerQueue(index_name, object_name, item.name)
+        return TimerQueue(index_name, object_name)
 
 
 def _due_us(index_name: str, item: timers.QueueItem) -> int:

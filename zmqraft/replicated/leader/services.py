@@ -103,7 +103,8 @@ def reject(
 
 
 def _describe_missing(catalog: Catalog, name: str) -> str:
-    if (root := name.partition(".")[0]) in catalog.definitions:
+    root = name.partition(".")[0]
+    if root in catalog.definitions:
         return f"command or query {shown(name)}"
     for path, instance in catalog.instances.items():
         if type(instance).__name__ != root:

@@ -46,13 +46,16 @@ def _written_us(record: bytes | None) -> int:
 def read_session(spaces: Mapping[str, Space], session_id: bytes) -> Any:
     """Return the fields of a `Session`. If it has expired, its owner is None."""
     record = read_record(spaces.get(SESSIONS, EMPTY), session_id)
-    return (None, 0, None) if record is None else msgpack.unpackb(record[_TIME_SIZE:])
+    if record is None:
+        return None, 0, None
+    return msgpack.unpackb(record[_TIME_SIZE:])
 
 
 def write_session(writes: WriteSet, session_id: bytes, session: Session, now_us: int, limits: ObjectLimits) -> None:
     """Store a session, and evict others if the sessions exceed a quota."""
     writes.put(SESSIONS, session_id, now_us.to_bytes(_TIME_SIZE) + pack_tuple(session))
-    if (stored := writes.spaces[SESSIONS]).length > limits.session_count or stored.size > _SESSIONS_SIZE_MAX:
+    stored = writes.spaces[SESSIONS]
+    if stored.length > limits.session_count or stored.size > _SESSIONS_SIZE_MAX:
         for _, key in sorted((_written_us(record), key) for key, record in writes.space(SESSIONS).items()):
             if key != session_id and _usage(writes.space(SESSIONS), limits) > _EVICTION_TARGET:
                 writes.put(SESSIONS, key, None)
@@ -107,12 +110,15 @@ def recall(spaces: Mapping[str, Space], key: bytes, name: str, code: bytes, limi
                 "bytes; raise ObjectLimits.idempotency_size, or lower idempotency_ttl"
             )
         return None
-    (version, result), caller = msgpack.unpackb(record[_TIME_SIZE + 2 * DIGEST_SIZE :]), decode_code(code)
-    # First, because an upgrade may also have changed the arguments.
+    version, result = msgpack.unpackb(record[_TIME_SIZE + 2 * DIGEST_SIZE :])
+    caller = decode_code(code)
+    # The version is checked first, because an upgrade may also have changed the arguments.
     if caller.version not in (version, CLI_VERSION):
         raise _unreadable(f"it has version {version}, but the caller has version {caller.version}")
     # A fingerprint has two digests, and it is the same call if either one matches.
-    if all(key[KEY_SIZE + at :][:DIGEST_SIZE] != record[_TIME_SIZE + at :][:DIGEST_SIZE] for at in (0, DIGEST_SIZE)):
+    sent = key[KEY_SIZE : KEY_SIZE + 2 * DIGEST_SIZE]
+    stored = record[_TIME_SIZE : _TIME_SIZE + 2 * DIGEST_SIZE]
+    if sent[:DIGEST_SIZE] != stored[:DIGEST_SIZE] and sent[DIGEST_SIZE:] != stored[DIGEST_SIZE:]:
         raise IdempotencyKeyError(
             f"{name} was not run: its idempotency key was already used for another command or other arguments"
         )
@@ -132,5 +138,7 @@ def remember(writes: WriteSet, key: bytes, name: str, result: bytes, now_us: int
     """Store the result of a successful call with an idempotency key."""
     if KEYS not in writes.spaces:
         writes.add((KEYS, None, True))
-    version = (read_schema(writes.spaces, name.partition(".")[0]) or NO_SCHEMA).version
-    writes.put(KEYS, key[:KEY_SIZE], now_us.to_bytes(_TIME_SIZE) + key[KEY_SIZE:] + msgpack.packb((version, result)))
+    schema = read_schema(writes.spaces, name.partition(".")[0]) or NO_SCHEMA
+    fingerprint = key[KEY_SIZE:]
+    record = now_us.to_bytes(_TIME_SIZE) + fingerprint + msgpack.packb((schema.version, result))
+    writes.put(KEYS, key[:KEY_SIZE], record)

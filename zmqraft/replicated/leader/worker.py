@@ -16,6 +16,7 @@ import traceback
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from itertools import dropwhile
+from types import FrameType
 from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from zmqraft.server.engine.queues import Wakeup
@@ -95,7 +96,8 @@ class ThreadWorker:
             while not self._is_stopped:
                 step = self._steps.send(outcome)
                 if isinstance(step, TimedCall):
-                    claim = self._claim = [time.monotonic() + step.timeout]
+                    claim = [time.monotonic() + step.timeout]
+                    self._claim = claim
                     outcome = step.function()
                     if not _take(claim):
                         return
@@ -120,26 +122,41 @@ class ThreadWorker:
         thread = self._thread
         deadline = min(claim[:], default=math.inf)
         if deadline <= now and _take(claim):
-            frame = sys._current_frames().get(thread.ident or 0)
-            frames = reversed([] if frame is None else [*traceback.walk_stack(frame)])
-            inner = dropwhile(lambda each: f"{each[0].f_globals.get('__name__')}.".startswith(_OUTER_MODULES), frames)
-            stack = "".join(traceback.StackSummary.extract(inner).format())
+            stack = _application_stack(thread)
             # This ends a Python loop, but not a blocking call or a loop that catches everything.
             if thread.is_alive():
                 thread_id = ctypes.c_ulong(thread.ident or 0)
                 ctypes.pythonapi.PyThreadState_SetAsyncExc(thread_id, ctypes.py_object(_Interrupt))
             self._abandoned.append(thread)
-            self._thread, deadline = self._start(Aborted(stack)), math.inf
+            self._thread = self._start(Aborted(stack))
+            deadline = math.inf
         if self._abandoned:
             self._abandoned = [thread for thread in self._abandoned if thread.is_alive()]
-        return None if self._is_stopped and not self._abandoned and not self._thread.is_alive() else deadline
+        if self._is_stopped and not self._abandoned and not self._thread.is_alive():
+            return None
+        return deadline
 
     def stop(self) -> None:
         self._is_stopped = True
         self.wake()
 
 
+def _application_stack(thread: threading.Thread) -> str:
+    """Format the stack of a thread, without the frames that lead to the application's code."""
+
+    def is_outer(place: tuple[FrameType, int]) -> bool:
+        frame, _ = place
+        return f"{frame.f_globals.get('__name__')}.".startswith(_OUTER_MODULES)
+
+    innermost = sys._current_frames().get(thread.ident or 0)
+    if innermost is None:
+        return ""
+    places = reversed([*traceback.walk_stack(innermost)])
+    return "".join(traceback.StackSummary.extract(dropwhile(is_outer, places)).format())
+
+
 def _take(claim: list[float]) -> bool:
+    """Empty a claim, and return whether this thread was the first to do so. It needs no lock, as `pop` is atomic."""
     try:
         claim.pop()
     except IndexError:
