@@ -122,7 +122,7 @@ OBJECTS = (
     RareMutant(
         "objects: a retry from an expired session moves to a new one",
         "",
-        changed(CallSession, "on_response", "rpc.attempts > 1", "False"),
+        changed(CallSession, "_on_session_expired", "rpc.attempts > 1", "False"),
         (
             "unit/replicated/test_requests.py::test_refusal_is_definite_unless_earlier_attempt_may_have_run",
             {"first": None, "second": Status.SESSION_EXPIRED, "error": OutcomeUnknownError},

@@ -135,8 +135,9 @@ class RaftRequests(ZmqProtocolSocket):
         Returns:
             An async iterator over the log indexes, in the order of ``updates``.
         """
-        source = _AsyncSource(aiter(updates)) if isinstance(updates, AsyncIterable) else UpdateInput(iter(updates))
-        return self._stream_updates(source, in_flight, timeout)
+        if isinstance(updates, AsyncIterable):
+            return self._stream_updates(_AsyncSource(aiter(updates)), in_flight, timeout)
+        return self._stream_updates(UpdateInput(iter(updates)), in_flight, timeout)
 
     def request_entries(
         self,

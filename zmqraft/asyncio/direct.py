@@ -36,7 +36,8 @@ class LoopPath(DirectPath):
 
     def start(self, call: Call) -> bool:
         """Send a call that has a sink, or return False if it must go through the session."""
-        if not self._admit(call, now := self._loop.time()):
+        now = self._loop.time()
+        if not self._admit(call, now):
             return False
         self._call = call
         self._sent_at = now
@@ -67,7 +68,8 @@ class LoopPath(DirectPath):
             self._loop.remove_reader(monitor_fd)
 
     def _on_readable(self) -> None:
-        if (response := self._receive()) is not None and self._call is not None:
+        response = self._receive()
+        if response is not None and self._call is not None:
             self._finish(self._call, response)
 
     def _post_local_response(self, call: Call, frame: bytes) -> None:
@@ -84,9 +86,12 @@ class LoopPath(DirectPath):
     def _finish(self, call: Call, response: Response | None) -> None:
         if call is not self._call:
             return
-        self._call, now = None, self._loop.time()
-        if response is None or (result := result_of(response)) is None:
-            self._hand_over(call, response)(now)
+        self._call = None
+        now = self._loop.time()
+        result = result_of(response)
+        if response is None or result is None:
+            adopt = self._hand_over(call, response)
+            adopt(now)
             self._driver.wake()
         else:
             self._session.complete(call, response.position, result, now)

@@ -17,8 +17,9 @@ logger = get_logger(__name__)
 
 _T = TypeVar("_T")
 
-#: The time between two cancellations of a block, before jitter: as a fraction of the ttl, and its minimum in seconds.
+#: The time between two cancellations of a block, before jitter, as a fraction of the ttl.
 _CLEANUP_FRACTION: Final = 0.1
+#: The minimum of that time, in seconds.
 _CLEANUP_MIN: Final = 0.1
 #: The number of cancellations after which a block that is still running is reported.
 _CANCELLATIONS_REPORTED: Final = 10
@@ -35,7 +36,11 @@ class Lease(LeaseBase):
         task = asyncio.current_task()
         assert task is not None
         await self._enter()
-        self._task, self._cancelling, self._cancellations = task, task.cancelling(), 0
+        self._task = task
+        # The cancellation requests from before the block.
+        self._cancelling = task.cancelling()
+        # The cancellation requests of the guard.
+        self._cancellations = 0
         self._guard = asyncio.create_task(self._cancel_when_lost(task), name="zmqraft lease")
         return self
 
@@ -46,7 +51,10 @@ class Lease(LeaseBase):
             self._task.uncancel()
         # As with `asyncio.timeout`, a cancellation from elsewhere must still propagate.
         is_only_cause = self._cancellations > 0 and self._task.cancelling() <= self._cancelling
-        await self._exit(None if is_only_cause and isinstance(error, asyncio.CancelledError) else error)
+        if is_only_cause and isinstance(error, asyncio.CancelledError):
+            await self._exit(None)
+        else:
+            await self._exit(error)
 
     async def _cancel_when_lost(self, task: asyncio.Task[Any]) -> None:
         keeper = self._acquired()

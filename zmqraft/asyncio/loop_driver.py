@@ -90,7 +90,9 @@ class LoopSignal:
         _check_loop(self._loop)
         if not self._is_set:
             self._waiter = self._loop.create_future()
-            timer = None if deadline == math.inf else self._loop.call_at(deadline, self._wake)
+            timer = None
+            if deadline != math.inf:
+                timer = self._loop.call_at(deadline, self._wake)
             try:
                 await self._waiter
             finally:
@@ -157,9 +159,11 @@ class LoopDriver(Driver):
         self._check_running()
         outcome = asyncio.wrap_future(asyncio.run_coroutine_threadsafe(run(), self.loop))
         try:
-            while not (await asyncio.wait([outcome], timeout=_LOOP_CHECK_INTERVAL_S))[0]:
+            while True:
+                done, _ = await asyncio.wait([outcome], timeout=_LOOP_CHECK_INTERVAL_S)
+                if done:
+                    return outcome.result()
                 self._check_running()
-            return outcome.result()
         finally:
             outcome.cancel()
 
@@ -296,5 +300,6 @@ class LoopDriver(Driver):
         self._timer_at = deadline
 
     def _on_timer(self) -> None:
-        self._timer, self._timer_at = None, math.inf
+        self._timer = None
+        self._timer_at = math.inf
         self.wake()

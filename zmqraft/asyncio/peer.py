@@ -181,7 +181,9 @@ class LoopMachine(zmqraft.api.StateMachineBase):
             _METHOD.set(running)
             try:
                 result = method(*arguments)
-                return await result if inspect.isawaitable(result) else result
+                if inspect.isawaitable(result):
+                    return await result
+                return result
             except SystemExit as error:
                 # It would end the event loop.
                 raise RuntimeError(f"the state machine raised {error!r}") from error
@@ -316,7 +318,8 @@ class ZmqRaft(PeerProperties):
         self._client: _InternalClient | None = None
 
         def make_machine(settings: Settings) -> zmqraft.api.StateMachineBase | _LoopAdapter:
-            if not isinstance(machine := state_machine(settings), StateMachineBase):
+            machine = state_machine(settings)
+            if not isinstance(machine, StateMachineBase):
                 return machine
             assert self._loop is not None
             self._adapter = _LoopAdapter(machine, self._loop)
@@ -353,7 +356,8 @@ class ZmqRaft(PeerProperties):
 
         In a method of the state machine, this returns immediately, and the peer stops after that method.
         """
-        if (method := self._calling_method()) is not None and method.task is asyncio.current_task():
+        method = self._calling_method()
+        if method is not None and method.task is asyncio.current_task():
             begin_close(self.peer)
             return
         await uninterrupted(self.peer.close)
@@ -376,7 +380,8 @@ class ZmqRaft(PeerProperties):
         Raises:
             RuntimeError: The caller is a method of the state machine, or a task whose creator makes no progress.
         """  # noqa: DOC501
-        if (method := self._calling_method()) is None:
+        method = self._calling_method()
+        if method is None:
             return await call()
         if method.task is asyncio.current_task():
             raise own_machine_error()
@@ -436,7 +441,9 @@ class ZmqRaft(PeerProperties):
             return await asyncio.wrap_future(future)
         try:
             call = partial(self._open_client().apply, data, request_id=request_id, timeout=timeout)
-            return await (call() if _METHOD.get() is None else self._guarded(call))
+            if _METHOD.get() is None:
+                return await call()
+            return await self._guarded(call)
         except ClosedError as error:
             raise local_updates_of(self.peer).explained(error) from None
 
@@ -453,7 +460,9 @@ class ZmqRaft(PeerProperties):
             return await asyncio.wrap_future(future)
         try:
             call = partial(self._open_client().query, data, timeout=timeout)
-            return await (call() if _METHOD.get() is None else self._guarded(call))
+            if _METHOD.get() is None:
+                return await call()
+            return await self._guarded(call)
         except ClosedError as error:
             raise local_updates_of(self.peer).explained(error) from None
 

@@ -50,6 +50,21 @@ def _handle_signal(number: int, frame: FrameType | None) -> None:
     _handlers[number](number, frame)
 
 
+def _install_handlers() -> None:
+    for number in (signal.SIGINT, signal.SIGTERM):
+        handler = signal.getsignal(number)
+        if callable(handler):  # otherwise, the signal terminates the process
+            _handlers[number] = handler
+            signal.signal(number, _handle_signal)
+
+
+def _restore_handlers() -> None:
+    for number, handler in _handlers.items():
+        if signal.getsignal(number) is _handle_signal:  # unless the application has replaced it
+            signal.signal(number, handler)
+    _handlers.clear()
+
+
 @contextlib.contextmanager
 def _cancel_on_signal(future: asyncio.Future[None]) -> Iterator[None]:
     """Cancel a future on SIGINT or SIGTERM, before the application's handler runs."""
@@ -59,18 +74,13 @@ def _cancel_on_signal(future: asyncio.Future[None]) -> Iterator[None]:
     is_first = not _starting
     _starting.add(future)
     try:
-        for number in (signal.SIGINT, signal.SIGTERM) if is_first else ():
-            if callable(handler := signal.getsignal(number)):  # otherwise, the signal terminates the process
-                _handlers[number] = handler
-                signal.signal(number, _handle_signal)
+        if is_first:
+            _install_handlers()
         yield
     finally:
         _starting.remove(future)
         if not _starting:
-            for signum, handler in _handlers.items():
-                if signal.getsignal(signum) is _handle_signal:  # unless the application has replaced it
-                    signal.signal(signum, handler)
-            _handlers.clear()
+            _restore_handlers()
 
 
 class Peer(PeerBase, Locking):

@@ -71,15 +71,11 @@ class Connection:
     @property
     def client(self) -> Client:
         """The client of this process. At ``"local:DIR"`` and ``"memory"``, the first use also starts a peer."""
-        with (state := self._state()).lock:
+        state = self._state()
+        with state.lock:
             self._check_objects(state)
             if state.client is None:
-                if self.location == "env":
-                    state.client = Client.from_env()
-                elif isinstance(peer := self._peer(), MemoryPeer):
-                    state.client = peer.client()
-                else:
-                    state.client = Client.local(self.location.removeprefix("local:"))
+                state.client = self._new_client()
                 atexit.register(self.close)
             return state.client
 
@@ -112,25 +108,39 @@ class Connection:
 
     def close(self) -> None:
         """Close the client and the peer of this process. The next use connects again, and finds ``"memory"`` empty."""
-        with (state := self._state()).lock:
+        state = self._state()
+        with state.lock:
             for each in (state.client, state.peer):
                 if each is not None:
                     each.close()
-            state.client = state.peer = None
+            state.client = None
+            state.peer = None
 
     def _state(self) -> _ProcessState:
         key = os.getpid(), self.location
         return _states.get(key) or _states.setdefault(key, _ProcessState())
 
+    def _new_client(self) -> Client:
+        if self.location == "env":
+            return Client.from_env()
+        peer = self._peer()
+        if isinstance(peer, MemoryPeer):
+            return peer.client()
+        return Client.local(self.location.removeprefix("local:"))
+
     def _check_objects(self, state: _ProcessState) -> None:
-        if state.peer is not None and (missing := [each for each in self.objects if each not in state.objects]):
+        if state.peer is None:
+            return
+        missing = [each for each in self.objects if each not in state.objects]
+        if missing:
             raise ConfigurationError(
                 f"the peer at {self.location!r} was started without {', '.join(missing)}; create the rate limit "
                 "storage from cache.connection.location, so that the cache is configured first"
             )
 
     def _peer(self) -> Peer:
-        with (state := self._state()).lock:
+        state = self._state()
+        with state.lock:
             self._check_objects(state)
             if state.peer is None:
                 paths = tuple(_objects.get(self.location, ()))
@@ -157,7 +167,8 @@ def _shut_down(error: Exception) -> None:
 
 def stored_key(namespace: str, key: str, *, is_secret: bool = False) -> str:
     """Return the key in the `KeyValue`, which has a bounded length."""
-    if len(data := key.encode(errors="surrogatepass")) > _KEY_SIZE_MAX or is_secret or key.startswith("#"):
+    data = key.encode(errors="surrogatepass")
+    if len(data) > _KEY_SIZE_MAX or is_secret or key.startswith("#"):
         key = f"#{hashlib.sha256(data).hexdigest()}"
     return namespace + key
 

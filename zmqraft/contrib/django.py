@@ -27,8 +27,9 @@ _SIGNATURE_SIZE: Final = 32
 
 
 def _sign(key: str, data: bytes, secret: str | bytes) -> bytes:
+    name = key.encode()
     # Covering the key prevents copying a value, such as an administrator's session, to another key.
-    message = b"%d:%s%s" % (len(name := key.encode()), name, data)
+    message = b"%d:%s%s" % (len(name), name, data)
     # The salt is part of the stored format, and not the name of this module.
     return bytes(salted_hmac("zmqraft.django", message, secret, algorithm="sha256").digest())
 
@@ -39,6 +40,13 @@ def _encode(key: str, value: object) -> int | bytes:
         return value
     data = pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
     return _sign(key, data, settings.SECRET_KEY) + data
+
+
+def _decode(stored: Any) -> Any:
+    """Undo `_encode`. Call this only for a value that has passed `_is_valid`."""
+    if type(stored) is int:
+        return stored
+    return pickle.loads(stored[_SIGNATURE_SIZE:])
 
 
 def _is_valid(key: str, stored: object) -> bool:
@@ -101,11 +109,7 @@ class RaftCache(BaseCache):
         found = dict[str, Any]()
         for start in range(0, len(names), BATCH_COUNT):
             found |= self._client.query(KeyValue.get_many, names[start : start + BATCH_COUNT])
-        return {
-            originals[name]: stored if type(stored) is int else pickle.loads(stored[_SIGNATURE_SIZE:])
-            for name, stored in found.items()
-            if _is_valid(name, stored)
-        }
+        return {originals[name]: _decode(stored) for name, stored in found.items() if _is_valid(name, stored)}
 
     def has_key(self, key: str, version: int | None = None) -> bool:
         name = self._key(key, version)
@@ -119,7 +123,12 @@ class RaftCache(BaseCache):
     ) -> list[str]:
         if (ttl := self.get_backend_timeout(timeout)) == 0:
             self.delete_many(data, version)
-        elif values := {(name := self._key(key, version)): _encode(name, value) for key, value in data.items()}:
+            return []
+        values = {}
+        for key, value in data.items():
+            name = self._key(key, version)
+            values[name] = _encode(name, value)
+        if values:
             self._client.apply(KeyValue.update, values, ttl=ttl)
         return []
 
@@ -152,7 +161,9 @@ class RaftCache(BaseCache):
     def touch(self, key: str, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         if (ttl := self.get_backend_timeout(timeout)) == 0:
             return self.delete(key, version)
-        return self.has_key(key, version) and self._client.apply(KeyValue.touch, self._key(key, version), ttl)
+        if not self.has_key(key, version):
+            return False
+        return self._client.apply(KeyValue.touch, self._key(key, version), ttl)
 
     def incr(self, key: str, delta: int = 1, version: int | None = None) -> int:
         try:
@@ -167,8 +178,11 @@ class RaftCache(BaseCache):
     def delete(self, key: str, version: int | None = None) -> bool:
         name = self._key(key, version)
         stored = self._client.query(KeyValue.get, name)
+        if stored is None:
+            return False
         # A badly signed value is deleted too, because it may be valid for a host with another SECRET_KEY.
-        return stored is not None and self._client.apply(KeyValue.delete, name) != 0 and _is_valid(name, stored)
+        was_deleted = self._client.apply(KeyValue.delete, name) != 0
+        return was_deleted and _is_valid(name, stored)
 
     def delete_many(self, keys: Iterable[str], version: int | None = None) -> None:
         if values := {self._key(key, version): None for key in keys}:

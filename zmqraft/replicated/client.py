@@ -67,7 +67,8 @@ class _ClientChannel(Channel):
 
     def check(self) -> None:
         check_not_in_command()
-        if self.process_id != (process_id := os.getpid()):
+        process_id = os.getpid()
+        if self.process_id != process_id:
             with self._locks.setdefault(process_id, threading.RLock()):
                 if self._is_closed:
                     raise ClosedError("the client is closed")
@@ -211,7 +212,9 @@ class ClientBase(CallerBase):
             outer, _, path = object.partition(".")
             raise ValueError(f"the path {object!r} has no version; use client.nested({outer}, {path!r})")
         other = super().options(timeout=timeout, idempotency_key=idempotency_key, wait=wait)
-        return other._with_object(object) if object else other
+        if object:
+            return other._with_object(object)
+        return other
 
     def _with_object(self, path: str) -> Self:
         other = copy.copy(self)
@@ -232,7 +235,8 @@ class ClientBase(CallerBase):
         if Replicated not in getattr(outer, "__mro__", ()) or type(path) is not str:
             raise TypeError(f"nested() needs a class and an attribute, as in (Shop, 'prices'), not {(outer, path)!r}")
         if self._nesting is not None:
-            raise ValueError(f"call nested() once, with the whole path: '{self._nesting[1]}.{path}'")
+            _, parent = self._nesting
+            raise ValueError(f"call nested() once, with the whole path: '{parent}.{path}'")
         other = copy.copy(self)
         other._nesting = outer, path
         return other
@@ -264,20 +268,29 @@ class ClientBase(CallerBase):
         if not inspect.isclass(cast(object, target)):
             raise TypeError(f"a client watches a class, such as KeyValue, not an instance of {type(target).__name__}")
         path, codec, code = self._locate(target)
-        selection = Selection(f"{path}.{attribute}", codec, key_bounds(prefix, start, stop), False, code)
+        keys = key_bounds(prefix, start, stop)
+        selection = Selection(f"{path}.{attribute}", codec, keys, is_declared=False, code=code)
         return open_watch(self._channel, selection, revision, timeout)
 
     def _locate(self, owner: type[Any]) -> tuple[str, Codec, bytes]:
         """Return the path of the object that a class stands for, its codec, and the encoded `Code` of this caller."""
-        root, path = self._nesting or (owner, "")
-        if (codec := self._codecs.get((root, owner))) is None:
-            codec = self._codecs[root, owner] = codec_for([root, owner], self._types)
-        return f"{self._object or root.__name__}{path and '.'}{path}", codec, encode_code(root.version, codec)
+        root, nested_path = self._nesting or (owner, "")
+        codec = self._codecs.get((root, owner))
+        if codec is None:
+            codec = codec_for([root, owner], self._types)
+            self._codecs[root, owner] = codec
+        path = self._object or root.__name__
+        if nested_path:
+            path = f"{path}.{nested_path}"
+        return path, codec, encode_code(root.version, codec)
 
     def _look_up(self, owner: type[Any], method: Method) -> Callee:
-        if (callee := self._methods.get(key := (self._object, self._nesting, owner, method))) is None:
+        key = (self._object, self._nesting, owner, method)
+        callee = self._methods.get(key)
+        if callee is None:
             path, codec, code = self._locate(owner)
-            callee = self._methods[key] = Callee(f"{path}.{method.name_in(owner)}", method, codec, code)
+            callee = Callee(f"{path}.{method.name_in(owner)}", method, codec, code)
+            self._methods[key] = callee
         return callee
 
     def _callee(self, command: object) -> Callee:

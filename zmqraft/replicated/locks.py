@@ -98,15 +98,23 @@ class LeaseBase:
         if was_used:
             name = type(self).__name__
             raise RuntimeError(f"a {name} can only be used once; call {name.lower()}() again for each use")
-        # Without a `with` statement, as in an ExitStack, whoever refers to this object is the holder.
-        holder: Callable[[], object] = weakref.ref(self) if self._exit_method() is None else self._exit_method
+        holder: Callable[[], object]
         if is_manual:
-            holder = object  # `if peer.lock(name).acquire():` keeps no reference, but relies on the lock.
+            # `if peer.lock(name).acquire():` keeps no reference, but relies on the lock. So this never returns None.
+            holder = object
+        elif self._exit_method() is None:
+            # Without a `with` statement, as in an ExitStack, whoever refers to this object is the holder.
+            holder = weakref.ref(self)
+        else:
+            holder = self._exit_method
         try:
-            terms = self._terms if timeout is None else self._terms._replace(timeout=_wait_seconds(timeout))
+            terms = self._terms
+            if timeout is not None:
+                terms = terms._replace(timeout=_wait_seconds(timeout))
             self._keeper = await acquire(self._channel, terms, holder)
         except BaseException:
-            self._is_used, self._exit_method = False, lambda: None
+            self._is_used = False
+            self._exit_method = lambda: None
             raise
 
     async def _exit(self, error: BaseException | None) -> None:
@@ -236,7 +244,8 @@ class LockingBase(CallerBase):
     def _lock_terms(
         self, name: str, ttl: float | timedelta, timeout: float | timedelta | None, label: str | None
     ) -> Terms:
-        label = process_label() if label is None else label
+        if label is None:
+            label = process_label()
         check_text("name", name)
         check_text("label", label)
         ttl = as_seconds(ttl)
@@ -250,9 +259,8 @@ class LockingBase(CallerBase):
 
     async def _break_lock(self, name: str, force: bool) -> LockRequest | None:
         check_text("name", name)
-        return cast(
-            "LockRequest | None", await self._call_locks(CallKind.COMMAND, "break_lock", name=name, force=force)
-        )
+        holder = await self._call_locks(CallKind.COMMAND, "break_lock", name=name, force=force)
+        return cast("LockRequest | None", holder)
 
     async def _call_locks(self, kind: CallKind, method: str, **arguments: Any) -> Any:
         codec = locks_codec()

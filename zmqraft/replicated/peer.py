@@ -292,28 +292,34 @@ class PeerBase(CallerBase):
                 f"watch() needs a Table, such as office.seats, not {type(table).__name__}; to follow other attributes, "
                 "use changes()"
             )
-        if (view := next((each for each in self._channel.views if each.owns(table)), None)) is None:
+        view = next((each for each in self._channel.views if each.owns(table)), None)
+        if view is None:
             raise TypeError("this Table was not read from one of the objects that were passed to this peer")
         items = items_of(table)
         keys = key_bounds(prefix, start, stop)
         if not isinstance(cast(object, items), Unreadable):
             checked_range(items, keys)
         definition = view.definition(items.path)
-        selection = Selection(items.path, definition.codec, keys, True, definition.code)
+        selection = Selection(items.path, definition.codec, keys, is_declared=True, code=definition.code)
         return open_watch(self._channel, selection, revision, timeout)
 
     def _view_of(self, target: object) -> View:
-        if not isinstance(target, Replicated) or (view := source_of(target)) not in self._channel.views:
-            raise TypeError(f"this {type(target).__name__} is not one of the objects that were passed to this peer")
-        return view
+        if isinstance(target, Replicated):
+            view = source_of(target)
+            if view in self._channel.views:
+                return view
+        raise TypeError(f"this {type(target).__name__} is not one of the objects that were passed to this peer")
 
     def _callee(self, command: object) -> Callee:
         if not isinstance(command, BoundCommand):
             raise TypeError(f"apply() needs a @command of an object, such as counter.add, not {command!r}")
         check_not_in_command()
-        if (callee := self._commands.get(key := (id(command.target), command.method))) is None:
+        key = (id(command.target), command.method)
+        callee = self._commands.get(key)
+        if callee is None:
             definition = self._view_of(command.target).definition(path_of(command.target))
-            callee = self._commands[key] = Callee(command.name, command.method, definition.codec, definition.code)
+            callee = Callee(command.name, command.method, definition.codec, definition.code)
+            self._commands[key] = callee
         return callee
 
     async def _drop(self, name: str) -> None:
@@ -336,7 +342,9 @@ class RevisionIterator:
     """The iterator behind `Peer.changes`. Unlike a generator, it survives a timeout or a cancellation."""
 
     def __init__(self, peer: PeerBase, target: Replicated, timeout: float | timedelta | None) -> None:
-        self._channel, self._view, self._path = peer._channel, peer._view_of(target), path_of(target)
+        self._channel = peer._channel
+        self._view = peer._view_of(target)
+        self._path = path_of(target)
         self._timeout = deadline_after(as_seconds(timeout), 0.0)
         self._seen = -1
 
@@ -355,8 +363,12 @@ class RevisionIterator:
                 problem = ""
                 try:
                     if channel.has_caught_up:
-                        self._view.definition(self._path).versioning((store := self._view.current()).spaces)
-                        if (revision := store.changed_at(self._path)) != self._seen:
+                        definition = self._view.definition(self._path)
+                        store = self._view.current()
+                        # This raises an exception if a read would.
+                        definition.versioning(store.spaces)
+                        revision = store.changed_at(self._path)
+                        if revision != self._seen:
                             self._seen = revision
                             return revision
                 except UpgradePendingError as error:

@@ -40,6 +40,8 @@ _STREAM_AFTER: Final = 8
 _REQUEST_TIMEOUT: Final = 10.0
 #: Seconds between requests for a table that the leader has not stored yet.
 _RETRY_DELAY: Final = 0.1
+#: Where the responses to both `ReadTable` and `WatchTable` have the default values of fields.
+_DEFAULTS_INDEX: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +118,8 @@ class _SharedPoll:
                 case (operation.revision, int(revision), _, _):
                     if response.status is Status.PARTIAL:
                         self.operation = operation._replace(revision=revision, position=response.position)
-                        self.reply = reply.successor = _Reply()
+                        self.reply = _Reply()
+                        reply.successor = self.reply
                 case _:
                     self._finish(reply, RequestTimeoutError("an earlier response was lost"))
                     return
@@ -166,7 +169,7 @@ class _ChangeFeed:
 
     async def read(self, *, is_blocking: bool) -> Change[Any, Any]:
         channel = self._channel
-        (space, codec, keys, *_) = self._selection
+        space, codec, keys, _, _ = self._selection
         channel.check()
         channel.check_statement("for", is_blocking=is_blocking)
         if self._process_id != channel.process_id:
@@ -195,33 +198,54 @@ class _ChangeFeed:
         decode = partial(codec.decode, defaults=self._defaults)
         value = None if record is None else decode_at(decode, record, space, key)
         self._changes.popleft()
-        if self._rest is None and not (self._changes and self._changes[0][0] == mod_revision):
+        is_mid_transaction = False
+        if self._changes:
+            next_revision, _, _ = self._changes[0]
+            is_mid_transaction = next_revision == mod_revision
+        if self._rest is None and not is_mid_transaction:
             self.resume_revision = mod_revision
         return Change(decode_key(key), value, self.resume_revision, mod_revision, record is None)
 
     async def _fetch(self, deadline: float) -> None:
-        space, _, (start, stop, _), _, code = self._selection
+        """Take the next step, which may add nothing to `_changes`."""
+        page = self._page
         if self._rest is None:
-            is_stream = self._response_count >= _STREAM_AFTER
-            watch = messages.WatchTable(
-                space, start, stop, self._revision, self._position, is_stream=is_stream, code=code
-            )
-            _, (_, self._revision, changes, _), self._position = await self._send(watch, deadline)
-            self._add_changes(changes)
-            self._response_count += 1
-        elif (page := self._page) is None:
+            await self._fetch_changes(deadline)
+        elif page is None:
             await self._fetch_page(self._rest, deadline)
         elif self._position not in (None, page.position):
-            watch = messages.WatchTable(space, start, self._rest, self._revision, self._position, wait=False, code=code)
-            _, (_, self._revision, changes, _), position = await self._send(watch, deadline)
-            # The later changes are fetched again, together with those of the page.
-            self._add_changes(change for change in changes if change[0] <= page.value[0])
-            self._position = min(position, page.position)
+            await self._catch_up_with(page, self._rest, deadline)
         else:
-            _, (self._revision, items, self._rest, _, time_us), self._position = page
-            self._omitted.update(key for key, record in items if self._has_expired(record, time_us))
-            self._changes.extend((self._revision, key, record) for key, record in items if key not in self._omitted)
-            self._page = None
+            self._add_page(page)
+
+    async def _fetch_changes(self, deadline: float) -> None:
+        """Wait for changes of any key, once the contents are complete."""
+        space, _, (start, stop, _), _, code = self._selection
+        is_stream = self._response_count >= _STREAM_AFTER
+        watch = messages.WatchTable(space, start, stop, self._revision, self._position, is_stream=is_stream, code=code)
+        response = await self._send(watch, deadline)
+        _, self._revision, changes, _ = response.value
+        self._position = response.position
+        self._add_changes(changes)
+        self._response_count += 1
+
+    async def _catch_up_with(self, page: Response, stop: bytes, deadline: float) -> None:
+        """Fetch the changes of the keys before ``stop``, up to the revision of the next page."""
+        space, _, (start, _, _), _, code = self._selection
+        watch = messages.WatchTable(space, start, stop, self._revision, self._position, wait=False, code=code)
+        response = await self._send(watch, deadline)
+        _, self._revision, changes, _ = response.value
+        page_revision, *_ = page.value
+        # The later changes are fetched again, together with those of the page.
+        self._add_changes((revision, key, record) for revision, key, record in changes if revision <= page_revision)
+        self._position = min(response.position, page.position)
+
+    def _add_page(self, page: Response) -> None:
+        self._revision, items, self._rest, _, time_us = page.value
+        self._position = page.position
+        self._omitted.update(key for key, record in items if self._has_expired(record, time_us))
+        self._changes.extend((self._revision, key, record) for key, record in items if key not in self._omitted)
+        self._page = None
 
     def _has_expired(self, record: bytes, time_us: int) -> bool:
         if self.is_live is not None:
@@ -241,7 +265,8 @@ class _ChangeFeed:
     async def _fetch_page(self, start: bytes, deadline: float) -> None:
         space, _, (first, stop, _), is_declared, code = self._selection
         # A watch that resumes needs no contents, but must not wait forever for a table that does not exist.
-        page = await self._send(ReadTable(space, start, start if self._is_resuming else stop, code), deadline)
+        page_stop = start if self._is_resuming else stop
+        page = await self._send(ReadTable(space, start, page_stop, code), deadline)
         if page.value is None:
             if start != first:
                 raise HistoryLostError(f"cannot continue to watch {space}: the table was dropped")
@@ -257,16 +282,20 @@ class _ChangeFeed:
         """Return the response to the request in flight, which is for ``operation``, or else to a new one."""
         channel = self._channel
         while True:
-            reply = self._reply = self._reply or self._start(operation)
+            if self._reply is None:
+                self._reply = self._start(operation)
+            reply = self._reply
             if reply.outcome is None:
-                reply.signals.append(signal := self._channel.driver.new_signal())
+                signal = channel.driver.new_signal()
+                reply.signals.append(signal)
                 while reply.outcome is None:
-                    if not await signal.wait(deadline) and channel.driver.now() >= deadline and reply.outcome is None:
+                    was_set = await signal.wait(deadline)
+                    if not was_set and channel.driver.now() >= deadline and reply.outcome is None:
                         raise self._timeout_error()
             self._reply = reply.successor
             if isinstance(reply.outcome, Response):
                 if reply.outcome.value is not None:
-                    self._defaults |= reply.outcome.value[3]
+                    self._defaults |= reply.outcome.value[_DEFAULTS_INDEX]
                 return reply.outcome
             if not isinstance(reply.outcome, RequestTimeoutError):
                 raise reply.outcome
@@ -278,13 +307,18 @@ class _ChangeFeed:
 
     def _start(self, operation: Operation) -> _Reply:
         channel = self._channel
-        waiting = operation if isinstance(operation, messages.WatchTable) and operation.wait else None
-        # The changes after a position are the same for every watcher. A page must be read after its watch has begun.
-        shared = channel.watch_replies if waiting is not None and waiting.position is not None else {}
-        request = _SharedPoll(operation, shared, key := (self._process_id, operation))
+        timeout = _REQUEST_TIMEOUT
+        shared: dict[object, Any] = {}
+        if isinstance(operation, messages.WatchTable) and operation.wait:
+            timeout = _WAIT_TIMEOUT
+            # Only the changes after a position are the same for every watcher. A page must be read after its watch has
+            # begun, so it cannot be shared.
+            if operation.position is not None:
+                shared = channel.watch_replies
+        key = (self._process_id, operation)
+        request = _SharedPoll(operation, shared, key)
         reply: _Reply = shared.setdefault(key, request.reply)
         if reply is request.reply:
-            timeout = _REQUEST_TIMEOUT if waiting is None else _WAIT_TIMEOUT
             call = Call.of(lambda: request.operation, channel.driver.now() + timeout)
             call.sink = request
             try:
@@ -352,9 +386,8 @@ def open_watch(
     """Return a watch, which has not sent anything yet. Raises ValueError if an argument is invalid."""
     if type(revision) is not int or not 0 <= revision < 2**63:
         raise ValueError(f"revision must be that of a change, or 0 for the current contents, not {shown(revision)}")
-    return Watch(
-        _ChangeFeed(channel, selection, revision, deadline_after(as_seconds(timeout), 0.0)), lambda change: change
-    )
+    seconds = deadline_after(as_seconds(timeout), 0.0)
+    return Watch(_ChangeFeed(channel, selection, revision, seconds), lambda change: change)
 
 
 def filter_contents(watch: Watch[Any, Any], is_live: Callable[[Any, int], bool]) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
+import math
 import os
 import pickle
 import subprocess
@@ -134,7 +135,7 @@ class _Check:
             with _scenario(f"in batches of {size} entries", "Do not depend on where a batch ends."):
                 self.replay(size)
         # Evenly spaced, from the last update backward.
-        step = -((count - 1) // -_POSITION_COUNT_MAX)
+        step = math.ceil((count - 1) / _POSITION_COUNT_MAX)
         for index in reversed(range(count, _FIRST_INDEX - 1, -step)):
             self._restart(index)
             if has_snapshots:
@@ -160,7 +161,8 @@ class _Check:
             timeout=_PROCESS_TIMEOUT,
             check=False,
         )
-        *_, reason = process.stderr.decode(errors="replace").splitlines() or [f"exit status {process.returncode}"]
+        lines = process.stderr.decode(errors="replace").splitlines()
+        reason = lines[-1] if lines else f"exit status {process.returncode}"
         if process.returncode == _NOT_LOADED:
             advice = "define it in a module, or pass a lambda to skip this check"
             warnings.warn(f"another process cannot import the factory ({reason}); {advice}", stacklevel=4)
@@ -182,7 +184,8 @@ class _Check:
         name = f"a snapshot that follows {_name(index)}"
         with _scenario(f"after taking {name}", "snapshot() must not change the state."), self._new_peer() as peer:
             peer.apply_until(index)
-            if (state := peer.adapter.snapshot()) is None:
+            state = peer.adapter.snapshot()
+            if state is None:
                 return
             snapshot = _read(index, state)
             peer.finish()
@@ -194,7 +197,8 @@ class _Check:
         with _scenario(f"with {name}, but is read later", "snapshot() must copy the state before its first yield."):
             with self._new_peer() as peer:
                 peer.apply_until(index)
-                if (state := peer.adapter.snapshot()) is None:
+                state = peer.adapter.snapshot()
+                if state is None:
                     return
                 peer.finish()
                 snapshot = _read(index, state)
@@ -275,7 +279,8 @@ class _Peer:
     def apply_until(self, index: int, batch_size: int = 1) -> None:
         while self.index < index:
             for _ in range(len(self._callbacks)):
-                self._callbacks.popleft()()
+                callback = self._callbacks.popleft()
+                callback()
             batch = self._log.slice(self.index + 1, min(self.index + batch_size, index))
             values = self.adapter.apply_entries(batch, self._term) or [None] * len(batch)
             self.index = batch.last_index

@@ -106,8 +106,10 @@ class _MemoryPeerBase(PeerBase):
         raise TypeError(f"a test peer has no configuration or directory; create it with {cls.__name__}(objects)")
 
     def _catalog_of(self, objects: Objects, types: Iterable[type] | None = None) -> Catalog:
-        for each in (by_name := named(objects)).values():
-            if isinstance(view := source_of(each), View) and not view.is_in_use():
+        by_name = named(objects)
+        for each in by_name.values():
+            view = source_of(each)
+            if isinstance(view, View) and not view.is_in_use():
                 view.release(path_of(each))
         return catalog_of(by_name, self._types if types is None else types)
 
@@ -139,7 +141,8 @@ class _MemoryPeerBase(PeerBase):
         seconds = as_seconds(seconds)
         if not 0 <= seconds < math.inf:
             raise ValueError(f"seconds must be finite and not negative, not {seconds!r}")
-        platform, executor = self._platform, await self._settle()
+        platform = self._platform
+        executor = await self._settle()
         if platform.end_us is not None:
             raise RuntimeError("another pass_time() is running; wait for it first")
         end_us = platform.wall_us + round(seconds * 1e6)
@@ -154,6 +157,10 @@ class _MemoryPeerBase(PeerBase):
         executor.request_sweep()
         await self._settle()
         await self._run_round()
+        self._check_timers()
+
+    def _check_timers(self) -> None:
+        """Raise CommandError if a timer has a problem that was not reported yet."""
         errors = {
             timer_id: f"a timer for {timer.name} {_TIMER_EVENTS[state]}: {timer.error}"
             for state, name in timers.PROBLEMS.items()
@@ -173,7 +180,8 @@ class _MemoryPeerBase(PeerBase):
         store = self._node.replica.state.store
         # A trial on a copy, so that the old code and data remain if one of several migrations fails.
         compatibility.check(catalog, store, expects_all_objects=False).verify()
-        (trial := InlineLeader(_PEER_ID, catalog, node.config.limits, store, self._platform.wall_us)).run()
+        trial = InlineLeader(_PEER_ID, catalog, node.config.limits, store, self._platform.wall_us)
+        trial.run()
         _check_migrations(trial.executor)
         assert node.member is not None
         node.catalog = catalog
@@ -181,11 +189,13 @@ class _MemoryPeerBase(PeerBase):
         node.member.replace_code(catalog)
         self._channel.adopt_objects()
         self._commands.clear()
-        while (executor := await self._settle()) is previous:
-            pass
+        executor = previous
+        while executor is previous:
+            executor = await self._settle()
         await self._run_round()
         _check_migrations(executor)
-        if orphans := compatibility.check(catalog, node.replica.state.store, expects_all_objects=True).orphans:
+        orphans = compatibility.check(catalog, node.replica.state.store, expects_all_objects=True).orphans
+        if orphans:
             warnings.warn(f"the new code lacks stored data: {', '.join(orphans)}", stacklevel=stacklevel)
 
 

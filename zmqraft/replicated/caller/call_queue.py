@@ -34,7 +34,8 @@ class CallKind(enum.IntEnum):
 
 
 #: For code that runs once per call, because Python 3.11 is slow to look up the members of an enum.
-COMMAND, QUERY = CallKind.COMMAND, CallKind.QUERY
+COMMAND = CallKind.COMMAND
+QUERY = CallKind.QUERY
 
 
 class Call:
@@ -135,12 +136,14 @@ class CallQueue:
         size = 0
         cutoff = now + 2 * self.round_trip if len(queue) > CALLS_MAX else -math.inf
         while queue:
-            if (call := queue.popleft()).sink.done():
+            call = queue.popleft()
+            if call.sink.done():
                 continue
             if call.deadline <= cutoff and not call.is_urgent:
                 late.append(call)
-                # Whatever the estimate, send the last calls, whose batch corrects it.
-                cutoff = cutoff if len(queue) > CALLS_MAX else -math.inf
+                if len(queue) <= CALLS_MAX:
+                    # The last calls are always sent, so that their batch can correct a round trip that is outdated.
+                    cutoff = -math.inf
                 continue
             size += len(call.arguments)
             if size > BATCH_SIZE and batch:

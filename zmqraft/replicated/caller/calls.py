@@ -66,10 +66,11 @@ def client_arguments(
 
 def value_types(types: object) -> list[type]:
     """Validate the argument ``types``. Raises TypeError."""
-    classes: list[Any] = [*types] if isinstance(types, Iterable) else [None]
-    if not all(isinstance(each, type) for each in classes):
-        raise TypeError(f"types must be a list of classes, not {shown(types)}")
-    return classes
+    if isinstance(types, Iterable):
+        classes: list[Any] = [*types]
+        if all(isinstance(each, type) for each in classes):
+            return classes
+    raise TypeError(f"types must be a list of classes, not {shown(types)}")
 
 
 def hash_key(idempotency_key: str) -> bytes:
@@ -108,7 +109,9 @@ class Callee(NamedTuple):
             raise kind(f"arguments of {name}: {error}") from None
         if len(data) > size_max:
             raise ValueError(f"the arguments of {name} have {len(data)} bytes, but the limit is {size_max}")
-        return name, key and key + codec.fingerprint(name, data, method.defaults), data, code
+        if key:
+            key += codec.fingerprint(name, data, method.defaults)
+        return name, key, data, code
 
 
 def check_not_in_command() -> None:
@@ -157,7 +160,8 @@ class Channel:
     def check_statement(self, keyword: str, *, is_blocking: bool) -> None:
         """Raise TypeError if a ``for`` or ``with`` statement lacks a needed ``async``, or has a wrong one."""
         if is_blocking != self.driver.is_blocking:
-            kind, statement = ("an asyncio", f"async {keyword}") if is_blocking else ("a blocking", keyword)
+            kind = "an asyncio" if is_blocking else "a blocking"
+            statement = f"async {keyword}" if is_blocking else keyword
             raise TypeError(f"this belongs to {kind} peer or client; use `{statement}`")
 
     def request(self, kind: CallKind, invocation: Invocation, timeout: float) -> Awaitable[Any]:
@@ -216,9 +220,9 @@ class Channel:
                 except IndexError as error:
                     empty = error
                     queues = awaited_queues(error)
-                    is_woken = False
                 if len(queues) > CALLS_MAX:
                     raise ValueError(f"a call can wait for {CALLS_MAX} queues, not {len(queues)}") from empty
+                is_woken = False
                 while not is_woken:
                     if not queues or driver.now() >= deadline:
                         raise empty

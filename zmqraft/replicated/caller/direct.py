@@ -47,9 +47,11 @@ from zmqraft.replicated.messages import (
 
 #: Seconds for which a call on the path waits for its response, and then for the local replica.
 DIRECT_TIMEOUT: Final = 0.1
-#: The path opens after this many sequential calls, each within this many seconds of the previous one. That keeps
-#: slow calls from being sent twice, and occasional callers from holding a second connection.
-_STREAK_LENGTH, _STREAK_INTERVAL = 8, DIRECT_TIMEOUT / 2
+#: The path opens after this many sequential calls in a row.
+_STREAK_LENGTH: Final = 8
+#: The maximum seconds between two calls of such a streak. That keeps slow calls from being sent twice, and occasional
+#: callers from holding a second connection.
+_STREAK_INTERVAL: Final = DIRECT_TIMEOUT / 2
 #: Seconds without a call after which the path closes.
 _IDLE_TIMEOUT: Final = 10.0
 #: Seconds for which a query that has timed out on the path goes through the session.
@@ -80,7 +82,8 @@ class DirectPath(ABC):
         self._routing: Routing | None = None
         self._message_number = 0
         self._message_id = b""
-        self._streak, self._called_at = 0, -math.inf
+        self._streak = 0
+        self._called_at = -math.inf
         self._idle_timer: Task | None = None
         # By name: when each query has last timed out.
         self._timed_out_at: dict[str, float] = {}
@@ -111,7 +114,10 @@ class DirectPath(ABC):
         called_at = self._called_at
         self._called_at = now
         if not self.is_open:
-            self._streak = self._streak + 1 if now < called_at + _STREAK_INTERVAL else 1
+            if now < called_at + _STREAK_INTERVAL:
+                self._streak += 1
+            else:
+                self._streak = 1
             if self._streak >= _STREAK_LENGTH:
                 self._streak = 0
                 self._driver.call_if_open(self._open)
@@ -159,7 +165,8 @@ class DirectPath(ABC):
         if self.is_open or session.closed or not self._claim(self):
             return
         self._free()
-        self._routing, self._state = session.routing, session.lend_session()
+        self._routing = session.routing
+        self._state = session.lend_session()
         self._submit = None if self._routing is None else self._routing.submit
         # Late replies to the session's requests may still arrive, so continue its sequence of ids.
         self._message_number = decode_uint(session.new_id())
@@ -198,11 +205,16 @@ class DirectPath(ABC):
 
     def _receive(self) -> Response | None:
         """Drain the connection, and return the response to the latest call, if it has arrived and is valid."""
+        if self._connection is None:
+            return None
         response = None
-        for message_id, *frames in () if self._connection is None else self._connection.receive_many(sys.maxsize):
+        for message_id, *frames in self._connection.receive_many(sys.maxsize):
             if message_id == self._message_id:
+                if frames[:1] in ([DENIED], [UNSUPPORTED]):
+                    response = NOT_RUN
+                    continue
                 try:
-                    response = NOT_RUN if frames[:1] in ([DENIED], [UNSUPPORTED]) else decode_response(frames)
+                    response = decode_response(frames)
                 except RemoteProtocolError:
                     self._session.counters.malformed_replies += 1
         return response
@@ -237,11 +249,13 @@ class BlockingPath(DirectPath):
     async def run(self, call: Call) -> bytes | Command:
         """Return the result of a call, or else the command that passes it on to the session."""
         try:
-            if not self._admit(call, now := self._driver.now()):
+            now = self._driver.now()
+            if not self._admit(call, now):
                 return partial(self._session.submit, call)
             response = await self._exchange(call, now)
             outcome: bytes | Command
-            if response is None or (result := result_of(response)) is None:
+            result = result_of(response)
+            if response is None or result is None:
                 outcome = self._hand_over(call, response)
             elif self._session.applied is None or await self._await_replica(self._session.applied, response.position):
                 outcome = result
@@ -335,9 +349,11 @@ class CallThread(IoThread):
 
     async def send(self, call: Call) -> Any:
         self.check_can_wait()
-        if isinstance(outcome := await self.direct_path.run(call), bytes):
+        outcome = await self.direct_path.run(call)
+        if isinstance(outcome, bytes):
             return outcome
-        call.sink = waiter = _BlockingSink(self)
+        waiter = _BlockingSink(self)
+        call.sink = waiter
         self.call(outcome)
         try:
             waiter.lock.acquire()

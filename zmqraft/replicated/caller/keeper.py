@@ -38,10 +38,11 @@ from zmqraft.replicated.store.locks import LEASE_ID_LIMIT, LOCKS, LockRequest, L
 
 logger = get_logger(__name__)
 
-#: Fractions of the ttl since the last successful renewal was sent: when to send the next one, until when a waiter may
-#: enter, and when a holder gives up. The rest is for the holder to stop, and for clocks that run at different rates.
+#: The next renewal is sent at this fraction of the ttl, counted from when the last successful one was sent.
 _RENEW_AT: Final = 0.25
+#: Until this fraction, a waiter may enter the lock. Later, it must renew first.
 _ENTER_UNTIL: Final = 0.5
+#: At this fraction, a holder gives up. The rest is for it to stop, and for clocks that run at different rates.
 _GIVE_UP_AT: Final = 0.8
 #: The maximum seconds between the renewals of a lock, because they also report a break. A watch for each holder would
 #: use up the pending reads of its key.
@@ -79,8 +80,9 @@ async def acquire(channel: Channel, terms: Terms, holder: Callable[[], object]) 
     ``holder`` is a weak reference. Once it is dead, the lease is released instead of renewed.
     """
     channel.check()
-    # A single attempt normally ends with the error of its call, which says more.
-    deadline = channel.driver.now() + (terms.timeout or terms.call_timeout + _ABORT_WAIT)
+    # A single attempt outlasts its call, so that it normally ends with the error of that call, which says more.
+    timeout = terms.timeout or (terms.call_timeout + _ABORT_WAIT)
+    deadline = channel.driver.now() + timeout
     while True:
         keeper = LeaseKeeper(channel, terms, holder)
         try:
@@ -103,19 +105,25 @@ class LeaseKeeper:
         self.terms = terms
         #: What the cluster has last reported about the request for the lock.
         self.request: LockRequest | None = None
-        self._session, self._driver = channel.session, channel.driver
+        self._session = channel.session
+        self._driver = channel.driver
         self._process_id = os.getpid()
         self._holder = holder
         self._signals: dict[Signal, None] = {}
         # Why the lease cannot be used. It is never reset, so that a late renewal cannot revive a lock.
         self._error: BaseException | None = None
         self._last_failure: ZmqRaftError | None = None
-        # When the last successful renewal was sent, by `SessionDriver.boot_time`, and the revision at which it ran.
+        # When the last successful renewal was sent, by `SessionDriver.boot_time`.
         self._renewed_at = -math.inf
+        # The revision at which that renewal ran.
         self._revision = 0
-        # Whether a request for the lease is in flight, and whether the cluster may have granted it.
-        self._is_opening = self._may_exist = False
-        self._is_acquired = self._is_stopped = self._is_released = False
+        # Whether a request for the lease is in flight.
+        self._is_opening = False
+        # Whether the cluster may have granted the lease, so that it needs a release.
+        self._may_exist = False
+        self._is_acquired = False
+        self._is_stopped = False
+        self._is_released = False
         self._tasks: list[Task] = []
 
     @property
@@ -134,7 +142,8 @@ class LeaseKeeper:
             return LeaseLostError(f"{self._subject} is not held after a fork: it belongs to the parent process")
         if self._error is None and self._hold_seconds() <= 0:
             self._fail(LeaseLostError(f"no renewal has succeeded for {_GIVE_UP_AT * self.terms.ttl:g} s"))
-        if (cause := self._error) is None:
+        cause = self._error
+        if cause is None:
             return None
         error = LeaseLostError(f"{self._subject} is no longer held: {cause}")
         error.__cause__ = self._last_failure if isinstance(cause, LeaseLostError) else cause
@@ -160,9 +169,12 @@ class LeaseKeeper:
         """Wait until the lease is no longer held, and return True. Return False after ``timeout`` seconds."""
         deadline = self._driver.now() + timeout
         while self.loss() is None:
-            if (now := self._driver.now()) >= deadline:
+            now = self._driver.now()
+            if now >= deadline:
                 return False
-            seconds = math.inf if self.terms.name is None else min(self._hold_seconds(), _CLOCK_CHECK_INTERVAL)
+            seconds = math.inf
+            if self.terms.name is not None:
+                seconds = min(self._hold_seconds(), _CLOCK_CHECK_INTERVAL)
             # Rounding must not make the wait empty.
             await self._wait(lambda: self._error is not None, min(now + seconds + 1e-6, deadline))
         return True
@@ -316,7 +328,9 @@ class LeaseKeeper:
         """Renew the lease, either while it waits for the lock, or while it is held."""
         driver = self._driver
         ttl = self.terms.ttl
-        interval = min(_RENEW_AT * ttl, math.inf if self.terms.name is None else _LOCK_RENEWAL_INTERVAL_MAX)
+        interval = _RENEW_AT * ttl
+        if self.terms.name is not None:
+            interval = min(interval, _LOCK_RENEWAL_INTERVAL_MAX)
         while True:
             yield driver.now() + max(self.expires_in - (ttl - interval), 0)
             if self.is_abandoned and not self._is_stopped:
@@ -329,7 +343,8 @@ class LeaseKeeper:
                 return
             sent_at = driver.boot_time()
             try:
-                self._on_renewed(sent_at, *(yield from self._call("renew", ttl)))
+                revision, request = yield from self._call("renew", ttl)
+                self._on_renewed(sent_at, revision, request)
             except (LeaseLostError, AccessDeniedError) as error:
                 self._fail(error)
                 return
@@ -347,7 +362,7 @@ class LeaseKeeper:
         while self._error is None and self._is_queued:
             watch = partial(WatchTable, f"{LOCKS}.requests", key, key + b"\0", revision, position)
             try:
-                _, (_, revision, changes, _), position = yield Call.of(watch, self._driver.now() + 2 * WATCH_WAIT)
+                response = yield Call.of(watch, self._driver.now() + 2 * WATCH_WAIT)
             except RequestTimeoutError:
                 continue
             except ZmqRaftError:
@@ -356,9 +371,14 @@ class LeaseKeeper:
                 revision = self._revision
                 position = None
                 continue
-            if changes and (record := changes[-1][2]) is not None:
+            _, revision, changes, _ = response.value
+            position = response.position
+            if not changes:
+                continue
+            _, _, record = changes[-1]
+            if record is not None:
                 self._on_request(codec.decode(record))
-            if changes and not self._is_acquired:
+            if not self._is_acquired:
                 renewer.wake()
 
     def _release(self) -> Routine[None]:

@@ -58,18 +58,22 @@ _BATCHES_MAX: Final = 4
 _SESSION_IDLE_MAX: Final = 300.0
 #: Seconds before a postponed call is submitted again.
 _RETRY_DELAY: Final = 0.1
-#: Minimum seconds between two sweeps for expired deadlines: in total, and per pending call, which bounds their cost.
-_SWEEP_INTERVAL, _SWEEP_INTERVAL_PER_CALL = 0.005, 10e-6
+#: Minimum seconds between two sweeps for expired deadlines.
+_SWEEP_INTERVAL: Final = 0.005
+#: A sweep visits every pending call. To bound that cost, the interval is also at least this many seconds per call.
+_SWEEP_INTERVAL_PER_CALL: Final = 10e-6
 #: Cancelled calls are also swept whenever the queues have doubled, from this length on.
 _SWEEP_COUNT_MIN: Final = 4096
+#: Seconds for which a request waits for its response before it is retried.
 _RPC_TIMEOUT: Final = 0.5
 #: Seconds without a batch in flight after which the latency of the last one no longer extends the timeouts.
 _LATENCY_TTL: Final = 2.0
 #: The maximum latency to allow for, as a fraction of the timeout of an urgent call. A renewal that waits for a frozen
 #: leader then looks for the next one after three times this fraction, well before its holder gives up.
 _URGENT_LATENCY_RATIO: Final = 1 / 8
-#: The ``grace_delay_s`` and ``members_interval_s`` of the base class.
+#: The ``grace_delay_s`` of `ClientSession`.
 _GRACE_DELAY: Final = 0.1
+#: The ``members_interval_s`` of `ClientSession`.
 _MEMBERS_INTERVAL: Final = 10.0
 
 
@@ -132,12 +136,16 @@ class Task:
         if self._is_done or self._session.closed:
             return
         try:
-            step = self._routine.send(result) if error is None else self._routine.throw(error)
+            if error is None:  # noqa: SIM108
+                step = self._routine.send(result)
+            else:
+                step = self._routine.throw(error)
         except StopIteration:
             self._is_done = True
             return
         if isinstance(step, Call):
-            step.sink, step.is_urgent = _TaskSink(self), self._is_urgent
+            step.sink = _TaskSink(self)
+            step.is_urgent = self._is_urgent
             self._session.submit(step)
         elif not self._is_done:
             self._session.sleeping[self] = step
@@ -196,8 +204,10 @@ class _Rpc(Request):
         self._operation = operation
         self.calls = calls
         self.queue = queue
-        #: When it was first sent at all, and over the current connection. The latter excludes a failover.
-        self.started_at = self.link_sent_at = now
+        #: When it was first sent.
+        self.started_at = now
+        #: When it was first sent over the current connection, so that the latency excludes a failover.
+        self.link_sent_at = now
         self._link = session.link
         self.session_state: SessionState | None = None
         #: The number of transmissions that a leader may have run.
@@ -210,7 +220,8 @@ class _Rpc(Request):
         return self._operation() if callable(self._operation) else self._operation
 
     def prepare(self, session: RequestContext, now: float) -> bool:
-        message_type, frames = encode_request(operation := self.operation())
+        operation = self.operation()
+        message_type, frames = encode_request(operation)
         # A long poll may outlast the RPC timeout. If its response is lost, the caller sends a new one.
         is_long_poll = isinstance(operation, Wait) or (isinstance(operation, WatchTable) and operation.wait)
         self.liveness = Liveness.LONG_POLL if is_long_poll else Liveness.REPLIES
@@ -269,8 +280,9 @@ class CallSession(ClientSession):
         self._queues = {kind: CallQueue() for kind in CallKind}
         self._postponed: deque[Call] = deque()
         self._rpcs: dict[_Rpc, None] = {}
-        # The client sessions without a batch in flight, and the request for another one.
+        # The client sessions without a batch in flight.
         self._idle_sessions: list[SessionState] = []
+        # The pending request for another client session.
         self._opening: _Rpc | None = None
         self._has_work = False
         # When the latency that the timeouts allow for was measured.
@@ -308,7 +320,8 @@ class CallSession(ClientSession):
 
     def release(self) -> None:
         """Send the calls that `held_by` has held back, and all later ones."""
-        self.held_by, self._has_work = None, not self.closed
+        self.held_by = None
+        self._has_work = not self.closed
 
     def set_routing(self, routing: Routing | None, now: float) -> None:
         """Follow the local member's view of the cluster."""
@@ -342,9 +355,12 @@ class CallSession(ClientSession):
             self._sweep(now)
         while self._postponed and self._postponed[0].retry_at <= now:
             self.submit(self._postponed.popleft())
-        for task in [task for task, wake_at in self.sleeping.items() if wake_at <= now] if self.sleeping else ():
-            if self.sleeping.pop(task, None) is not None:
-                task.resume()
+        if self.sleeping:
+            due = [task for task, wake_at in self.sleeping.items() if wake_at <= now]
+            for task in due:
+                # An earlier task may have cancelled this one.
+                if self.sleeping.pop(task, None) is not None:
+                    task.resume()
         if self._has_work:
             self._has_work = False
             if self.held_by is None:
@@ -355,14 +371,18 @@ class CallSession(ClientSession):
         if self._has_work:
             return -math.inf
         inherited = super().next_time()
+        if inherited is None:
+            inherited = math.inf
         retry_at = self._postponed[0].retry_at if self._postponed else math.inf
-        earliest = min(self._sweep_at, retry_at, math.inf if inherited is None else inherited, *self.sleeping.values())
+        earliest = min(self._sweep_at, retry_at, inherited, *self.sleeping.values())
         return None if earliest == math.inf else earliest
 
     def close(self, error: Exception | None = None) -> None:
         if self.closed:
             return
-        self.closed, self.close_error = True, error or self.close_error
+        # In this order, because another thread reads the error as soon as it sees the flag.
+        self.close_error = error or self.close_error
+        self.closed = True
         pending = self._remove_overdue(math.inf)
         self._has_work = False
         self.sleeping = {}
@@ -375,7 +395,8 @@ class CallSession(ClientSession):
     # --- peers --------------------------------------------------------------------------------------------------------
 
     def learn(self, peers: Sequence[tuple[str, str]]) -> None:
-        if peers and (members := tuple(peers)) != self.members:
+        members = tuple(peers)
+        if members and members != self.members:
             self.members = members
         # A peer never dials itself.
         super().learn([(each, url) for each, url in peers if self.routing is None or each != self._member_id])
@@ -408,9 +429,11 @@ class CallSession(ClientSession):
         while commands.calls and commands.batch_count < _BATCHES_MAX and self._idle_sessions:
             if now >= self._idle_sessions[-1].used_at + _SESSION_IDLE_MAX:
                 self._idle_sessions.pop()
-            elif calls := self._take(commands, now):
+                continue
+            if calls := self._take(commands, now):
                 state = self._idle_sessions.pop()
-                self._send(self._new_rpc(self.next_batch(state, calls, now), calls, now, state), now)
+                batch = self.next_batch(state, calls, now)
+                self._send(self._new_rpc(batch, calls, now, state), now)
         if commands.calls and commands.batch_count < _BATCHES_MAX and self._opening is None:
             self._opening = self._new_rpc(OpenSession(), [], now)
             self._send(self._opening, now)
@@ -418,13 +441,15 @@ class CallSession(ClientSession):
             if calls := self._take(queries, now):
                 self._send(self._new_rpc(queries_for(calls, now), calls, now), now)
         while singles.calls:
-            if not (call := singles.calls.popleft()).sink.done():
+            call = singles.calls.popleft()
+            if not call.sink.done():
                 self._send(self._new_rpc(call.operation, [call], now), now)
 
     def next_batch(self, state: SessionState, calls: list[Call], now: float) -> Commands:
         """Return the next batch of a client session. Any thread may call this for a session that it has borrowed."""
         state.number += 1
-        return Commands(state.id, state.number, None if self.routing is None else self._member_id, *_batch(calls, now))
+        member_id = None if self.routing is None else self._member_id
+        return Commands(state.id, state.number, member_id, *_batch(calls, now))
 
     def _take(self, queue: CallQueue, now: float) -> list[Call]:
         calls, late = queue.take(now)
@@ -439,7 +464,8 @@ class CallSession(ClientSession):
 
     def _new_rpc(self, operation: _Message, calls: list[Call], now: float, state: SessionState | None = None) -> _Rpc:
         self._limit_latency(calls, now)
-        rpc = _Rpc(self, operation, calls, self._queues[calls[0].kind if calls else CallKind.OPERATION], now)
+        kind = calls[0].kind if calls else CallKind.OPERATION
+        rpc = _Rpc(self, operation, calls, self._queues[kind], now)
         rpc.queue.batch_count += 1
         rpc.session_state = state
         self._rpcs[rpc] = None
@@ -522,28 +548,13 @@ class CallSession(ClientSession):
         if status is Status.OK and rpc.calls and rpc.calls[0].kind is not CallKind.OPERATION:
             self._on_results(rpc, value, position, now)
         elif status in (Status.NOT_LEADER, Status.LEADERSHIP_LOST):
-            if status is Status.NOT_LEADER:
-                rpc.attempts -= 1
-            if rpc.is_local:
-                self._send(rpc, now)
-            else:
-                self.on_not_leader(rpc, value if isinstance(value, str) else None, now)
+            self._retry_with_leader(rpc, response, now)
         elif status is Status.REFUSED:
             self.on_refusal(rpc, decode_refusal(value))
         elif status is Status.POSTPONED:
-            if rpc.session_state is not None or not isinstance(value, str):
-                raise RemoteProtocolError("only a request without a session can be postponed, and only with a reason")
-            for call in self._withdraw(rpc):
-                self._postpone(call, value, now)
+            self._on_postponed(rpc, value, now)
         elif status is Status.SESSION_EXPIRED:
-            if rpc.session_state is None:
-                raise RemoteProtocolError("a request without a session cannot find it expired")
-            rpc.session_state = None
-            if rpc.attempts > 1:
-                self.on_refusal(rpc, ClosedError("the client session expired during a retry"))
-            else:
-                self._retire(rpc)
-                self._requeue(rpc, rpc.calls)
+            self._on_session_expired(rpc)
         elif status is Status.PARTIAL:
             if rpc.queue is not self._queues[CallKind.OPERATION] or not rpc.calls:
                 raise RemoteProtocolError("only a watch can have several responses")
@@ -551,13 +562,43 @@ class CallSession(ClientSession):
                 self.await_reply(rpc, now)
             self._complete(position, rpc.calls, [response])
         elif rpc is self._opening:
-            if not isinstance(value, bytes):
-                raise RemoteProtocolError("the response does not have a session id")
-            rpc.session_state = SessionState(value, 0, now)
-            self._retire(rpc)
+            self._on_session_opened(rpc, value, now)
         else:
             self._retire(rpc)
             self._complete(position, rpc.calls, [response])
+
+    def _retry_with_leader(self, rpc: _Rpc, response: Response, now: float) -> None:
+        # A peer that has lost its leadership may have run the attempt, unlike one that was not the leader.
+        if response.status is Status.NOT_LEADER:
+            rpc.attempts -= 1
+        if rpc.is_local:
+            self._send(rpc, now)
+        else:
+            leader_id = response.value if isinstance(response.value, str) else None
+            self.on_not_leader(rpc, leader_id, now)
+
+    def _on_postponed(self, rpc: _Rpc, reason: object, now: float) -> None:
+        if rpc.session_state is not None or not isinstance(reason, str):
+            raise RemoteProtocolError("only a request without a session can be postponed, and only with a reason")
+        for call in self._withdraw(rpc):
+            self._postpone(call, reason, now)
+
+    def _on_session_expired(self, rpc: _Rpc) -> None:
+        if rpc.session_state is None:
+            raise RemoteProtocolError("a request without a session cannot find it expired")
+        rpc.session_state = None
+        if rpc.attempts > 1:
+            # An earlier attempt may have run, and a new session would not recognize the retry.
+            self.on_refusal(rpc, ClosedError("the client session expired during a retry"))
+        else:
+            self._retire(rpc)
+            self._requeue(rpc, rpc.calls)
+
+    def _on_session_opened(self, rpc: _Rpc, session_id: object, now: float) -> None:
+        if not isinstance(session_id, bytes):
+            raise RemoteProtocolError("the response does not have a session id")
+        rpc.session_state = SessionState(session_id, 0, now)
+        self._retire(rpc)
 
     def _on_results(self, rpc: _Rpc, results: Sequence[bytes], position: Position, now: float) -> None:
         if rpc.operation() is REFRESH and isinstance(results, tuple):
@@ -617,9 +658,10 @@ class CallSession(ClientSession):
             return
         was_sent = rpc is not self._opening
         for call in self._withdraw(rpc):
-            is_ambiguous = call.kind is COMMAND and was_sent and rpc.attempts > 1
-            cause = f"an earlier attempt got no response ({error})"
-            call.fail(call.outcome_unknown(cause) if is_ambiguous else error)
+            if call.kind is COMMAND and was_sent and rpc.attempts > 1:
+                call.fail(call.outcome_unknown(f"an earlier attempt got no response ({error})"))
+            else:
+                call.fail(error)
 
     def _withdraw(self, rpc: _Rpc) -> list[Call]:
         """Retire a message, and return the calls that were waiting for it."""
@@ -632,8 +674,9 @@ class CallSession(ClientSession):
 
     def _retire(self, rpc: _Rpc) -> None:
         self.remove(rpc)
+        del self._rpcs[rpc]
         # As its own sink, the request would keep its calls in memory until the next garbage collection.
-        del self._rpcs[rpc], rpc.sink
+        del rpc.sink
         rpc.queue.batch_count -= 1
         if rpc is self._opening:
             self._opening = None
@@ -649,7 +692,10 @@ class CallSession(ClientSession):
         """Fail the overdue calls. With equal timeouts, this runs about once per timeout."""
         # Remove them all first, because the sinks may submit new ones.
         overdue = self._remove_overdue(now)
-        problem = self.explain() if overdue and (self.routing is None or self.routing.submit is None) else None
+        is_local_leader = self.routing is not None and self.routing.submit is not None
+        problem = None
+        if overdue and not is_local_leader:
+            problem = self.explain()
         for call, waiting in overdue:
             call.time_out(waiting, problem if self.held_by is None else self.held_by())
 
@@ -686,7 +732,9 @@ class CallSession(ClientSession):
 
 def queries_for(calls: list[Call], now: float) -> Queries:
     """Return the request for a batch of queries. Any number of refreshes share one `REFRESH`."""
-    return Queries(*_batch(calls, now)) if any([call.name for call in calls]) else REFRESH  # noqa: C419
+    if any([call.name for call in calls]):  # noqa: C419
+        return Queries(*_batch(calls, now))
+    return REFRESH
 
 
 def _batch(calls: list[Call], now: float) -> tuple[list[Invocation], float]:

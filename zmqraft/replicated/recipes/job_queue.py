@@ -66,19 +66,26 @@ logger = get_logger(__name__)
 
 #: The longest delay between two attempts, in seconds.
 _BACKOFF_MAX: Final = 3600
-#: The stored characters of a traceback, an error and a label.
-_TRACEBACK_LENGTH, _ERROR_LENGTH, _LABEL_LENGTH = 3000, 200, 100
+#: The stored characters of a traceback.
+_TRACEBACK_LENGTH: Final = 3000
+#: The stored characters of an error.
+_ERROR_LENGTH: Final = 200
+#: The stored characters of a worker's label.
+_LABEL_LENGTH: Final = 100
 #: A queue keeps this many tracebacks.
 _TRACEBACK_COUNT: Final = 1000
-#: Beyond this fraction of the quota, a failure stores only this many characters of its type. Otherwise, an outage that
-#: fails a whole backlog would fill the quota.
-_DETAILS_USAGE_MAX, _ERROR_TYPE_LENGTH = 0.8, 30
+#: Beyond this fraction of the quota, a failure stores only the type of its exception. Otherwise, an outage that fails a
+#: whole backlog would fill the quota.
+_DETAILS_USAGE_MAX: Final = 0.8
+#: The stored characters of that type.
+_ERROR_TYPE_LENGTH: Final = 30
 #: The number of delayed jobs that become ready in one transaction.
 _ENQUEUE_COUNT_MAX: Final = 100
 #: Seconds after which an idle worker calls `take` again. A call that has timed out may have given it a job since.
 _TAKE_INTERVAL: Final = 60.0
-#: The errors after which a worker retries a call, and the seconds before it does.
+#: The errors after which a worker retries a call.
 _OUTAGES: Final = (RequestTimeoutError, DiskFullError)
+#: Seconds before such a retry.
 _RETRY_DELAY: Final = 1.0
 #: The longest pause after a version mismatch inside a job's block, in seconds.
 _PAUSE_MAX: Final = 30.0
@@ -196,8 +203,10 @@ class JobQueue(Replicated, Generic[_T]):
         if timeout is not None and not microseconds("timeout", timeout):
             raise ValueError(f"timeout must be None or a positive number of seconds, not {timeout!r}")
         # Revisions do not repeat after a restore, but one transaction can add several jobs.
-        self._last_id = job_id = max(self._last_id + 1, self.revision)
-        self._payloads[job_id], self._jobs[job_id] = payload, JobRecord(attempts, backoff, timeout)
+        job_id = max(self._last_id + 1, self.revision)
+        self._last_id = job_id
+        self._payloads[job_id] = payload
+        self._jobs[job_id] = JobRecord(attempts, backoff, timeout)
         self._schedule(job_id, delay)
         return job_id
 
@@ -233,11 +242,14 @@ class JobQueue(Replicated, Generic[_T]):
         Raises:
             TypeError: An instance was combined with a client, or the class with a peer.
         """
-        if not isinstance(caller, ClientBase if isinstance(cast(object, self), type) else PeerBase):
+        is_class = isinstance(cast(object, self), type)
+        caller_type = ClientBase if is_class else PeerBase
+        if not isinstance(caller, caller_type):
             raise TypeError(
                 "with a peer, call jobs.consume(peer) on its queue; with a client, JobQueue.consume(client)"
             )
-        return Consumer(self, caller, math.inf if wait is None else check_wait(wait), stop, as_seconds(ttl), label)
+        wait_seconds = math.inf if wait is None else check_wait(wait)
+        return Consumer(self, caller, wait_seconds, stop, as_seconds(ttl), label)
 
     @with_traits(Trait.IGNORES_SHORTAGE)
     @command
@@ -282,11 +294,13 @@ class JobQueue(Replicated, Generic[_T]):
         if error is None:
             del self._jobs[job_id], self._payloads[job_id]
             return True
-        job.error, transaction = str(error)[:_ERROR_LENGTH], source_of(self)
+        job.error = str(error)[:_ERROR_LENGTH]
+        transaction = source_of(self)
         if isinstance(transaction, Transaction) and transaction.context.usage >= _DETAILS_USAGE_MAX:
             summary = job.error.partition(":")[0]
             class_name = summary.rpartition(".")[2]
-            job.error = (class_name if class_name.isidentifier() else summary)[:_ERROR_TYPE_LENGTH]
+            error_type = class_name if class_name.isidentifier() else summary
+            job.error = error_type[:_ERROR_TYPE_LENGTH]
         elif traceback:
             self._tracebacks[job_id] = str(traceback)[-_TRACEBACK_LENGTH:]
             if len(self._tracebacks) > _TRACEBACK_COUNT:
@@ -294,7 +308,8 @@ class JobQueue(Replicated, Generic[_T]):
         if job.attempts < job.attempts_max:
             self._schedule(job_id, min(job.backoff * 2 ** min(job.attempts - 1, 64), _BACKOFF_MAX))
         else:
-            job.state, job.ready_us = "dead", steady_time_us(self)
+            job.state = "dead"
+            job.ready_us = steady_time_us(self)
             self._dead[job_id] = self._jobs.pop(job_id)
         return True
 
@@ -327,10 +342,12 @@ class JobQueue(Replicated, Generic[_T]):
         Returns:
             False if the job is running or does not exist, in which case nothing changes.
         """
-        if is_idle := self._is_idle(job_id):
-            self._withdraw(job_id).attempts = 0
-            self._schedule(job_id, 0)
-        return is_idle
+        if not self._is_idle(job_id):
+            return False
+        job = self._withdraw(job_id)
+        job.attempts = 0
+        self._schedule(job_id, 0)
+        return True
 
     @command
     def cancel(self, job_id: int) -> bool:
@@ -342,11 +359,12 @@ class JobQueue(Replicated, Generic[_T]):
         Returns:
             False if the job is running or does not exist, in which case nothing changes.
         """
-        if is_idle := self._is_idle(job_id):
-            self._withdraw(job_id)
-            self._tracebacks.pop(job_id, None)
-            del self._jobs[job_id], self._payloads[job_id]
-        return is_idle
+        if not self._is_idle(job_id):
+            return False
+        self._withdraw(job_id)
+        self._tracebacks.pop(job_id, None)
+        del self._jobs[job_id], self._payloads[job_id]
+        return True
 
     def migrate(self, convert: Callable[[Any], _T]) -> None:
         """Replace the payload of every job, including running ones and dead letters, in ``upgrade()``.
@@ -358,7 +376,8 @@ class JobQueue(Replicated, Generic[_T]):
             ValueError: It has returned None for a payload that was not None.
         """
         for job_id, old in self._payloads.range():
-            if (new := convert(old)) is None and old is not None:
+            new = convert(old)
+            if new is None and old is not None:
                 raise ValueError(f"migrate() needs a function that returns the payload, but got None for job {job_id}")
             self._payloads[job_id] = new
 
@@ -385,8 +404,10 @@ class JobQueue(Replicated, Generic[_T]):
         elif job.state == "delayed":
             del self._delayed[job.ready_us, job_id]
             self._reset_timer()
+        elif job.state == "ready":
+            del self._ready[job.ready_us, job_id]
         elif job.state != "dead":
-            del (self._ready if job.state == "ready" else self._undecodable)[job.ready_us, job_id]
+            del self._undecodable[job.ready_us, job_id]
         return job
 
     @with_traits(Trait.IGNORES_SHORTAGE)
@@ -394,13 +415,18 @@ class JobQueue(Replicated, Generic[_T]):
     def _claim(self, lease: int, label: str, skip_undecodable: bool) -> int:
         """Like `take`, but return only the id."""
         if lease in self._running:
-            return self._running[lease][0]
+            held_id, _ = self._running[lease]
+            return held_id
         tables = [self._ready] if skip_undecodable else [self._undecodable, self._ready]
-        if (job_id := _first_id(*tables)) is None:
+        job_id = _first_id(*tables)
+        if job_id is None:
             raise empty_error(*tables)
         job = self._withdraw(job_id)
-        job.state, job.attempts, job.started_us = "running", job.attempts + 1, steady_time_us(self)
-        job.lease, job.worker = lease, str(label)[:_LABEL_LENGTH]
+        job.state = "running"
+        job.attempts += 1
+        job.started_us = steady_time_us(self)
+        job.lease = lease
+        job.worker = str(label)[:_LABEL_LENGTH]
         error = "worker lost: it has died, lost its lease, or left its loop during the job"
         self._running[lease] = (job_id, self.call_on_lease_end(lease, self.done, lease, job_id, error))
         if job.timeout is not None:
@@ -454,7 +480,8 @@ class JobQueue(Replicated, Generic[_T]):
             if is_undecodable:
                 # It goes last, because this worker may be able to decode the others.
                 last_us, _ = next(reversed(self._undecodable), (0, 0))
-                job.state, job.ready_us = "undecodable", max(steady_time_us(self), last_us + 1)
+                job.state = "undecodable"
+                job.ready_us = max(steady_time_us(self), last_us + 1)
                 self._undecodable[job.ready_us, job_id] = None
             else:
                 job.state = "ready"
@@ -509,7 +536,9 @@ class Delivery(Generic[_T]):
     """
 
     def __init__(self, worker: Consumer[_T], job: Job[_T]) -> None:
-        self.id, self.payload, self.attempts = job.id, job.payload, job.attempts
+        self.id = job.id
+        self.payload = job.payload
+        self.attempts = job.attempts
         self._worker = worker
         self._job = job
 
@@ -593,21 +622,26 @@ class Consumer(Generic[_T]):
         label: str | None,
     ) -> None:
         check_ttl(ttl)
-        self._queue, self._caller, self._wait, self._ttl = queue, caller, wait, float(ttl)
+        self._queue = queue
+        self._caller = caller
+        self._wait = wait
+        self._ttl = float(ttl)
         self._label = label or process_label()
         self._is_stopped: Callable[[], bool] = bool if stop is None else stop.is_set
         self._channel, self._timeout = channel_of(caller)
         self._lease: LeaseKeeper | None = None
-        # The job that was yielded and has not ended, and when the previous one ended.
+        # The job that was yielded and has not ended.
         self._current_job: Job[_T] | None = None
+        # When the previous job ended.
         self._ended_at = -math.inf
-        # Whether to prefetch when the current job ends, and the job that this has returned.
+        # Whether to prefetch when the current job ends.
         self._prefetches = False
         self._prefetched: Job[_T] | None = None
         # When `wait` ends the loop.
         self._deadline = math.inf
-        # Why the last job was given back, if it was, and the seconds of the pause that follows.
+        # Why the last job was given back, if it was.
         self._mismatch: Exception | None = None
+        # The length of the next pause after a mismatch.
         self._pause_seconds = _RETRY_DELAY
         self._set_aside = _SetAsidePass()
         # The last problem with the code that was logged.
@@ -630,7 +664,8 @@ class Consumer(Generic[_T]):
         try:
             while (job := await self._next_job()) is not None:
                 self._current_job = job
-                yield (delivery := Delivery(self, job))
+                delivery = Delivery(self, job)
+                yield delivery
                 if self._current_job is job:
                     raise RuntimeError(
                         f"the loop has continued before {delivery!r} has ended, so that attempt has failed. Run "
@@ -659,9 +694,7 @@ class Consumer(Generic[_T]):
         while not self._is_stopped():
             is_busy = self._now() - self._ended_at < _BUSY_SECONDS
             try:
-                if not self._held_lease():
-                    self._prefetched = None
-                    self._lease = await acquire(self._channel, Terms(self._ttl, self._timeout), weakref.ref(self))
+                await self._ensure_lease()
                 job = self._prefetched or await self._take(deadline)
                 self._prefetched = None
                 if job is not None and self._held_lease():
@@ -676,15 +709,24 @@ class Consumer(Generic[_T]):
             except LeaseLostError:
                 self._drop_lease()
             except SchemaError as error:
-                # A call that has timed out may have given the lease a job.
-                with contextlib.suppress(SchemaError, *_OUTAGES):
-                    await self._call(self._queue._give_back, is_undecodable=False)
-                if not self._is_stopped():
-                    await self._back_off(error, deadline)
+                await self._on_schema_error(error, deadline)
             except _OUTAGES as error:
                 self._drop_lease_if_lagging(error)
                 await self._back_off(error, deadline)
         return None
+
+    async def _ensure_lease(self) -> None:
+        if not self._held_lease():
+            # A prefetched job belongs to the lease that was lost.
+            self._prefetched = None
+            self._lease = await acquire(self._channel, Terms(self._ttl, self._timeout), weakref.ref(self))
+
+    async def _on_schema_error(self, error: SchemaError, deadline: float) -> None:
+        # A call that has timed out may have given the lease a job.
+        with contextlib.suppress(SchemaError, *_OUTAGES):
+            await self._call(self._queue._give_back, is_undecodable=False)
+        if not self._is_stopped():
+            await self._back_off(error, deadline)
 
     async def _pause(self, mismatch: Exception) -> None:
         """Leave the jobs to other workers. Only running one shows whether the mismatch is over, so the pauses grow."""
@@ -704,8 +746,10 @@ class Consumer(Generic[_T]):
             except IndexError as error:
                 if not awaited_queues(error):
                     raise
-        skips = (now := self._now()) < set_aside.skips_until
-        wait = max(min(deadline, set_aside.skips_until if skips else now + _TAKE_INTERVAL) - now, 0)
+        now = self._now()
+        skips = now < set_aside.skips_until
+        retake_at = set_aside.skips_until if skips else now + _TAKE_INTERVAL
+        wait = max(min(deadline, retake_at) - now, 0)
         return await self._take_or_set_aside(wait=wait, skips=skips)
 
     async def _take_or_set_aside(self, *, wait: float, skips: bool) -> Any:
@@ -747,25 +791,30 @@ class Consumer(Generic[_T]):
         else:
             self._log_once(f"a worker is paused: {self._mismatch}")
             await self._call_through_outages(self._queue._give_back, is_undecodable=False)
-        self._current_job, self._ended_at = None, self._now()
+        self._ended_at = self._now()
+        self._current_job = None
         return True
 
     def _is_interrupted_by(self, error: BaseException) -> bool:
         if isinstance(error, asyncio.CancelledError):
             # It may come from a task that the job has awaited.
-            task = None if self._channel.driver.is_blocking else asyncio.current_task()
+            if self._channel.driver.is_blocking:
+                return False
+            task = asyncio.current_task()
             return task is not None and task.cancelling() > 0
         return not isinstance(error, Exception)
 
     async def _report(self, job_id: int, failure: BaseException | None, *, prefetches: bool) -> None:
         """Tell the cluster the outcome of an attempt, and retry through outages."""
-        reason = trace = None
+        reason = None
+        trace = None
         if failure is not None:
             logger.error("job %d has failed", job_id, exc_info=failure)
             reason = "".join(traceback.format_exception_only(failure)).strip()[:_ERROR_LENGTH]
             # A long message must not displace the frames.
             trace = "".join(each[: _TRACEBACK_LENGTH // 3] for each in traceback.format_exception(failure))
-        was_held = is_reported = False
+        was_held = False
+        is_reported = False
         if prefetches:
             try:
                 was_held, self._prefetched = await self._call_taking(self._queue._advance, job_id, reason, trace)
@@ -808,7 +857,9 @@ class Consumer(Generic[_T]):
         return await self._call(method, *args, timeout=timeout, label=self._label, **kwargs)
 
     def _held_lease(self) -> LeaseKeeper | None:
-        return self._lease if self._lease is not None and self._lease.loss() is None else None
+        if self._lease is None or self._lease.loss() is not None:
+            return None
+        return self._lease
 
     def _drop_lease(self) -> None:
         if self._lease is not None:
