@@ -65,10 +65,11 @@ _LONG_JOB_SECONDS: Final = 0.02
 _JOB_PAUSE: Final = 0.003
 #: The estimated seconds by which confirming the leadership for a read delays the replication of writes.
 _CONFIRMATION_SECONDS: Final = 0.0004
-#: The number of states that are kept for replicas that are copying them, and for how many idle seconds.
+#: The number of states that are kept for replicas that are copying them.
 _TRANSFERS_MAX: Final = 4
+#: Seconds for which such a state is kept after a request for one of its parts.
 _TRANSFER_TTL: Final = 30.0
-#: The idle seconds after the last part, which may have to be sent again. Meanwhile, the state keeps replaced records.
+#: The same after the last part, which may have to be sent again. It is short, because the state pins old records.
 _FINISHED_TRANSFER_TTL: Final = 2.0
 #: Seconds after which the reads see a newer state even if none is waiting, so that the old one is freed.
 _STATE_RELEASE_INTERVAL: Final = 0.25
@@ -220,6 +221,7 @@ class ReadWorker:
         while True:
             self._take_queries()
             while self._new_jobs:
+                # No variable may keep the job while this generator is idle, because its request may be large.
                 jobs.put(self._new_jobs[0].caller.key, self._new_jobs.popleft())
             started_at = now()
             if not jobs.by_key or self._built_size - self._taken_size >= _UNSENT_SIZE_MAX or self.queue.is_full:
@@ -235,7 +237,7 @@ class ReadWorker:
                     yield ended_at + _JOB_PAUSE
 
     def _take_queries(self) -> None:
-        """Turn the new queries into jobs, once their read index is applied. Runs in the worker's thread."""
+        """Turn the new queries into jobs, once their read index is applied."""
         for serial, index, key, header, body, received_at in self.queue.take():
             caller = _SELF if key is None else self._host.identify(key.decode())
             if caller is None:
@@ -262,38 +264,39 @@ class ReadWorker:
         if caller is _SELF or self._host.identify(caller.key) is not None:
             response = yield from self._run_queries(queries, self._replica.state, received_at + queries.wait_max)
         frame = response.encode()
-        self._leadership.budget.charge(
-            caller, _CONFIRMATION_SECONDS + transfer_seconds(len(frame)), self._services.now()
-        )
+        seconds = _CONFIRMATION_SECONDS + transfer_seconds(len(frame))
+        self._leadership.budget.charge(caller, seconds, self._services.now())
         # The key may have been revoked while the queries ran.
         if caller is not _SELF and self._host.identify(caller.key) is None:
             return _REVOKED.encode()
         return frame
 
     def _run_queries(self, queries: Queries, state: State, expires_at: float) -> Steps[Response]:
+        """Run a batch of queries. Once it has used up its time or its size, the caller must send the rest again."""
         services = self._services
+        leadership = self._leadership
         size = 0
         now = self._services.now()
         if now > expires_at:
             return Response(Status.OK, [SKIPPED] * len(queries.calls), state.position)
         results: list[bytes] = []
         deadline = now + _SLICE_SECONDS
-        time = self._leadership.read_time()
+        time = leadership.read_time()
         spaces = state.store.spaces
         for (name, code), group in groupby(queries.calls, _name_and_code):
             calls = [arguments for _, _, arguments, _ in group]
             target = services.catalog.queries.get(name)
             while calls:
-                if not name:  # a refresh
+                if not name:  # Only a refresh has no name.
                     new = [RETURNED] * len(calls)
                 elif results and (size >= BATCH_SIZE or services.now() >= deadline):
                     new = [SKIPPED] * len(calls)
                 elif target is None or not target.definition.may_access(spaces, code):
                     result, successor = reject(
-                        services, self._leadership.clock, self._leadership.members, spaces, name, target, code
+                        services, leadership.clock, leadership.members, spaces, name, target, code
                     )
                     if successor is not None:
-                        self._host.call_soon(partial(self._leadership.transfer, successor))
+                        self._host.call_soon(partial(leadership.transfer, successor))
                     new = [result] * len(calls)
                 else:
                     series = Series(name, target, calls)
@@ -322,7 +325,7 @@ class Reads:
         # `Wait` requests have limits of their own, so that idle workers leave room for reads.
         self._waits = _PendingTable()
         self._waiters = Waiters(self._term, self._respond_to_wait)
-        # Confirmed reads that wait for their index to be applied.
+        # The read index and the callback of each confirmed read that waits for that index to be applied.
         self._confirmed: deque[tuple[int, Callable[[], None]]] = deque()
         # The `ReadEntries` requests that wait for a new entry.
         self._polls: deque[PendingRequest] = deque()
@@ -482,22 +485,28 @@ class Reads:
     def _send_state(self, request: PendingRequest, operation: ReadState) -> None:
         """Send the next part of a state to a replica that is copying it. A request without a cursor begins a copy."""
         index = operation.log_index
-        transfers = self._transfers
         if operation.cursor is None:
-            # Each state that is kept pins old records, so replicas share the newest one when there are many.
-            index = max(transfers, default=0)
-            oldest_usable = max(operation.log_index, self._host.log.snapshot.index)
-            if len(transfers) < _TRANSFERS_MAX or index < oldest_usable:
-                if len(transfers) >= _TRANSFERS_MAX:
-                    del transfers[min(transfers)]
-                index = self.state.position.log_index
-                transfers[index] = _StateCopy(self.state)
-        if index in transfers:
-            transfers[index].expires_at = self._services.now() + _TRANSFER_TTL
+            index = self._begin_copy(operation.log_index)
+        if index in self._transfers:
+            self._transfers[index].expires_at = self._services.now() + _TRANSFER_TTL
             self._retain_log(request, index)
         self._in_background(request, partial(self._read_state, index, operation.cursor))
 
+    def _begin_copy(self, index_min: int) -> int:
+        """Keep a state for a replica that needs at least ``index_min``, and return the index of that state."""
+        transfers = self._transfers
+        if len(transfers) >= _TRANSFERS_MAX:
+            # Each state that is kept pins old records, so replicas share the newest one when there are many.
+            newest = max(transfers)
+            if newest >= max(index_min, self._host.log.snapshot.index):
+                return newest
+            del transfers[min(transfers)]
+        index = self.state.position.log_index
+        transfers[index] = _StateCopy(self.state)
+        return index
+
     def _read_state(self, index: int, cursor: tuple[str, bytes] | None) -> Response:
+        """Return the next part of a kept state, and whether that is the last. Runs in the worker's thread."""
         if (copy := self._transfers.get(index)) is None:
             return Response(Status.OK, None)  # It has expired, so the replica starts over.
         data = bytearray()

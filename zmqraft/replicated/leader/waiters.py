@@ -34,17 +34,25 @@ class _Poll(NamedTuple):
     deadline: float
 
 
+class _Wakeup(NamedTuple):
+    """A caller that was told of an item in a queue, and has until the deadline to report back."""
+
+    deadline: float
+    queue: str
+
+
 class Waiters:
     """The waiting callers of one term. Runs in the peer's thread, except where noted. Times are in seconds."""
 
     def __init__(self, term: int, respond: Callable[[PendingRequest, tuple[bool, bytes]], None]) -> None:
         self._respond = respond
         self._tickets = (term.to_bytes(8) + number.to_bytes(8) for number in itertools.count())
-        # The pending polls, and the deadline and queue of each woken caller. Both are ordered by deadline.
+        # Both are ordered by deadline.
         self._polls: OrderedDict[_Id, _Poll] = OrderedDict()
-        self._woken: OrderedDict[_Id, tuple[float, str]] = OrderedDict()
-        # By queue: the polls, sorted by ticket, and the number of woken callers.
+        self._woken: OrderedDict[_Id, _Wakeup] = OrderedDict()
+        # For each queue, the tickets and ids of the callers that wait for it, sorted.
         self._lines: dict[str, list[tuple[bytes, _Id]]] = {}
+        # For each queue, the number of callers in _woken.
         self._woken_counts: Counter[str] = Counter()
 
     def has_items(self, store: Store) -> bool:
@@ -69,23 +77,29 @@ class Waiters:
         """Respond to the polls that have expired or have an item, and return the next deadline."""
         if not self._polls and not self._woken:
             return math.inf
-        while self._woken:
-            waiter, (deadline, _) = next(iter(self._woken.items()))
-            if deadline > now:
-                break
-            self._end_wakeup(waiter)
-        while self._polls and self._polls[waiter := next(iter(self._polls))].deadline <= now:
-            self._end_poll(waiter, is_woken=False)
+        self._expire(now)
         for queue, line in [*self._lines.items()]:
             while line and self._woken_counts[queue] < store.space(queue).length:
                 _, waiter = line[0]
-                self._woken[waiter] = (now + WAKEUP_TIMEOUT, queue)
+                self._woken[waiter] = _Wakeup(now + WAKEUP_TIMEOUT, queue)
                 self._woken_counts[queue] += 1
                 self._end_poll(waiter, is_woken=True)
         return min(
             next((poll.deadline for poll in self._polls.values()), math.inf),
-            next((deadline for deadline, _ in self._woken.values()), math.inf),
+            next((wakeup.deadline for wakeup in self._woken.values()), math.inf),
         )
+
+    def _expire(self, now: float) -> None:
+        while self._woken:
+            waiter, wakeup = next(iter(self._woken.items()))
+            if wakeup.deadline > now:
+                break
+            self._end_wakeup(waiter)
+        while self._polls:
+            waiter, poll = next(iter(self._polls.items()))
+            if poll.deadline > now:
+                break
+            self._end_poll(waiter, is_woken=False)
 
     def _end_poll(self, waiter: _Id, *, is_woken: bool) -> None:
         if (poll := self._polls.pop(waiter, None)) is None:
@@ -99,5 +113,5 @@ class Waiters:
 
     def _end_wakeup(self, waiter: _Id) -> None:
         if waiter in self._woken:
-            _, queue = self._woken.pop(waiter)
-            self._woken_counts[queue] -= 1
+            wakeup = self._woken.pop(waiter)
+            self._woken_counts[wakeup.queue] -= 1

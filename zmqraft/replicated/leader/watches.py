@@ -19,7 +19,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
-from operator import attrgetter, itemgetter
+from operator import itemgetter
 from typing import Final, TypeAlias, TypeVar
 
 from zmqraft.api import LogBase
@@ -66,6 +66,8 @@ _STATE_AGE_MAX: Final = 10_000
 _COMPACTED: Final = "the log no longer reaches back that far (see ObjectLimits.history_size and history_ttl)"
 _REPLACED: Final = "the cluster has another history, as after a recovery or a restore from a backup"
 
+#: Returns the revision of a `RecordChange`.
+_revision_of = itemgetter(0)
 
 #: The encoded table keys with ``start <= key < stop``.
 _Range: TypeAlias = tuple[bytes, bytes | None]
@@ -93,9 +95,9 @@ class _Group:
     wait: bool
     #: When the earliest watcher needs a response. The others then get theirs, too.
     deadline: float
-    #: There are no changes for these watchers up to this revision, ...
+    #: These watchers have all their changes up to this revision.
     revision: int
-    #: ... nor up to this position, which is None until the entry of the revision is found.
+    #: The same point in the log, or None until the entry of the revision is found.
     position: Position | None
     watchers: dict[_Range, list[_Watcher]]
 
@@ -106,7 +108,8 @@ class _Group:
 
     def advance(self, position: Position, revision: int) -> None:
         if position.log_index >= self.index:
-            self.position, self.revision = position, max(revision, self.revision)
+            self.position = position
+            self.revision = max(revision, self.revision)
 
     def absorb(self, other: _Group) -> None:
         self.deadline = min(self.deadline, other.deadline)
@@ -152,8 +155,11 @@ class _LogPage:
         """
         if not (changes := self.changes[space]):
             return {}, {}
-        keys = self._sorted.get(space) or self._sorted.setdefault(space, sorted(changes))
-        (lowest, _), (highest, _) = keys[0], keys[-1]
+        if space not in self._sorted:
+            self._sorted[space] = sorted(changes)
+        keys = self._sorted[space]
+        lowest, _ = keys[0]
+        highest, _ = keys[-1]
         selected = {}
         rest = {}
         room = _OUTBOX_SIZE
@@ -163,12 +169,18 @@ class _LogPage:
             if room <= 0:
                 rest[start, stop] = ranges.pop((start, stop))
                 continue
-            found = keys[bisect_left(keys, (start,)) : len(keys) if stop is None else bisect_left(keys, (stop,))]
-            if later := [(revision, key, changes[key, revision]) for key, revision in found if revision > after]:
-                selected[start, stop], watchers = sorted(later, key=itemgetter(0)), ranges[start, stop]
+            first = bisect_left(keys, (start,))
+            end = len(keys) if stop is None else bisect_left(keys, (stop,))
+            found = keys[first:end]
+            later = [(revision, key, changes[key, revision]) for key, revision in found if revision > after]
+            if later:
+                selected[start, stop] = sorted(later, key=_revision_of)
+                watchers = ranges[start, stop]
                 size = _size_of(later) + _CHANGE_OVERHEAD
-                if len(watchers) > (count := room // size + 1):
-                    ranges[start, stop], rest[start, stop] = watchers[:count], watchers[count:]
+                count_max = room // size + 1
+                if len(watchers) > count_max:
+                    ranges[start, stop] = watchers[:count_max]
+                    rest[start, stop] = watchers[count_max:]
                 room -= size * len(watchers)
             room -= len(found) * _CHANGE_OVERHEAD
         return selected, rest
@@ -204,9 +216,10 @@ class Watches:
         self._respond = respond
         self._start_worker = start_worker
         self._worker: Worker | None = None
-        # The latest state, and the one before the latest change of a watched space. An idle group jumps to the latter,
-        # so that it need not read the entries in between.
-        self._state = self._state_before = state
+        self._state = state
+        # The state before the latest change of a watched space. An idle group jumps to it, so that it need not read the
+        # entries in between.
+        self._state_before = state
         self._has_changes = False
         # The entries of that change, which save the worker a round trip to the peer's thread.
         self._recent: EntryBatch | None = None
@@ -251,12 +264,15 @@ class Watches:
             self._respond(request, _history_lost(watch.space, watch.revision, reason), True)
         else:
             watcher = _Watcher(request, watch.revision, PAGE_SIZE if watch.is_stream else 0)
-            deadline = self._now() + WATCH_WAIT * watch.wait
+            deadline = self._now()
+            if watch.wait:
+                deadline += WATCH_WAIT
             watchers = {(watch.start, watch.stop): [watcher]}
             self._inbox.append(
                 _Group(request.caller, watch.code, watch.space, watch.wait, deadline, watch.revision, seen, watchers)
             )
-            self._worker = self._worker or self._start_worker("watches", self._steps())
+            if self._worker is None:
+                self._worker = self._start_worker("watches", self._steps())
             self._worker.wake()
 
     def on_applied(self, state: State) -> None:
@@ -275,7 +291,9 @@ class Watches:
             self._state_before = before
 
     def _read_log(self, first: int, last: int) -> EntryBatch | None:
-        return self._log.read(first, last, PAGE_SIZE) if first > self._log.snapshot.index else None
+        if first <= self._log.snapshot.index:
+            return None
+        return self._log.read(first, last, PAGE_SIZE)
 
     def _respond_all(self, responses: list[tuple[PendingRequest, bytes, bool]]) -> None:
         for response in responses:
@@ -310,7 +328,9 @@ class Watches:
             self._groups.append(self._inbox.popleft())
         for group in self._groups:
             self._waiting.put(group.caller.key, group)
-        self._groups = [*iter(partial(self._waiting.take, now), None)]
+        self._groups = []
+        while (admitted := self._waiting.take(now)) is not None:
+            self._groups.append(admitted)
         for caller, count in Counter(group.caller for group in self._groups).items():
             self._budget.charge(caller, count * _GROUP_SECONDS, now)
 
@@ -324,21 +344,26 @@ class Watches:
 
     def _merge_groups(self) -> None:
         merged: dict[object, _Group] = {}
-        for group in filter(attrgetter("watchers"), self._groups):
-            first = merged.setdefault(
-                (group.caller, group.code, group.space, group.wait, group.revision, group.position), group
-            )
+        for group in self._groups:
+            if not group.watchers:
+                continue
+            key = (group.caller, group.code, group.space, group.wait, group.revision, group.position)
+            first = merged.setdefault(key, group)
             if first is not group:
                 first.absorb(group)
         self._groups = [*merged.values()]
 
-    def _serve(self, before: State, state: State) -> Steps[None]:
-        """Advance each group by up to one page, so that those that are far behind do not starve the others."""
+    def _skip_unchanged(self, before: State, state: State) -> None:
+        """Move each group to the later of two states in which its table has no changes that it lacks."""
         for group in self._groups:
             for position, store in (before, state):
                 space = store.spaces.get(group.space)
                 if space is not None and space.revision <= group.revision <= store.revision:
                     group.advance(position, store.revision)
+
+    def _serve(self, before: State, state: State) -> Steps[None]:
+        """Advance each group by up to one page, so that those that are far behind do not starve the others."""
+        self._skip_unchanged(before, state)
         self._merge_groups()
         pages: list[_LogPage] = []
         spent = 0.0
@@ -354,8 +379,10 @@ class Watches:
                 group.position = yield from self._locate(group.revision, state)
             if group.index < state.position.log_index:
                 page = next((each for each in pages if each.after <= group.index < each.end.log_index), None)
-                if page is None and (page := (yield from self._read_page(group.index, state.position, PAGE_SIZE))):
-                    pages.append(page)
+                if page is None:
+                    page = yield from self._read_page(group.index, state.position, PAGE_SIZE)
+                    if page is not None:
+                        pages.append(page)
                 yield from self._advance(group, page, state)
             seconds = self._now() - self._waited_seconds - started_at
             spent += seconds
@@ -453,7 +480,8 @@ class Watches:
         found = None
         while low < high:
             middle = (low + high + 1) // 2
-            if (probe := (yield from self._probe(middle, head))) is None:
+            probe = yield from self._probe(middle, head)
+            if probe is None:
                 low = middle
                 continue
             position, probed_revision = probe
@@ -466,22 +494,28 @@ class Watches:
 
     def _probe(self, index: int, head: State) -> Steps[tuple[Position, int] | None]:
         """Return the position and the revision of the first whole entry from an index on, or None if compacted."""
-        if (batch := (yield from self._read(index, index))) is None:
+        batch = yield from self._read(index, index)
+        if batch is None:
             return None
         if batch.type(0) == EntryType.STATE and (header := entries.read_header(batch.payload(0))) is not None:
             return Position(head.position.origin, batch.term(0), index), header.revision
         # Fragments and Raft's own entries have no header.
-        if (page := (yield from self._read_page(index - 1, head.position, 1))) is None:
+        page = yield from self._read_page(index - 1, head.position, 1)
+        if page is None:
             return None
-        # At the end of the log, the page may have no transaction.
-        return page.end, head.store.revision if page.end == head.position else page.revision
+        if page.end == head.position:
+            # At the end of the log, the page may have no transaction.
+            return page.end, head.store.revision
+        return page.end, page.revision
 
     def _read_page(self, after: int, head: Position, size_min: int) -> Steps[_LogPage | None]:
         """Decode the entries after an index, until they have ``size_min`` bytes. Return None if some are compacted."""
         index = after + 1
+        batch = yield from self._read(index, head.log_index)
         # A large transaction spans several entries, so go back to its first fragment.
-        while (batch := (yield from self._read(index, head.log_index))) is not None and _is_later_fragment(batch):
+        while batch is not None and _is_later_fragment(batch):
             index -= 1
+            batch = yield from self._read(index, head.log_index)
         page = _LogPage(after)
         size = 0
         fragments: tuple[bytes, ...] = ()
@@ -518,7 +552,8 @@ class Watches:
 
 def read_table(state: State, operation: ReadTable, time: float) -> Response:
     """Serve a `ReadTable` request, on a worker. ``time`` is the cluster time in seconds."""
-    (path, _, name), store = operation.space.rpartition("."), state.store
+    path, _, name = operation.space.rpartition(".")
+    store = state.store
     try:
         schema = _checked_schema(store, path, operation.code)
     except SchemaError as error:
@@ -540,14 +575,16 @@ def read_table(state: State, operation: ReadTable, time: float) -> Response:
 
 
 def _checked_schema(store: Store, path: str, code: bytes) -> Schema:
-    schema = read_schema(store.spaces, root := path.partition(".")[0])
+    root, _, _ = path.partition(".")
+    schema = read_schema(store.spaces, root)
     check_code(schema, root, code, "the watcher")
     return schema or NO_SCHEMA
 
 
 def _gate_response(error: SchemaError) -> Response:
-    is_pending = isinstance(error, UpgradePendingError)
-    return Response(Status.POSTPONED, str(error)) if is_pending else Response(Status.REFUSED, refusal(error))
+    if isinstance(error, UpgradePendingError):
+        return Response(Status.POSTPONED, str(error))
+    return Response(Status.REFUSED, refusal(error))
 
 
 def _size_of(changes: list[RecordChange]) -> int:

@@ -175,7 +175,7 @@ class Writes:
     # --- the executor's thread ----------------------------------------------------------------------------------------
 
     def _refill(self, generation: int, inbox: deque[PendingRequest]) -> bool:
-        """Move the new requests into the inbox, and return whether there were any. Runs in the executor's thread."""
+        """Move the new requests into the inbox, and return whether there were any."""
         for number, key, header, body, received_at in self.queue.take(generation):
             if key is not None:
                 request = self._decode_write(number, key, header, body)
@@ -212,13 +212,15 @@ class Writes:
         return PendingRequest(operation, caller, _IN_QUEUE, lambda _: None, 0)
 
     def _propose(self, generation: int, proposal: Proposal) -> None:
-        """Queue a proposal for the log. Runs in the executor's thread."""
+        """Queue a proposal for the log."""
         replies = []
         member_ids = []
         origin = proposal.store.origin
         for request, status, value in proposal.responses:
             assert request.number is not None
-            reply = b"" if request.route is None else encode_without_index(status, value, origin, self._term)
+            reply = b""  # `on_applied` replies to local requests.
+            if request.route is not None:
+                reply = encode_without_index(status, value, origin, self._term)
             replies.append((request.number, reply))
             if isinstance(request.operation, Commands) and request.operation.member_id is not None:
                 member_ids.append(request.operation.member_id.encode())

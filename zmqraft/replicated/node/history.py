@@ -27,8 +27,9 @@ class History:
         self._log = log
         self._limits = limits
         self._size_factor = 1 + jitter / 4
-        # The last index that `_is_expired` looked up, and the time of its entry.
-        self._cached_index = self._cached_time_us = 0
+        # The last index that `_time_from` looked up, and the time of its entry.
+        self._cached_index = 0
+        self._cached_time_us = 0
 
     def wants_snapshot(self, state: State, wall_seconds: float) -> bool:
         """Return whether to take a snapshot of ``state``."""
@@ -42,18 +43,27 @@ class History:
     def retains(self, index: int, state: State, wall_seconds: float) -> bool:
         """Return whether the history still needs the entries up to ``index``."""
         last = state.position.log_index
-        size = self._log.size_between(index + 1, last) if self._log.first_index <= index + 1 <= last else 0
+        size = 0
+        if self._log.first_index <= index + 1 <= last:
+            size = self._log.size_between(index + 1, last)
         return size < self._limits.history_size and not self._is_expired(index, state, wall_seconds)
 
     def _is_expired(self, index: int, state: State, wall_seconds: float) -> bool:
-        time_us = self._cached_time_us if self._cached_index == index else self._time_from(index, state)
+        time_us = self._time_from(index, state)
+        now_us = max(state.store.time_us, wall_seconds * 1e6)
         # The time is 0 before the first transaction.
-        return 0 < time_us <= max(state.store.time_us, wall_seconds * 1e6) - self._limits.history_ttl * 1e6
+        return 0 < time_us <= now_us - self._limits.history_ttl * 1e6
 
     def _time_from(self, index: int, state: State) -> int:
         """Return the time of the first entry from ``index`` on that has one."""
-        for each in range(max(index, self._log.first_index), min(index + _SEARCH_MAX, state.position.log_index) + 1):
-            if (header := entries.read_header(self._log.read(each, each, 0).payload(0))) is not None:
-                self._cached_index, self._cached_time_us = index, header.time_us
+        if index == self._cached_index:
+            return self._cached_time_us
+        first = max(index, self._log.first_index)
+        last = min(index + _SEARCH_MAX, state.position.log_index)
+        for each in range(first, last + 1):
+            header = entries.read_header(self._log.read(each, each, 0).payload(0))
+            if header is not None:
+                self._cached_index = index
+                self._cached_time_us = header.time_us
                 return header.time_us
         return state.store.time_us

@@ -20,9 +20,7 @@ from zmqraft.monitor import web_monitor
 from zmqraft.monitor.source import NO_LEADER, PeerHealth, see_log
 from zmqraft.protocol import Protocols
 from zmqraft.protocol.url import urls_with_keys
-from zmqraft.replicated.caller.calls import (
-    value_types,
-)
+from zmqraft.replicated.caller.calls import value_types
 from zmqraft.replicated.caller.session import CallSession, SessionDriver
 from zmqraft.replicated.leader.worker import ThreadWorker
 from zmqraft.replicated.node.member import Member
@@ -31,10 +29,7 @@ from zmqraft.replicated.node.owner import Candidate, code_digest
 from zmqraft.replicated.store.catalog import Catalog, Objects, named
 from zmqraft.replicated.store.locks import LOCKS, Locks
 from zmqraft.server.builder import build_peer
-from zmqraft.server.config.settings import (
-    ObjectLimits,
-    Settings,
-)
+from zmqraft.server.config.settings import ObjectLimits, Settings
 from zmqraft.server.runtime.local_updates import PrivateContext
 from zmqraft.server.runtime.parts import open_log
 from zmqraft.server.runtime.peer import ZmqRaft
@@ -52,7 +47,7 @@ _ABANDONED_THREADS_MAX: Final = 8
 
 
 class RealNodePlatform:
-    """The `Platform` with real clocks, threads and sockets."""
+    """The `NodePlatform` with real clocks, threads and sockets."""
 
     now = staticmethod(time.monotonic)
     wall_seconds = staticmethod(time.time)
@@ -62,7 +57,7 @@ class RealNodePlatform:
 
     def __init__(self, options: ClientOptions) -> None:
         self._options = options
-        # Without a state, which workers that are forked before the start would share.
+        # SystemRandom has no state, so forked workers cannot generate the same ids.
         self.random: random.Random = random.SystemRandom()
 
     @property
@@ -113,8 +108,10 @@ class NodeHealth(PeerHealth):
         node = self._node
         if (reason := super().liveness_error()) is not None:
             return reason
-        if node.phase in (Phase.FAILED, Phase.CLOSED):
-            return "the peer is closed" if node.phase is Phase.CLOSED else f"the peer has failed{see_log(node.error)}"
+        if node.phase is Phase.CLOSED:
+            return "the peer is closed"
+        if node.phase is Phase.FAILED:
+            return f"the peer has failed{see_log(node.error)}"
         if node.member is not None and (threads := node.member.abandoned_threads) >= _ABANDONED_THREADS_MAX:
             return f"{threads} threads still run aborted commands or queries; see zmqraft doctor"
         return None
@@ -141,7 +138,8 @@ class NodeHealth(PeerHealth):
 
 def catalog_of(objects: Objects, types: Iterable[type] = ()) -> Catalog:
     """Describe the objects of an application, and the built-in one. Raises TypeError or ValueError."""
-    if LOCKS in (by_name := named(objects)):
+    by_name = named(objects)
+    if LOCKS in by_name:
         raise ValueError(f"the name {LOCKS} is reserved for leases and locks; give the object another name")
     catalog = Catalog(by_name | {LOCKS: Locks()}, value_types(types))
     # The upgrades of all objects succeed or fail together, so a fix in any of them counts.
@@ -160,7 +158,9 @@ def member_node(settings: Settings, catalog: Catalog, limits: ObjectLimits | Non
         settings = replace(settings, data=replace(settings.data, compact=replace(compact, keep_files=0)))
 
     def monitor() -> contextlib.AbstractContextManager[object] | None:
-        return web_monitor(settings.webmonitor, lambda: source) if serves_monitor else None
+        if not serves_monitor:
+            return None
+        return web_monitor(settings.webmonitor, lambda: source)
 
     def open_peer(member: Member, stopped: Callable[[], bool]) -> ZmqRaft:
         log = partial(open_log, data_size_max=max(_LOG_FILE_SIZE, 2 * settings.max_log_entry_data_size))

@@ -66,7 +66,10 @@ def summarize(store: Store, path: str, wall_seconds: float) -> dict[str, Any]:
     pending = store.space(f"{path}._jobs")
     tables = {state: store.space(f"{path}._{state}") for state in STATES}
     counts = {state: table.length for state, table in tables.items()}
-    ready_us = started_us = unlimited_us = now_us
+    # Since when the oldest job is ready, running, and running without a timeout. With no such job, the age is 0.
+    ready_us = now_us
+    started_us = now_us
+    unlimited_us = now_us
     if counts["ready"]:
         key, _ = next(tables["ready"].items())
         ready_us, _ = decode_key(key)

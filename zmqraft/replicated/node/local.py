@@ -22,8 +22,10 @@ _FILE_NAME: Final = "zmqraft.json"
 _CLUSTER_VARIABLES: Final = ("ZMQRAFT_CONFIG", "ZMQRAFT_PEERS", "ZMQRAFT_ID")
 #: Below the ephemeral ports, which any outgoing connection could take while the peer is stopped.
 _PORTS: Final = range(28_000, 32_768)
-#: Seconds to wait for other processes that are checking the file or starting the peer, and between attempts.
-_WAIT_TIMEOUT, _WAIT_INTERVAL = 30.0, 0.02
+#: Seconds to wait for other processes that are checking the file or starting the peer.
+_WAIT_TIMEOUT: Final = 30.0
+#: Seconds between attempts during that wait.
+_WAIT_INTERVAL: Final = 0.02
 _CONTAINER_REMEDY: Final = "stop it first, or use from_env() to share the state between containers"
 
 _T = TypeVar("_T")
@@ -69,8 +71,10 @@ def _check_directory(path: Path) -> None:
     # Listed first, because another process may create the file and then its data at any time.
     state_files = [*path.parent.glob("raft.pers"), *path.parent.glob("*/raft.pers")]
     if path.exists():
-        is_local = read_config_file(path).get("local")
-        state_files = [each for each in state_files if each.parent != path.parent / _PEER_ID] if is_local else [path]
+        if read_config_file(path).get("local"):
+            state_files = [each for each in state_files if each.parent != path.parent / _PEER_ID]
+        else:
+            state_files = [path]
     if state_files:
         raise ConfigurationError(
             f"{state_files[0]} belongs to another cluster; give local() a directory of its own, or use from_config()"
@@ -93,7 +97,7 @@ def _prepare(path: Path) -> bool:
         return True
     settings = load_settings(path)
     has_moved = Path(settings.data.path) != path.parent
-    (_, port) = host_and_port(settings.url)
+    _, port = host_and_port(settings.url)
     if (lock := _try_lock(path.parent / _PEER_ID)) is None:
         if has_moved:
             raise ConfigurationError(
@@ -120,12 +124,14 @@ def _is_listening(port: int) -> bool:
 
 def _write(path: Path) -> None:
     """Create the file, or give it a new port and keep its other settings."""
-    while _is_listening(port := secrets.choice(_PORTS)):
-        pass
+    port = secrets.choice(_PORTS)
+    while _is_listening(port):
+        port = secrets.choice(_PORTS)
     old = read_config_file(path) if path.exists() else {"local": True, "id": _PEER_ID, "secret": secrets.token_hex(16)}
     data = {"path": str(path.parent), "appendIdToPath": True}
     section = {**old, "peers": [{"id": _PEER_ID, "url": f"tcp://127.0.0.1:{port}"}], "data": data}
-    (draft := path.with_suffix(".new")).touch(0o600)
+    draft = path.with_suffix(".new")
+    draft.touch(0o600)
     with draft.open("w", encoding="utf-8") as file:
         print(json.dumps({NAMESPACE_DEFAULT: section}, indent=2), file=file, flush=True)
         # The data cannot be opened without its secret.

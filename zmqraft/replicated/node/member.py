@@ -506,6 +506,7 @@ class Member(HostedMachine):
         definitions = self._catalog.definitions
         schemas = {name: read_schema(store.spaces, name) for name in definitions}
         stored = [(definitions[name], schema) for name, schema in schemas.items() if schema is not None]
+        executor = self.executor
         return {
             "objects": {
                 "format": formats.FORMAT,
@@ -528,7 +529,7 @@ class Member(HostedMachine):
                     name: {"code": definitions[name].version, "data": None if schema is None else schema.version}
                     for name, schema in schemas.items()
                 },
-                "failedMigrations": {} if (executor := self.executor) is None else executor.failure_summaries.copy(),
+                "failedMigrations": {} if executor is None else executor.failure_summaries.copy(),
                 "waitingMigrations": {
                     each.name: lagging
                     for each, schema in stored

@@ -119,8 +119,8 @@ class NodeConfig:
     #: Canonical URLs of members, by id.
     peers: Mapping[str, str]
     secret: bytes
-    #: Builds the peer of a member, or None for an observer. The function says whether to give up. If another process
-    #: holds the data directory, it raises a ConfigurationError whose cause is a BlockingIOError.
+    #: Builds the peer of a member. None for an observer. Its second argument returns whether to abort the start. If
+    #: another process holds the data directory, it raises a ConfigurationError whose cause is a BlockingIOError.
     open_peer: Callable[[Member, Callable[[], bool]], RaftPeer] | None = None
     #: URLs by id that override those that the cluster advertises.
     local_urls: Mapping[str, str] = field(default_factory=dict)
@@ -160,8 +160,9 @@ class Node:
         self._error: BaseException | None = None
         self._session = self.new_session()
         self._driver: SessionDriver | None = None
-        # The tasks that a change of the routing or a failure of the replica wakes, and what they last reacted to.
+        # The tasks that a change of the routing or a failure of the replica wakes.
         self._reactive: list[Task] = []
+        # The routing and the number of failures to which they last reacted.
         self._seen: tuple[Routing | None, int] = (None, 0)
         self._contact_at = -math.inf
 
@@ -197,14 +198,12 @@ class Node:
     def failed_upgrades(self) -> list[str]:
         """The objects whose upgrade has failed with the code of this process. A fix has not failed yet."""
         spaces = self.replica.state.store.spaces
-        failures = {
-            each: (read_schema(spaces, name) or NO_SCHEMA).failure for name, each in self.catalog.definitions.items()
-        }
-        return [
-            each.name
-            for each, failure in failures.items()
-            if failure and (failure.version, failure.digest) == (each.version, each.digest)
-        ]
+        failed = []
+        for name, definition in self.catalog.definitions.items():
+            failure = (read_schema(spaces, name) or NO_SCHEMA).failure
+            if failure and (failure.version, failure.digest) == (definition.version, definition.digest):
+                failed.append(definition.name)
+        return failed
 
     @property
     def error(self) -> Exception | None:
@@ -290,7 +289,8 @@ class Node:
                 return None
             raise
         assert self._opened is not None
-        (member, peer), self._opened = self._opened, None
+        member, peer = self._opened
+        self._opened = None
         try:
             peer.on("leader", lambda leader_id, reason: self.on_leader(leader_id, reason))
             peer.on("close", partial(self._on_peer_closed, peer))
@@ -298,7 +298,9 @@ class Node:
             with self._lock:
                 if self.phase is not Phase.RUNNING:
                     raise ClosedError("the peer is closed")
-                self.member, self.peer, self.role = member, peer, NodeRole.MEMBER
+                self.member = member
+                self.peer = peer
+                self.role = NodeRole.MEMBER
         except BaseException:
             peer.close()
             raise
@@ -454,7 +456,9 @@ class Node:
         checksum = None
         while True:
             store = member.replica.state.store
-            if checksum != (checksum := store.space(SCHEMAS).checksum):
+            latest = store.space(SCHEMAS).checksum
+            if latest != checksum:
+                checksum = latest
                 member.orphans = compatibility.check(self.catalog, store, expects_all_objects=True).orphans
             yield from self._sleep(_ORPHANS_INTERVAL)
 
@@ -493,7 +497,8 @@ class Node:
                 compaction = peer.compact(force=True)
                 while not compaction.done():
                     yield from self._sleep(_CHECK_INTERVAL)
-                if not (is_compacted := compaction.exception() is None):
+                is_compacted = compaction.exception() is None
+                if not is_compacted:
                     yield from self._sleep(_RETRY_DELAY)
 
     def _follow(self, replica: Replica) -> Routine[None]:
@@ -501,7 +506,8 @@ class Node:
         while True:
             replica.replace((yield from self._copy_state(replica.state.position.log_index)), force=True)
             while replica.failure is None:
-                self._contact_at, position = self.platform.now(), replica.state.position
+                self._contact_at = self.platform.now()
+                position = replica.state.position
                 try:
                     response = yield from self._request(partial(ReadEntries, position.log_index, position.term))
                     if response.value is None or response.position.origin != position.origin:
@@ -520,14 +526,16 @@ class Node:
     def _learn_members(self, batch: EntryBatch) -> None:
         """Follow membership changes at once, because all the peers that this process knows may be about to leave."""
         for offset in batch.config_positions():
-            self._session.learn([*ClusterConfiguration.from_value(decode_json(batch.payload(offset))).urls.items()])
+            configuration = ClusterConfiguration.from_value(decode_json(batch.payload(offset)))
+            self._session.learn([*configuration.urls.items()])
 
     def _copy_state(self, index: int) -> Routine[State]:
         """Return a copy of the leader's state, which is not older than ``index`` unless the leader's log is."""
         logged = ""
         while True:
             try:
-                if (state := (yield from self._read_snapshot(index))) is not None:
+                state = yield from self._read_snapshot(index)
+                if state is not None:
                     return state
             except NotSupportedError:
                 raise
@@ -543,7 +551,8 @@ class Node:
         first: Position | None = None
         while True:
             _, value, position = yield from self._request(partial(ReadState, index, loader.cursor))
-            first = first or position
+            if first is None:
+                first = position
             if value is None or position != first:
                 return None
             data, is_last = value

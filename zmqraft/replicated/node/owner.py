@@ -49,7 +49,8 @@ class Candidate:
         self._classes: dict[str, type] = {path: type(each) for path, each in catalog.instances.items()}
         self._digests = {path: code_digest(cls) for path, cls in self._classes.items()}
         self._created_at = time.time()
-        self._warning, self._warned_at = "", -math.inf
+        self._warning = ""
+        self._warned_at = -math.inf
 
     @contextlib.contextmanager
     def owning(self, inner: contextlib.AbstractContextManager[object] | None) -> Iterator[None]:
@@ -77,7 +78,8 @@ class Candidate:
             ConfigurationError: The owner is in this process, so it would never end, and a class was redefined since.
         """
         classes = _local_owners.get(str(self._path), {})
-        if paths := [path for path, cls in classes.items() if self._classes.get(path, cls) is not cls]:
+        paths = [path for path, cls in classes.items() if self._classes.get(path, cls) is not cls]
+        if paths:
             raise ConfigurationError(
                 f"this process already runs the peer {self._peer_id!r} in {self._path.parent}, with another definition "
                 f"of {', '.join(paths)}, whose commands would keep running. Call close() on the earlier peer first, or "
@@ -85,7 +87,8 @@ class Candidate:
             ) from None
         warning = self._describe_difference()
         if warning and (warning != self._warning or time.monotonic() >= self._warned_at + _WARNING_INTERVAL):
-            self._warning, self._warned_at = warning, time.monotonic()
+            self._warning = warning
+            self._warned_at = time.monotonic()
             logger.warning("%s: %s", self._peer_id, warning)
 
     def _describe_difference(self) -> str | None:
@@ -100,7 +103,8 @@ class Candidate:
             digests = dict(owner["code"])
         except (OSError, ValueError, KeyError, TypeError):
             return None
-        if not (paths := [path for path, digest in self._digests.items() if digests.get(path) != digest]):
+        paths = [path for path, digest in self._digests.items() if digests.get(path) != digest]
+        if not paths:
             return None
         return (
             f"process {pid} runs this peer with other code for {', '.join(paths)}, so the commands of this process "
@@ -119,7 +123,8 @@ def code_digest(cls: type) -> str:
     seen = dict[int, object]()
     packages = {base.__module__.partition(".")[0] for base in cls.__mro__}
     while pending:
-        if type(value := pending.pop()) in _SCALARS:
+        value = pending.pop()
+        if type(value) in _SCALARS:
             digest.update(ascii(hex(value) if type(value) is int else value).encode())
         elif id(value) not in seen:
             seen[id(value)] = value
@@ -141,22 +146,35 @@ def _parts(value: Any, packages: set[str]) -> Iterator[object]:
     elif kind in (staticmethod, classmethod):
         yield value.__func__
     elif kind is FunctionType and _is_application(value.__globals__.get("__name__"), packages):
-        yield from (value.__code__, value.__defaults__, *(value.__kwdefaults__ or {}).values())
-        for cell in value.__closure__ or ():
-            with contextlib.suppress(ValueError):  # The variable is unassigned.
-                yield cell.cell_contents
-        names = [*_names(value.__code__)]
-        scope = value.__globals__
-        modules = [vars(scope[name]) for name in names if type(scope.get(name)) is ModuleType]
-        for each in (scope, *(each for each in modules if _is_application(each.get("__name__"), packages))):
-            yield from (each[name] for name in names if name in each and (name.isupper() or callable(each[name])))
+        yield from _function_parts(value, packages)
     elif issubclass(kind, type) and _is_application(value.__module__, packages):
-        yield from value.__bases__
-        for name, member in [*vars(value).items()]:
-            if callable(member) or not name.startswith("_") or name.isupper():
-                yield from (name, member)
+        yield from _class_parts(value)
     elif (wrapped := inspect.getattr_static(value, "__wrapped__", None)) is not None:
         yield wrapped
+
+
+def _function_parts(function: FunctionType, packages: set[str]) -> Iterator[object]:
+    """Yield a function's code, defaults and closure, and the constants and callables that it names."""
+    yield from (function.__code__, function.__defaults__, *(function.__kwdefaults__ or {}).values())
+    for cell in function.__closure__ or ():
+        with contextlib.suppress(ValueError):  # The variable is unassigned.
+            yield cell.cell_contents
+    names = [*_names(function.__code__)]
+    own_scope = function.__globals__
+    # A name may also be an attribute of one of the application's modules, as in `config.LIMIT`.
+    modules = [vars(own_scope[name]) for name in names if type(own_scope.get(name)) is ModuleType]
+    other_scopes = [each for each in modules if _is_application(each.get("__name__"), packages)]
+    for scope in (own_scope, *other_scopes):
+        for name in names:
+            if name in scope and (name.isupper() or callable(scope[name])):
+                yield scope[name]
+
+
+def _class_parts(cls: type) -> Iterator[object]:
+    yield from cls.__bases__
+    for name, member in [*vars(cls).items()]:
+        if callable(member) or not name.startswith("_") or name.isupper():
+            yield from (name, member)
 
 
 def _names(code: CodeType) -> Iterator[str]:
@@ -168,6 +186,7 @@ def _names(code: CodeType) -> Iterator[str]:
 
 def _is_application(module: object, packages: set[str]) -> bool:
     """Return whether a module is in one of ``packages``, or at least not part of a library."""
-    if (package := str(module).partition(".")[0]) == "zmqraft" or package in sys.stdlib_module_names:
+    package, _, _ = str(module).partition(".")
+    if package == "zmqraft" or package in sys.stdlib_module_names:
         return False
     return package in packages or "-packages" not in str(getattr(sys.modules.get(package), "__file__", ""))

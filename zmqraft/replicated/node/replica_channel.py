@@ -48,9 +48,11 @@ class ReplicaChannel(Channel):
         self._shown_lock = threading.RLock()
         self._routing: Routing | None = None
         self._members = node.members
-        self._is_posted = self._is_open = self._has_failed = False
+        self._is_posted = False
+        self._is_open = False
+        self._has_failed = False
         self.session.applied = self.advance
-        # Code that does not fit the data must not write.
+        # Hold all calls until the first catch-up, because code that does not fit the data must not write.
         self.session.held_by = self._problem
         #: `view`, and those of the objects that a test peer had before a deploy.
         self.views: list[View] = []
@@ -60,7 +62,8 @@ class ReplicaChannel(Channel):
         """Let the objects in the node's catalog show its state."""
         node = self.node
         latest = self._stepwise_store if self._is_stepwise else self._store
-        self.view = view = View(node.catalog, latest, node.platform.wall_seconds)
+        view = View(node.catalog, latest, node.platform.wall_seconds)
+        self.view = view
         view.is_starting = not self._reader_id
         view.is_in_use = lambda: node.phase is _RUNNING and self.view is view
         view.adopt(node.catalog)
@@ -68,7 +71,10 @@ class ReplicaChannel(Channel):
 
     def open(self, driver: ChannelDriver) -> None:
         """Begin to use a driver for the session. Call this between `Node.claim_start` and `Node.start`."""
-        self.driver, self.session.post, self.process_id, self._is_open = driver, driver.post, os.getpid(), True
+        self.driver = driver
+        self.session.post = driver.post
+        self.process_id = os.getpid()
+        self._is_open = True
         self.node.on_change = self._on_change
         self.node.on_leader = self._on_leader
         self.node.started.add_done_callback(lambda _: driver.post(self._update))
