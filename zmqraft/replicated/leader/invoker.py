@@ -418,7 +418,6 @@ def _is_deliberate(trace: TracebackType | None, definition: Definition) -> bool:
 
 
 def _encode_result(scope: Any, name: str, value: object) -> bytes:
-    data: bytes
     try:
         data, defaults = scope.encode_result(value)
     except (TypeError, ValueError) as error:
@@ -428,4 +427,5 @@ def _encode_result(scope: Any, name: str, value: object) -> bytes:
         raise CommandError(f"the result of {name} has {len(data)} bytes, but the limit is {SIZE_MAX}")
     if defaults:
         return returned(data, defaults)
-    return RETURNED + data
+    result: bytes = RETURNED + data
+    return result
