@@ -41,7 +41,7 @@ def escape_controls(text: str) -> str:
 
 
 def _escape_record(record: logging.LogRecord) -> None:
-    """Escape the message and the traceback. Indent further lines of the message, so that none passes for a record."""
+    """Escape the message and the traceback. Indent continuation lines, so that a message cannot forge a record."""
     # If formatting fails, the handler reports that.
     with contextlib.suppress(Exception):
         message = record.getMessage()
@@ -75,7 +75,12 @@ class LogQueue:
         self._busy_since = math.inf
 
     def defer(self, target: logging.Logger | logging.Handler, record: logging.LogRecord) -> bool:
-        """Act as a filter of ``target``: reject a record now, and accept it when the queue's thread passes it again."""
+        """Queue a record for the writer thread. This is a logging filter of ``target``.
+
+        Returns:
+            False in the thread that logs. The writer thread then hands the record to ``target`` again, and this time
+            the result is True.
+        """
         if not self._can_defer():
             _escape_record(record)
             return True
@@ -101,7 +106,8 @@ class LogQueue:
     def flush(self, timeout: float = _CLOSE_WAIT) -> bool:
         """Return whether the queued records are handled, after waiting for that.
 
-        The time for which a handler has already been blocked counts toward ``timeout``, so it delays only one call.
+        The time for which a handler has already been blocked counts toward ``timeout``. A stuck handler therefore
+        delays one flush, and later ones return at once.
         """
         if not self._can_defer() or not (self._jobs or self._writer_lock.locked()):
             return True
@@ -114,7 +120,10 @@ class LogQueue:
         return done.acquire(timeout=remaining)
 
     def pause(self) -> None:
-        """Keep handlers from running during a fork. The child would wait forever for their locks, as on a stream."""
+        """Keep handlers from running during a fork.
+
+        A running handler may hold a lock, such as that of its stream, which would never be released in the child.
+        """
         if self._can_defer() and self._writer_lock.acquire(timeout=self._remaining(_CLOSE_WAIT)):
             self._paused_by = threading.get_ident()
 
@@ -127,7 +136,9 @@ class LogQueue:
                 self._start_writer()
 
     def _remaining(self, timeout: float) -> float:
-        return max(timeout - max(time.monotonic() - self._busy_since, 0), 0)
+        # While no handler runs, `_busy_since` is infinite, so the busy time is 0.
+        busy_seconds = max(time.monotonic() - self._busy_since, 0)
+        return max(timeout - busy_seconds, 0)
 
     def _can_defer(self) -> bool:
         return threading.get_ident() != self._writer_id and not sys.is_finalizing()
@@ -163,7 +174,11 @@ class LogQueue:
                 self._writer_lock.release()
 
     def _report_drops(self) -> None:
-        if len(self._jobs) < _QUEUE_LENGTH_MAX // 2 and (count := self.dropped - self._reported):
+        # Wait until the queue has drained to half, so that an overload does not cause a warning per record.
+        if len(self._jobs) >= _QUEUE_LENGTH_MAX // 2:
+            return
+        count = self.dropped - self._reported
+        if count:
             self._reported += count
             logging.getLogger("zmqraft").warning("dropped %d log records: a log handler was blocked or slow", count)
 

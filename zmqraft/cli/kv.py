@@ -104,10 +104,10 @@ def put(
     """
     data = sys.stdin.buffer.read() if value is None else os.fsencode(value)
     with _client(cluster, path, idempotency_key) as client:
-        changed = client.apply(KeyValue.put, key, _as_text(data), ttl=ttl, revision=revision)
-    if not changed:
+        new_revision = client.apply(KeyValue.put, key, _as_text(data), ttl=ttl, revision=revision)
+    if not new_revision:
         return _STATUS_NO_MATCH
-    Output().line(str(changed))
+    Output().line(str(new_revision))
     return 0
 
 
@@ -202,7 +202,10 @@ def watch(cluster: ClusterAddress, path: str, prefix: str, count: int | None, as
 
 
 class CliClient(Client):
-    """Calls a recipe at any version, in case it is nested in an application's object, or a subclass."""
+    """A client that calls a built-in class, such as `KeyValue`, whatever the version of the stored object.
+
+    The application may have subclassed it or nested it in its own object, whose version the CLI cannot know.
+    """
 
     @classmethod
     def connect(cls, cluster: ClusterAddress) -> CliClient:
@@ -225,8 +228,11 @@ def _client(cluster: ClusterAddress, path: str, idempotency_key: str | None = No
         with CliClient.connect(cluster) as client:
             yield client.at(path).options(idempotency_key=idempotency_key)
     except OutcomeUnknownError as error:
-        advice = "retry it with the same" if idempotency_key is not None else "to make retries safe, pass"
-        raise RequestTimeoutError(f"the write may still take effect; {advice} --idempotency-key") from error
+        if idempotency_key is not None:
+            advice = "retry it with the same --idempotency-key"
+        else:
+            advice = "to make retries safe, pass --idempotency-key"
+        raise RequestTimeoutError(f"the write may still take effect; {advice}") from error
     except ZmqRaftError:
         raise
     except ValueError as error:

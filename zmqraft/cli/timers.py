@@ -48,7 +48,7 @@ def list_command(cluster: ClusterAddress, states: Sequence[str], backup: str | N
     Requires the reader role.
     """
     with open_history(cluster, backup) as steps:
-        store = state_before(steps, None)
+        store = state_before(steps, revision=None)  # The latest state.
         selected = [each for each in _timers_of(store) if not states or each.state in states]
         selected.sort(key=lambda each: (each.record.due_us is None, each.record.due_us or 0, each.id))
         output = Output()
@@ -69,6 +69,7 @@ def retry(cluster: ClusterAddress, timer_ids: Sequence[int]) -> None:
     The command runs on the current data. If it raises an exception again, it is retried for about three minutes.
     Requires the admin role. Exits with 1 if there is no such timer.
     """
+    # The built-in `Locks` object also hosts the admin commands for the application's timers.
     _apply(cluster, Locks.retry_timer, timer_ids, "rescheduled", "failed, retrying or waiting timer")
 
 

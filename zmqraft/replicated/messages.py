@@ -69,6 +69,8 @@ class Position(NamedTuple):
 
 # --- requests ---------------------------------------------------------------------------------------------------------
 
+# In the docstring of each request, "the value" is the `Response.value` of a successful response.
+
 
 class OpenSession(NamedTuple):
     """Open a client session. The value is its id."""
@@ -87,7 +89,10 @@ class Commands(NamedTuple):
 
 
 class Queries(NamedTuple):
-    """Run linearizable queries. The value is a list of results. A call without a name only obtains the position."""
+    """Run linearizable queries. The value is a list of results.
+
+    A call with an empty name runs no query. Its caller only needs the `Response.position`.
+    """
 
     calls: list[Invocation]
     #: As for `Commands`.
@@ -117,7 +122,10 @@ class ReadState(NamedTuple):
 
 
 class ReadEntries(NamedTuple):
-    """Wait briefly for the entries after one. The value is the packed entries, or None if the log lacks that one."""
+    """Wait briefly for the entries after ``log_index``.
+
+    The value is the packed entries, or None if the log has no entry with this index and term.
+    """
 
     log_index: int
     term: int
@@ -126,9 +134,13 @@ class ReadEntries(NamedTuple):
 class ReadTable(NamedTuple):
     """Read the first page of the records with ``start <= key < stop``, linearizably.
 
-    The value is ``(revision, [(key, record), ...], rest, defaults, time_us)``, where ``rest`` is the start of the next
-    page or None, ``defaults`` is as for `WatchTable`, and ``time_us`` is the `Source.steady_time_us` of the read.
-    The value is None if no such `Table` is stored.
+    The value is None if no such `Table` is stored, or else a tuple of:
+
+    - ``revision``: The revision that was read.
+    - ``records``: The page, as ``(key, record)`` pairs.
+    - ``rest``: The start of the next page, or None.
+    - ``defaults``: The schema's defaults for fields that the records may lack.
+    - ``time_us``: The time of the read, from `Source.steady_time_us`.
     """
 
     space: str
@@ -142,8 +154,8 @@ class WatchTable(NamedTuple):
     """Wait briefly for changes of the records with ``start <= key < stop`` after a revision.
 
     The value is ``(after, revision, changes, defaults)``: each `RecordChange` in the range ``(after, revision]``,
-    ordered by revision and then by key, and the recorded defaults that they may need. If changes may be missing, the
-    request is refused with a `HistoryLostError`.
+    ordered by revision and then by key, and the schema's defaults for fields that older records lack. If changes may
+    be missing, the request is refused with a `HistoryLostError`.
     """
 
     #: The space of a `Table`, such as ``BoxOffice.seats``.
@@ -155,7 +167,7 @@ class WatchTable(NamedTuple):
     position: Position | None = None
     #: Whether to wait if there are no changes yet.
     wait: bool = True
-    #: Whether to continue after a response, which then has `Status.PARTIAL`, until the wait ends or a page is full.
+    #: Whether to keep sending responses until the wait ends or a page is full. All but the last have `Status.PARTIAL`.
     is_stream: bool = False
     #: The caller's encoded `Code`.
     code: bytes = b""
@@ -220,7 +232,9 @@ def encode_request(operation: Operation) -> tuple[bytes, list[bytes]]:
             calls = []
             body = []
             for method, key, arguments, code in operation.calls:
-                calls.append((method, key, len(arguments), codes.setdefault(code, len(codes))))
+                # Each distinct code is sent once, and calls refer to it by its index.
+                code_index = codes.setdefault(code, len(codes))
+                calls.append((method, key, len(arguments), code_index))
                 body.append(arguments)
             batch = (calls, [*codes], operation.wait_max)
             if isinstance(operation, Queries):
@@ -242,6 +256,7 @@ def decode_request(message_type: bytes, frames: Sequence[bytes]) -> Operation:
     """Validate a request. Raises RemoteProtocolError if it is malformed, unknown, or in another format."""
     try:
         if frames and not frames[0].startswith(formats.PREFIX):
+            # Raises a more specific error if the request has the number of an unsupported format.
             formats.check(frames[0], "the request", "the peer")
             raise ValueError("it has no format number")
         header, body = frames
@@ -255,7 +270,7 @@ def decode_request(message_type: bytes, frames: Sequence[bytes]) -> Operation:
         raise RemoteProtocolError(str(error)) from error
     except ValueError as error:
         raise RemoteProtocolError(f"malformed request for replicated objects: {error}") from None
-    # Batches are decoded here, to save them a Python call.
+    # Batches are the hot path, so they are matched here instead of in `_decode_other`, which saves a function call.
     match fields:
         # In Python 3.11, a pattern such as `int(number)` raises and catches an exception, which is slow.
         case (
@@ -286,6 +301,7 @@ def _decode_other(message_type: bytes, fields: Any, body: bytes) -> Operation | 
         case ("OpenSession",) if message_type == OBJECT_CALL:
             return OpenSession()
         case ("Announce", str(member_id), int(wall_us), int(lowest), int(highest), *_):
+            # 2**57 microseconds are about 4,500 years, so sums of such times still fit into 64 bits.
             if message_type == OBJECT_ANNOUNCE and 0 <= wall_us < 2**57 and lowest <= formats.FORMAT <= highest:
                 return Announce(member_id, wall_us, _checked_manifest(body), lowest, highest)
     return None
@@ -367,7 +383,8 @@ def _decode_calls(calls: object, codes: Any, body: bytes, size_max: int) -> list
         if type(call) is not tuple or len(call) != 4:
             raise RemoteProtocolError(f"invalid call: {errors.shown(call)}")
         name, key, size, index = call
-        if not (type(name) is str and type(size) is type(index) is int and 0 <= size <= size_max and index in indexes):
+        has_valid_types = type(name) is str and type(size) is int and type(index) is int
+        if not (has_valid_types and 0 <= size <= size_max and index in indexes):
             raise RemoteProtocolError(f"invalid call: {errors.shown(call)}")
         if key is not None and (type(key) is not bytes or len(key) != _KEY_FIELD_SIZE):
             raise RemoteProtocolError(f"an idempotency key must have {_KEY_FIELD_SIZE} bytes, not {errors.shown(key)}")
@@ -387,7 +404,7 @@ class Status(enum.IntEnum):
     OK = 0
     #: This peer is not the leader, and has not run the request. The value is the leader's id, or None.
     NOT_LEADER = 1
-    #: The same, but the request may still be committed.
+    #: This peer lost leadership while handling the request, which may still be committed. The value is as above.
     LEADERSHIP_LOST = 2
     #: The session has expired or belongs to another caller, so this attempt was not run.
     SESSION_EXPIRED = 3
@@ -404,7 +421,10 @@ _STATUSES: Final = {status.value: status for status in Status}
 
 
 class Response(NamedTuple):
-    """The response to a request. With `Status.OK`, a replica reflects the request once it covers the position."""
+    """The response to a request.
+
+    With `Status.OK`, a replica that has applied the log up to ``position`` includes the effects of the request.
+    """
 
     status: Status
     value: Any = None
@@ -450,7 +470,8 @@ RETURNED: Final = b"\0"
 RAISED: Final = b"\1"
 #: The call has failed with one of the library's errors. Its name and message follow.
 REFUSED: Final = b"\2"
-#: The call has returned a value that may lack some of the caller's fields. ``[defaults, encoded value]`` follows.
+#: The call has returned, but the encoded value may omit fields that the caller's classes define. So the defaults of
+#: those fields come with it: ``[defaults, encoded value]`` follows.
 RETURNED_WITH_DEFAULTS: Final = b"\3"
 #: The call was not run, for the reason that follows in UTF-8. Submit it again after a delay.
 POSTPONED: Final = b"\4"

@@ -53,7 +53,8 @@ def _parse_ranges(ctx: click.Context, param: click.Parameter, value: str | None)
     merged: list[tuple[int, int]] = []
     for first, last in sorted(ranges):
         if merged and first <= merged[-1][1] + 1:
-            merged[-1] = (merged[-1][0], max(last, merged[-1][1]))
+            previous_first, previous_last = merged[-1]
+            merged[-1] = (previous_first, max(last, previous_last))
         else:
             merged.append((first, last))
     return tuple(merged)
@@ -121,8 +122,10 @@ class _Dumper:
     def dump_log(self, files: list[DataFile], ranges: _Ranges) -> None:
         """Print the entries in the ranges."""
         with contextlib.ExitStack() as stack:
-            index_files = [file for path in files if (file := self._open(path, stack)) is not None]
+            opened = [self._open(data_file, stack) for data_file in files]
+            index_files = [file for file in opened if file is not None]
             if (newest := newest_with_entries(index_files)) is not None:
+                # The files are opened through an overlay, so the repair changes nothing on disk.
                 for repair in repair_tail(newest):
                     notice(f"{newest.path}: torn: {repair}")
             for first, last in ranges:
@@ -150,6 +153,7 @@ class _Dumper:
         return file
 
     def _dump_file(self, file: IndexFile, first: int, last: int) -> None:
+        # Each part is either entries or the error that kept them from being read.
         for found, slot in file.parts(first, last):
             if isinstance(found, CorruptionError):
                 if self._as_json:
@@ -205,7 +209,8 @@ class _Dumper:
 
     def dump_state(self, path: str) -> None:
         """Print each record of a state file."""
-        for record in read_state_file(OS_FILE_SYSTEM, path)[1]:
+        _size, records = read_state_file(OS_FILE_SYSTEM, path)
+        for record in records:
             if isinstance(record, CorruptionError):
                 self.report_error(str(record))
             elif not isinstance(record, StateRecord):

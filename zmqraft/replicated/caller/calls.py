@@ -1,7 +1,7 @@
 """How `Peer`, `Observer` and `Client` make calls.
 
-Each of them is a `CallerBase`: the application's handle, which only adds call options to a `Channel`. Locks, watches
-and job workers use the channel directly, so a handle has no public methods but those for applications.
+A `Channel` sends calls to the cluster. The application holds a `CallerBase`, which adds call options to a channel.
+Locks, watches and job workers use the channel directly, so the methods that they need stay out of the public API.
 
 Code that waits is written once, as coroutines. Those of the blocking classes never suspend; see
 `zmqraft.client.io.waiting`.
@@ -99,7 +99,7 @@ class Callee(NamedTuple):
     code: bytes
 
     def invocation(self, args: tuple[Any, ...], kwargs: dict[str, Any], key: bytes | None, size_max: int) -> Invocation:
-        """Encode a call with the result of `hash_key`, if any. Raises TypeError or ValueError."""
+        """Encode a call. ``key`` is its idempotency key from `hash_key`, or None. Raises TypeError or ValueError."""
         name, method, codec, code = self
         arguments = method.bind(args, kwargs)
         try:
@@ -116,6 +116,7 @@ class Callee(NamedTuple):
 
 def check_not_in_command() -> None:
     """Raise RuntimeError in a command or a remote query."""
+    # `running.source` is set only while a command or a remote query runs.
     if running.source is not None:
         raise RuntimeError("a command cannot use a peer or client; call another command like an ordinary method")
 
@@ -134,7 +135,7 @@ class ChannelDriver(SessionDriver, Protocol):
 
 
 class Channel:
-    """The way to the cluster, which all results of `CallerBase.options` share. Times are in seconds."""
+    """Sends calls to the cluster. The copies that `CallerBase.options` makes share one. Times are in seconds."""
 
     #: Set when the client is created, or the peer is started.
     driver: ChannelDriver
@@ -159,6 +160,7 @@ class Channel:
 
     def check_statement(self, keyword: str, *, is_blocking: bool) -> None:
         """Raise TypeError if a ``for`` or ``with`` statement lacks a needed ``async``, or has a wrong one."""
+        # ``is_blocking`` describes the statement. On a mismatch, the peer or client is of the opposite kind.
         if is_blocking != self.driver.is_blocking:
             kind = "an asyncio" if is_blocking else "a blocking"
             statement = f"async {keyword}" if is_blocking else keyword
@@ -192,7 +194,10 @@ class Channel:
         wait: float = 0.0,
         is_stopped: Callable[[], bool] = bool,
     ) -> Any:
-        """Run a command with the options of `CallerBase.options`. ``is_stopped`` ends the wait between two polls."""
+        """Run a command with the options of `CallerBase.options`.
+
+        ``is_stopped`` ends the wait between two polls. Its default, ``bool``, always returns False.
+        """
         invocation = callee.invocation(args, kwargs, key, SIZE_MAX)
         if wait:
             return await self._apply_waiting(callee.codec, invocation, timeout, wait, is_stopped)
@@ -210,6 +215,7 @@ class Channel:
         has_polled = False
 
         def poll(queues: tuple[str, ...], until: float) -> Call:
+            """Build a long poll with the latest ticket. The caller sends it."""
             return Call.of(partial(Wait, queues, waiter_id, ticket), until)
 
         try:
@@ -226,7 +232,8 @@ class Channel:
                 while not is_woken:
                     if not queues or driver.now() >= deadline:
                         raise empty
-                    # This also waits until the local replica shows the item, so a stalled caller leaves it to others.
+                    # This also waits until the local replica shows the item. A caller whose replica has stalled
+                    # therefore does not take the item, and another caller can.
                     call = poll(queues, min(deadline, driver.now() + 2 * WATCH_WAIT))
                     has_polled = True
                     with contextlib.suppress(RequestTimeoutError):
@@ -237,6 +244,7 @@ class Channel:
             if has_polled:
                 # Otherwise, the next caller would only be woken after a timeout.
                 leave = poll((), driver.now() + WATCH_WAIT)
+                # The session needs a sink for every call, although nobody waits for this result.
                 leave.sink = Future()
                 driver.post(partial(self.session.submit, leave))
 
@@ -247,6 +255,7 @@ class CallerBase(ABC):
     _channel: Channel
 
     def __init__(self, timeout: float | timedelta | None) -> None:
+        # A deadline counted from 0 is the timeout itself, validated, and with infinity for None.
         self._timeout = deadline_after(as_seconds(timeout), 0.0)
         self._key: bytes | None = None
         self._wait_seconds = 0.0

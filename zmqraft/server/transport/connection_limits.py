@@ -45,9 +45,10 @@ with contextlib.suppress(ImportError):
 
 #: The descriptor limit to request from the system, and the maximum number of connections per process.
 _CONNECTIONS_MAX = 8192
-#: Approximate number of connections that may exceed `_AUTH_TIMEOUT_MS`, as when all clients come to a new leader at
-#: once. Each connection uses up to 24 KB.
+#: Approximate number of connections that may stay unauthenticated for longer than `_AUTH_TIMEOUT_MS`, as when all
+#: clients come to a new leader at once. Each connection uses up to 24 KB.
 _OVERLOAD_MIN = 512
+#: Milliseconds after which an unauthenticated connection may be evicted during a flood.
 _AUTH_TIMEOUT_MS = 100
 #: The number of descriptors that `limit_connections` samples, which takes about a millisecond.
 _SAMPLE_SIZE = 64
@@ -88,7 +89,8 @@ class _Listener:
 
     def covers(self, host: str, port: int) -> bool:
         """Return whether a local address is this listener's. The application may use the port on another interface."""
-        return port == self.port and self.host in (host, "::" if ":" in host else "0.0.0.0")
+        wildcard = "::" if ":" in host else "0.0.0.0"
+        return port == self.port and self.host in (host, wildcard)
 
 
 @dataclass
@@ -97,8 +99,8 @@ class _Authenticated:
 
     #: The routing id on the ROUTER.
     identity: bytes
-    #: The client's total bytes sent, as of the first `disconnect_oversized` after its last complete message. None until
-    #: then.
+    #: The baseline for measuring an incomplete message: the total bytes that the client had sent. It is None after a
+    #: complete message, until the next `disconnect_oversized` sets it.
     sent: int | None = None
 
 
@@ -200,6 +202,7 @@ def _address(query: Callable[..., int], descriptor: int) -> _Address | None:
     if query(descriptor, buffer, ctypes.byref(ctypes.c_uint32(len(buffer)))) != 0:
         return None
     data = buffer.raw
+    # On Linux, a sockaddr starts with a 16-bit family. On macOS and BSD, a length byte precedes an 8-bit family.
     family = int.from_bytes(data[:2], sys.byteorder) if sys.platform == "linux" else data[1]
     if family not in (socket.AF_INET, socket.AF_INET6):
         return None
@@ -227,8 +230,9 @@ def _with_peer_socket(descriptor: int, action: Callable[[socket.socket, _Listene
     if listener is None:
         return None
     with contextlib.suppress(OSError):
-        # After `socket.setdefaulttimeout`, Python makes every socket that it wraps non-blocking, unless the type has
-        # SOCK_NONBLOCK. An explicit family and type also keep Python from querying them.
+        # Wrapping must not change the descriptor's mode. After `socket.setdefaulttimeout`, Python would set the mode,
+        # unless SOCK_NONBLOCK tells it that the socket is non-blocking already. An explicit family and type also keep
+        # Python from querying them.
         kind = socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0)
         borrowed = socket.socket(socket.AF_INET6, kind, 0, descriptor)
         try:
@@ -253,7 +257,9 @@ def disconnect(descriptor: int, reason: str = "") -> None:
     Does nothing if the descriptor has been reused for something other than a peer's connection.
     """
     if _listener_of(descriptor) is None:
-        return  # Closing a duplicate of a file would release the application's POSIX locks on it.
+        # The number may now belong to a file of the application. Duplicating it below, and closing the duplicate,
+        # would release the application's POSIX locks on that file.
+        return
     try:
         # libzmq closes its descriptor as soon as the connection ends, and the number can then be reused.
         duplicate = os.dup(descriptor)
@@ -266,7 +272,8 @@ def disconnect(descriptor: int, reason: str = "") -> None:
         connection.shutdown(socket.SHUT_RDWR)
         if reason:
             listener.evictions[reason] += 1
-        # If libzmq read this data, it could expand a hundredfold in memory.
+        # If libzmq read this data, it could expand a hundredfold in memory. Drain it only if `os.dup` succeeded,
+        # because libzmq's own descriptor may be closed and reused meanwhile.
         while duplicate != descriptor and connection.recv(1 << 20, socket.MSG_DONTWAIT | socket.MSG_TRUNC):
             pass
 
@@ -290,7 +297,7 @@ def disconnect_clients(identities: set[bytes]) -> None:
 
 
 def disconnect_oversized(evictions: Counter[str]) -> None:
-    """Evict connections that have sent more than the maximum message size since their last complete message.
+    """Evict connections that have sent over `_OVERSIZE_FACTOR` times the maximum message size without completing one.
 
     Affects only the listener identified by ``evictions``. Before each call, read all of its complete messages, and call
     `mark_authenticated` for every connection that has delivered one since the previous call.
@@ -313,7 +320,10 @@ def disconnect_oversized(evictions: Counter[str]) -> None:
 
 
 def connected_hosts(evictions: Counter[str]) -> Counter[str]:
-    """Count the connections of the listener ``evictions`` by remote address. Empty while descriptors are exhausted."""
+    """Return a listener's number of connections by remote address. Empty while descriptors are exhausted.
+
+    Each listener has its own ``evictions`` counter, so that object identifies the listener.
+    """
 
     def host(connection: socket.socket, listener: _Listener) -> str | None:
         if listener.evictions is not evictions:
@@ -350,7 +360,13 @@ def _descriptors() -> Iterable[int]:
 
 def _evict(score: Callable[[socket.socket, _Listener], int], reason: str) -> bool:
     """Evict the top quarter of the connections with a positive score. Return whether there were any."""
-    ranked = sorted((value, fd) for fd in _descriptors() if (value := _with_connection(fd, score)))
+    ranked = []
+    for descriptor in _descriptors():
+        value = _with_connection(descriptor, score)
+        # None is not a peer's connection, and 0 is a connection to keep.
+        if value:
+            ranked.append((value, descriptor))
+    ranked.sort()
     for _, descriptor in ranked[len(ranked) * 3 // 4 :]:
         disconnect(descriptor, reason)
     return bool(ranked)
@@ -430,7 +446,8 @@ def _watch_memory(stop: threading.Event) -> None:
             baseline = min(baseline, size)
             notified_size = min(notified_size, size)
             frame_size_max = _frame_size_max()
-            # Large frames consume memory while using little CPU time.
+            # Large frames consume memory while using little CPU time. So once memory has grown, pace the checks by
+            # elapsed time instead of CPU time.
             wait = time.sleep if size > baseline + frame_size_max // 2 else _sleep_cpu_time
             if size > notified_size + frame_size_max // 2:
                 notified_size = size
@@ -491,6 +508,7 @@ def limit_connections() -> bool:
     count = len(descriptors) * len(scores) / len(sample)
     if count > _CONNECTIONS_MAX:
         _evict_idle()
+    # An unauthenticated connection scores the penalty plus a time in milliseconds, so these have timed out.
     expired = [
         descriptor for descriptor, score in scores.items() if score > _UNAUTHENTICATED_PENALTY_MS + _AUTH_TIMEOUT_MS
     ]

@@ -67,7 +67,7 @@ _ALLOCATION_SIZE: Final = 4 << 20
 _FILLED_BATCH_SIZE_MAX: Final = 128 << 10
 #: The bytes of data after which a new file is started while the disk is nearly full.
 _EARLY_ROLLOVER_SIZE: Final = 8 << 20
-#: The allocation in bytes that the commit loop sees for a file that grows as it is written.
+#: The cap on `LogTail.allocated`, in bytes. It stands for "unlimited" if the file is not preallocated.
 _TAIL_ALLOCATION_MAX: Final = 1 << 40
 
 _FIRST_INDEX: Final = attrgetter("first_index")
@@ -84,7 +84,11 @@ class _FileLimits(NamedTuple):
 
 
 class LogTail(NamedTuple):
-    """The end of a log, as the commit loop needs it to append to the newest file. Sizes and offsets are in bytes."""
+    """The end of a log, as the commit loop needs it to append to the newest file.
+
+    The commit loop is the leader's fast path, which writes to the file without calling `FileLog.append`.
+    Sizes and offsets are in bytes.
+    """
 
     batches: list[EntryBatch]
     file: IndexFile
@@ -98,9 +102,11 @@ class LogTail(NamedTuple):
     data_size: int
     #: The data that the file can hold without further allocation.
     data_size_max: int
-    #: The inputs of `FileLog.needs_preallocation`. From ``spare_count`` entries on, the next file is needed.
+    #: The preallocated space. This and the next two fields are the inputs of `FileLog.needs_preallocation`.
     allocated: int
+    #: The preallocation step, or 0 if preallocation is disabled.
     allocation_size: int
+    #: The entry count at which the next file, the spare, must be created.
     spare_count: int
     is_dirty: bool
     is_syncing: bool
@@ -112,6 +118,7 @@ class FileLog(IndexedLog):
     It is not thread-safe, except for `preallocate`, `find_snapshot`, and callbacks from the ``begin_*`` methods.
     """
 
+    #: The in-memory lookup structures of the log. The index files on disk are in `_files`.
     _indexes: LogContents
 
     def __init__(
@@ -128,7 +135,8 @@ class FileLog(IndexedLog):
         self._files = contents.files
         # The file that takes no more entries, although it is not full.
         self._file_to_end: IndexFile | None = None
-        # The newest file, while the disk is nearly full and the file is worth deleting after a compaction.
+        # The newest file, if the disk is nearly full and deleting the file would free enough space to matter. Unlike
+        # `_file_to_end`, it may take entries until a compaction reaches it.
         self._file_to_free: IndexFile | None = None
         self._snapshots = snapshots
         self._limits = limits
@@ -192,8 +200,8 @@ class FileLog(IndexedLog):
             must_exist: Fail instead of creating a new log.
             follows_zmq_raft: Whether zmq-raft has run since this class last had the log open. Entries without a
                 checksum are then zmq-raft's, and not the remains of a crash.
-            is_only_member: Whether no other peer has a copy of this log. An entry that either a crash or a bit flip
-                may have damaged then counts as torn, so that the peer starts after any power failure.
+            is_only_member: Whether no other peer has a copy of this log. If it is unclear whether a crash or a bit flip
+                damaged an entry, it is then discarded as a torn write, so that the peer starts after any power failure.
             fs: The file system to use.
 
         Returns:
@@ -267,6 +275,7 @@ class FileLog(IndexedLog):
     # --- writing --------------------------------------------------------------------------------------------------
 
     def append(self, batch: EntryBatch) -> None:
+        # One item for each run of consecutive entries with the same term, so an empty batch has none.
         runs = self._check_append(batch)
         if not runs:
             return
@@ -292,7 +301,7 @@ class FileLog(IndexedLog):
 
         Returns:
             None if the entries from ``first`` on are not cached or exceed ``size_max`` bytes, or if the log needs more
-            than plain appends. A subclass that overrides `append` or `sync` always does.
+            than plain appends. Always None in a subclass that overrides `append` or `sync`, as the loop bypasses them.
         """
         file = self._files[-1]
         limits = self._limits
@@ -303,6 +312,7 @@ class FileLog(IndexedLog):
         is_plain = type(self).append is FileLog.append and type(self).sync is FileLog.sync
         if batches is None or not is_plain:
             return None
+        # `allocated` is negative after a partial allocation, which `IndexFile.allocate` must release first.
         if self.failure is not None or not file.has_checksums or file.allocated < 0:
             return None
         allocated = _TAIL_ALLOCATION_MAX
@@ -311,6 +321,7 @@ class FileLog(IndexedLog):
         # The next file is needed once this one is more than half full, unless it already exists.
         spare_count = file.capacity // 2 + 1
         if spare is not None and spare.first_index == file.next_file_index:
+            # The file can never reach this count.
             spare_count = file.capacity + 1
         return LogTail(
             batches=batches,
@@ -423,8 +434,13 @@ class FileLog(IndexedLog):
         allocated = newest.allocated
         count = newest.count
         available = allocated - newest.data_size
-        if 4 * available >= self._limits.allocation_size or allocated < 0 or not self._limits.allocation_size:
-            return False
+        step = self._limits.allocation_size
+        if not step:
+            return False  # Preallocation is disabled.
+        if allocated < 0:
+            return False  # The last allocation was partial, and has yet to be released.
+        if 4 * available >= step:
+            return False  # At least a quarter step is left.
         # Compares the available space with the remaining entries times their average size, without dividing.
         return available * count < (newest.capacity - count) * newest.data_size
 
@@ -530,6 +546,8 @@ class FileLog(IndexedLog):
         file = self._files[-1]
         count = file.count
         if self._dirty or self._syncing.locked():
+            # Only the entries up to the last background sync are known to be durable. If that index is 0 or precedes
+            # this file, the count is not positive, and nothing is recorded.
             count = self._background_index + 1 - file.first_index
         if count > 0:
             with self.writing("record the durable entries"):
@@ -543,10 +561,12 @@ class FileLog(IndexedLog):
             newest = self._files[-1]
             # A compaction cannot delete the newest file.
             self._file_to_free = None
+            # `spare_size` is about free disk space, and unrelated to the spare file.
             if shortage and snapshot_size and newest.data_size >= _EARLY_ROLLOVER_SIZE and self._space.spare_size():
                 self._file_to_free = newest
                 # zmq-raft cannot read past a file that ends early. So unless this log has such files anyway, the file
                 # ends only once a compaction has reached it; see `_release_newest`.
+                # With a lowered size limit, files already end before they reach their capacity.
                 if self._limits.data_size_max < INDEX_FILE_DATA_SIZE_MAX:
                     self._file_to_end = newest
             return shortage
@@ -586,7 +606,7 @@ class FileLog(IndexedLog):
 
     def begin_compaction(self, snapshot: SnapshotBase) -> Callable[[], None]:
         self._check_compaction(snapshot)
-        as_snapshot_file(snapshot)
+        as_snapshot_file(snapshot)  # Only checks the type, so that a snapshot of another log fails early.
         return lambda: self._activate(snapshot)
 
     def _activate(self, snapshot: SnapshotBase) -> None:
@@ -600,6 +620,8 @@ class FileLog(IndexedLog):
 
     def begin_prune(self, keep_files: int | None = 0) -> Callable[[], None] | None:
         self.check_writable()
+        # ``keep_files`` is the number of obsolete log files to keep. None keeps all of them, so only backups are
+        # deleted. With 0, even the newest file may be ended, so that it can be deleted too.
         if keep_files == 0:
             self._release_newest()
         fs = self._directory.fs

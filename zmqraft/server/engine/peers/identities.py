@@ -22,7 +22,8 @@ logger = get_logger(__name__)
 
 #: A routing id consists of this prefix, a nonce, a digest of the receiver's id, and the sender's cluster id, if any.
 _PREFIX = b"\xffzqr"
-#: The prefix of a sender whose state machine is exclusive.
+#: The prefix of a sender whose state machine is exclusive: the only writer of its log, as with replicated objects.
+#: See docs/protocol.md, "Exclusive state machines".
 _EXCLUSIVE_PREFIX = b"\xffzqx"
 NONCE_SIZE = 8
 _RECEIVER = slice(12, 20)
@@ -96,7 +97,7 @@ class Identities:
 
     Args:
         peer_id: The id of this peer.
-        cluster_id: The binding cluster id, or None if there is none yet.
+        cluster_id: The cluster id if it is already binding (permanent, and enforced on requests), or else None.
         run_id: A random value that identifies this process.
         is_exclusive: Whether this peer's state machine is exclusive.
     """
@@ -110,7 +111,7 @@ class Identities:
         #: that this peer sees. Until then, initial members may disagree on it.
         self.is_bound = cluster_id is not None
         self.run_id = run_id
-        #: The id and URL of the last leader that has contacted this peer before its admission.
+        #: The id and URL of the last leader that contacted this peer while this peer was not yet admitted to a cluster.
         self.calling_leader: tuple[str, str] | None = None
         self._digest = _digest(peer_id)
         self._peers: OrderedDict[str, _ObservedProcess] = OrderedDict()
