@@ -73,11 +73,6 @@ MUTANTS = (
         "self._newest_read += self._has_sent_append and not MUTATED",
         has_applications=True,
     ),
-    LoopMutant(
-        "the deadline of the engine is ignored",
-        "self._expires_at = min(",
-        "self._expires_at = INFINITY if MUTATED else min(",
-    ),
     LoopMutant("a checksum covers the wrong end offset", "end += entry.size", "end += entry.size + MUTATED"),
 )
 

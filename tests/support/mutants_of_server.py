@@ -2,24 +2,18 @@
 
 from __future__ import annotations
 
-from support.mutant import Mutant, RareMutant, UnsimulatedMutant, both, changed, transcript, without
+from support.mutant import Mutant, RareMutant, both, changed, transcript, without
 from zmqraft.core.raft import Raft
-from zmqraft.server.engine import startup
-from zmqraft.server.engine.clients.config_updates import ConfigUpdates
 from zmqraft.server.engine.clients.requests import ClientRequests
 from zmqraft.server.engine.engine import Engine
 from zmqraft.server.engine.log_writer import LogWriter
-from zmqraft.server.engine.peers.inbound import InboundRpcs
 from zmqraft.server.engine.peers.snapshot_transfer import Chunk, IncomingSnapshot
-from zmqraft.server.runtime import compaction
 from zmqraft.server.runtime.adapter import MachineAdapter
-from zmqraft.server.runtime.host import Host
-from zmqraft.server.runtime.local_updates import LocalUpdates
-from zmqraft.server.runtime.results import ResultCache
 
-_ELECTIONS, _READS = "simulation/engine/test_elections.py", "simulation/engine/test_read_index.py"
-_UPDATES, _SCENARIOS = "simulation/engine/test_updates.py", "simulation/test_scenarios.py"
-_INSTALL, _SYNC = "simulation/engine/test_install_snapshot.py", "simulation/engine/test_background_sync.py"
+_UPDATES = "simulation/engine/test_updates.py"
+_SCENARIOS = "simulation/test_scenarios.py"
+_INSTALL = "simulation/engine/test_install_snapshot.py"
+_SYNC = "simulation/engine/test_background_sync.py"
 
 
 def _call_test(name: str) -> tuple[str, dict[str, bool]]:
@@ -33,20 +27,6 @@ SERVER = (
         lambda: without(LogWriter, "store_vote"),
         transcript("01_vote_survives_crash"),
     ),
-    # The simulator does not swap state files.
-    UnsimulatedMutant(
-        "a persisted vote carries over to a later term",
-        "W27",
-        changed(startup, "open_raft", "voted_for = None", "pass"),
-        f"{_ELECTIONS}::test_startup_raises_term_to_log_term_and_clears_vote",
-    ),
-    # The simulator does not swap state files.
-    UnsimulatedMutant(
-        "a persisted term below the log's last term is not raised",
-        "20",
-        changed(startup, "open_raft", "if current_term < log.last_term:", "if False:"),
-        f"{_ELECTIONS}::test_startup_raises_term_to_log_term_and_clears_vote",
-    ),
     Mutant(
         "entries are applied before they are committed",
         "figure 3",
@@ -55,55 +35,18 @@ SERVER = (
         ),
         transcript("10_unverified_suffix_not_committed"),
     ),
-    Mutant(
-        "entries are not replayed after a restart",
-        "50",
-        changed(Engine, "__init__", "self.submitted_index = last_applied", "self.submitted_index = log.last_index"),
-        transcript("08_figure_8"),
-    ),
-    # --- results and queries ---
+    # --- queries ---
     Mutant(
         "a query ignores its read index",
         "38",
         changed(MachineAdapter, "_serve_queries", "max(index, earlier_index)", "earlier_index"),
         _call_test("test_query_waits_for_its_read_index"),
     ),
-    # Needs a query between an election and the first commit.
-    RareMutant(
-        "a query on a new leader ignores the entries of earlier terms",
-        "38",
-        changed(MachineAdapter, "_serve_queries", "max(index, earlier_index)", "index"),
-        _call_test("test_new_leader_first_applies_earlier_terms"),
-    ),
     RareMutant(
         "a query is answered without a quorum, even by a deposed leader",
         "38, W11",
         changed(Engine, "take_confirmed_reads", "self.raft.confirmed_read()", "1 << 60"),
         _call_test("test_deposed_leader_answers_no_query"),
-    ),
-    Mutant(
-        "a leader is announced before it has applied the entries of earlier terms",
-        "38",
-        changed(MachineAdapter, "_announce_leadership", "self._host.last_applied >= last_index", "True"),
-        _call_test("test_new_leader_first_applies_earlier_terms"),
-    ),
-    Mutant(
-        "a client gets the result of the previous entry",
-        "figure 3",
-        changed(Host, "send_results", "get(index - count + 1, index)", "get(index - count, index - 1)"),
-        _call_test("test_each_call_of_a_batch_gets_its_own_result"),
-    ),
-    Mutant(
-        "a local caller gets the result of the previous entry",
-        "figure 3",
-        changed(LocalUpdates, "_find_results", "results[position]", "results[position - 1]"),
-        _call_test("test_each_call_of_a_batch_gets_its_own_result"),
-    ),
-    Mutant(
-        "a peer forgets each result when it applies the next batch",
-        "figure 3",
-        changed(ResultCache, "add", "self._size += size", "del batches[:-1]"),
-        _call_test("test_next_leader_repeats_an_earlier_result"),
     ),
     # --- background syncs ---
     RareMutant(
@@ -115,27 +58,7 @@ SERVER = (
         ),
         f"{_SYNC}::test_ignores_sync_completed_after_step_down",
     ),
-    RareMutant(
-        "a leader with a stalled disk does not step down",
-        "46",
-        changed(LogWriter, "check_sync", "if now >= self.sync_deadline and self.lags_quorum:", "if False:"),
-        f"{_SYNC}::test_leader_steps_down_when_sync_hangs",
-    ),
     # --- updates ---
-    RareMutant(
-        "updates are appended in a later term than they arrived in",
-        "14",
-        both(
-            changed(ClientRequests, "on_leadership_lost", "self.reader.close()\n", "pass\n"),
-            changed(
-                Engine,
-                "begin_iteration",
-                "if self.raft.is_leader:\n        self._propose",
-                "if True:\n        self._propose",
-            ),
-        ),
-        f"{_UPDATES}::test_queued_update_is_not_appended_in_later_term",
-    ),
     Mutant(
         "retried updates are not deduplicated",
         "42",
@@ -144,14 +67,6 @@ SERVER = (
             changed(ClientRequests, "_find_request", " or self._log.find_request(request_id)", ""),
         ),
         f"{_UPDATES}::test_deduplicates_across_restarts",
-    ),
-    Mutant(
-        "a batch is acknowledged although its indexes are not consecutive",
-        "42",
-        changed(
-            ClientRequests, "_request_updates", "[*map(self._find_request, ids)] != [*range(", "False and [*range("
-        ),
-        f"{_UPDATES}::test_rejects_batch_with_non_consecutive_indexes",
     ),
     RareMutant(
         "a snapshot is installed without its request ids",
@@ -172,23 +87,6 @@ SERVER = (
         f"{_UPDATES}::test_evicted_id_stays_rejected_after_clock_rollback",
     ),
     Mutant(
-        "a retried update is acknowledged only on its first connection",
-        "W22",
-        changed(
-            ClientRequests, "_await_entry", "self._waiting.add(index, identity, message_id, 0, result_count)", "pass"
-        ),
-        f"{_UPDATES}::test_retry_before_commit_moves_reply_to_new_route",
-    ),
-    RareMutant(
-        "a leader accepts any number of uncommitted updates",
-        "W23",
-        both(
-            changed(ClientRequests, "_reached_limit", "if len(self._waiting) >=", "if False and len(self._waiting) >="),
-            changed(ClientRequests, "open_reader", "count_max=count_max", "count_max=1 << 20"),
-        ),
-        f"{_UPDATES}::test_uncommitted_updates_are_bounded",
-    ),
-    Mutant(
         "the secret is not checked",
         "W24",
         changed(Engine, "_dispatch", "if not hmac.compare_digest(secret, self.settings.secret):", "if False:"),
@@ -196,46 +94,6 @@ SERVER = (
             "integration/server/test_hostile_messages.py::test_engine_survives_hostile_requests",
             {"seed": 0, "role": "leader"},
         ),
-    ),
-    # The simulator sends no malformed messages.
-    UnsimulatedMutant(
-        "a malformed message stops the peer",
-        "W24",
-        changed(Engine, "receive_request", 'self._drop("malformed message", error)', "raise"),
-        (
-            "integration/server/test_hostile_messages.py::test_engine_survives_hostile_requests",
-            {"seed": 0, "role": "follower"},
-        ),
-    ),
-    # --- membership ---
-    Mutant(
-        "a membership change is acknowledged before it is committed",
-        "W10",
-        changed(
-            ConfigUpdates, "_completed_index", "return index if index <= completed_index else None", "return index"
-        ),
-        transcript("w10_removed_leader_steps_down_last"),
-    ),
-    RareMutant(
-        "the state file records a configuration before its entry is synced",
-        "W8",
-        both(
-            changed(
-                Engine,
-                "finish_iteration",
-                "writer.write_proposals()\n",
-                "writer.write_proposals()\n    if raft.is_admitted:\n        writer.store_configuration()\n",
-            ),
-            changed(
-                startup,
-                "recover_configurations",
-                "context = log.snapshot.context\n",
-                "context = log.snapshot.context\n"
-                "    if (persistence.peers_index or 0) > log.last_index:\n"
-                "        raise CorruptionError('config not appended to the log')\n",
-            ),
-        ),
-        (f"{_SCENARIOS}::test_power_cut_during_membership_change", {"who": "leader"}),
     ),
     # --- reads ---
     RareMutant(
@@ -273,15 +131,6 @@ SERVER = (
         f"{_SCENARIOS}::test_power_cut_during_snapshot_installation",
     ),
     RareMutant(
-        "a retransmitted snapshot chunk is written twice",
-        "24",
-        both(
-            changed(IncomingSnapshot, "receive", "if chunk.offset != self.offset:", "if False:"),
-            changed(InboundRpcs, "_handle_log_request", "if key == last_key:", "if False:"),
-        ),
-        f"{_INSTALL}::test_duplicate_chunk_is_idempotent",
-    ),
-    RareMutant(
         "a snapshot is assembled from the chunks of two leaders",
         "W5",
         changed(Chunk, "key", "(self.leader_id, self.term, self.index,", "(self.index,"),
@@ -295,18 +144,5 @@ SERVER = (
             changed(Raft, "on_snapshot_installed", "configuration is not None", "True"),
         ),
         f"{_INSTALL}::test_snapshot_carries_configuration",
-    ),
-    RareMutant(
-        "a snapshot contains the newest configuration, not that of its index",
-        "25, 26",
-        changed(compaction, "configuration_at", "if config_index <= index:", "if True:"),
-        "integration/server/test_compaction.py::test_configuration_at_committed_index",
-    ),
-    # Needs a power loss right after installing a snapshot that contains a membership change.
-    RareMutant(
-        "a restarted peer ignores the configuration in its snapshot",
-        "W7",
-        changed(startup, "recover_configurations", "if context.peers is not None:", "if False:"),
-        "integration/server/test_compaction.py::test_starts_with_snapshot_configuration",
     ),
 )

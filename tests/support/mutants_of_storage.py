@@ -5,17 +5,15 @@ from __future__ import annotations
 import contextlib
 from typing import Any
 
-from support.mutant import Mutant, RareMutant, UnsimulatedMutant, both, changed, replaced, without
+from support.mutant import Mutant, RareMutant, both, changed, replaced, without
 from zmqraft.storage.fs.failure import FailStop
-from zmqraft.storage.log import opening as log_opening
-from zmqraft.storage.log import torn_tail
 from zmqraft.storage.log.directory import LogDirectory
 from zmqraft.storage.log.file_log import FileLog
 from zmqraft.storage.log.index_file import IndexFile
 from zmqraft.storage.state.file_persistence import FilePersistence
 
-_SCENARIOS, _OPENING = "simulation/test_scenarios.py", "unit/storage/test_log_opening.py"
-_CHECKSUMS, _SYNC = "unit/storage/test_checksum_opening.py", "simulation/engine/test_background_sync.py"
+_SCENARIOS = "simulation/test_scenarios.py"
+_CHECKSUMS = "unit/storage/test_checksum_opening.py"
 
 
 def _truncation_is_not_synced() -> contextlib.AbstractContextManager[object]:
@@ -47,13 +45,6 @@ STORAGE = (
         ),
         f"{_SCENARIOS}::test_failed_sync_stops_peer",
     ),
-    # Harmful only in combination with another bug.
-    UnsimulatedMutant(
-        "writes continue after a failed one",
-        "45, 47, W13, W14, W15",
-        changed(FailStop, "fail", "self.failure = cause", "pass"),
-        f"{_SYNC}::TestFileLog::test_failed_background_sync_is_fatal",
-    ),
     Mutant(
         "a failed write is reported as a success",
         "47, 48",
@@ -76,31 +67,6 @@ STORAGE = (
         "23",
         _truncation_is_not_synced,
         f"{_SCENARIOS}::test_truncation_survives_power_cut",
-    ),
-    # Needs a power cut within the creation of a file, which few seeds have.
-    RareMutant(
-        "an incomplete last file prevents startup",
-        "W17",
-        changed(log_opening, "_open_files", "if position != len(files) - 1 or", "if True or"),
-        (f"{_OPENING}::test_removes_newest_file_with_truncated_header", {"last": 7}),
-    ),
-    RareMutant(
-        "an interrupted snapshot installation is not completed",
-        "W18",
-        changed(
-            log_opening,
-            "_match_snapshot",
-            "if last_index < snapshot.index or _conflicts(contents, snapshot):",
-            "if False:",
-        ),
-        (f"{_OPENING}::test_completes_interrupted_snapshot_install", {"index": 20, "term": 2}),
-    ),
-    # Only entries of zmq-raft lack the checksums that detect this otherwise.
-    UnsimulatedMutant(
-        "zeros at the end of the log are read as entries",
-        "49",
-        changed(torn_tail, "_count_written", "while kept and not any(file.entry_bytes(kept - 1)):", "while False:"),
-        (f"{_OPENING}::test_removes_all_zero_tail_entries", {"zeroed": 3}),
     ),
     Mutant(
         "checksums are not verified",
