@@ -76,8 +76,8 @@ class Appender(HostedMachine):
     def restore(self, snapshot: SnapshotBase) -> None:
         self.data = msgpack.unpackb(snapshot.read(0, snapshot.size))
 
-    def retention_reason(self, index: int) -> str | None:
+    def retention_reason(self, index: int, wall_seconds: float) -> str | None:
         return self.retention
 
-    def wants_snapshot(self) -> bool:
+    def wants_snapshot(self, wall_seconds: float) -> bool:
         return self.is_snapshot_wanted

@@ -60,9 +60,9 @@ OBJECTS = (
         changed(
             ReadWorker,
             "_serve_queries",
-            "self._replica.state",
-            "self._replica.state._replace(store=[self._replica.state.store, "
-            "*self._host.machine._leader.writes.collect_appended().values()][-1])",
+            "self._leadership.replica.state",
+            "self._leadership.replica.state._replace(store=[self._leadership.replica.state.store, "
+            "*self._leadership.host.machine._leader.writes.collect_appended().values()][-1])",
         ),
     ),
     Mutant(

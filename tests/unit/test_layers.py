@@ -101,13 +101,9 @@ if TYPE_CHECKING:
     assert not points_down("zmqraft.storage.memory", "zmqraft.client.clients")
 
 
-#: The modules of the engine that hold only data structures, which the host and its state machine share.
-SHARED_WITH_ENGINE = {"zmqraft.server.engine.queues", "zmqraft.server.engine.clients.read_budget"}
-
-
 def uses_of_engine(source: str, package: str) -> set[str]:
     """Return the imports and attributes by which some source code could reach `Engine` or `Raft`."""
-    modules = set(imports(source, package)) - SHARED_WITH_ENGINE
+    modules = set(imports(source, package))
     found = {name for name in modules if name.startswith(("zmqraft.server.engine", "zmqraft.core.raft"))}
     for node in ast.walk(ast.parse(source)):
         match node:
@@ -136,7 +132,8 @@ from zmqraft.server.runtime.host import Host, HostedMachine
 host.engine.log
 """
     found = uses_of_engine(source, "zmqraft.replicated")
-    assert found == {"zmqraft.core.raft", "zmqraft.server.engine.status", "Host", "engine"}
+    modules = {"zmqraft.core.raft", "zmqraft.server.engine.queues", "zmqraft.server.engine.status"}
+    assert found == {*modules, "Host", "engine"}
 
 
 #: The names with an underscore that the standard library documents.

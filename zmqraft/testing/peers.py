@@ -33,7 +33,7 @@ from zmqraft.replicated.store.objects import path_of, source_of
 from zmqraft.replicated.store.view import View
 from zmqraft.server.config.settings import DataSettings, ObjectLimits, PeerAddress, Settings
 from zmqraft.server.runtime.parts import Parts
-from zmqraft.server.runtime.peer import ZmqRaft, peer_from_parts
+from zmqraft.server.runtime.peer import ZmqRaft, peer_from_parts, start_new_term
 from zmqraft.storage.memory import MemoryLog, MemoryPersistence
 
 _O = TypeVar("_O", bound=PeerBase)
@@ -172,6 +172,19 @@ class _MemoryPeerBase(PeerBase):
             first, *others = errors.values()
             raise CommandError(f"{first} (and {len(others)} more)" if others else first)
 
+    def _replace_code(self, catalog: Catalog) -> None:
+        """Let the peer lead a new term with other code. To its callers, that is a failover."""
+        member = self._node.member
+        peer = self._node.peer
+        assert member is not None
+        assert isinstance(peer, ZmqRaft)
+
+        def switch() -> None:
+            member.replace_code(catalog)
+            start_new_term(peer, "the code was replaced")
+
+        peer.call_soon(switch)
+
     async def _deploy(self, objects: Objects, types: Iterable[type] | None, stacklevel: int) -> None:
         previous = await self._settle()
         classes = self._types if types is None else value_types(types)
@@ -183,10 +196,9 @@ class _MemoryPeerBase(PeerBase):
         trial = InlineLeader(_PEER_ID, catalog, node.config.limits, store, self._platform.wall_us)
         trial.run()
         _check_migrations(trial.executor)
-        assert node.member is not None
         node.catalog = catalog
         self._types = classes
-        node.member.replace_code(catalog)
+        self._replace_code(catalog)
         self._channel.adopt_objects()
         self._commands.clear()
         executor = previous

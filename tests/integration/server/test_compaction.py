@@ -542,6 +542,9 @@ class ManualHost:
         self.jobs: deque[tuple[Callable[[], Any], Callable[[Any], None]]] = deque()
         self.index = 0
 
+    def wall_seconds(self) -> float:
+        return 0.0
+
     def capture_snapshot(self, on_captured: Callable[[int, bytes], None]) -> None:
         on_captured(self.index, b"state at %d" % self.index)
 

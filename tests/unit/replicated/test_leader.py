@@ -34,8 +34,15 @@ from zmqraft.replicated.messages import (
 from zmqraft.replicated.replica import State
 from zmqraft.replicated.store.keys import encode_key
 from zmqraft.replicated.store.records import WriteSet
-from zmqraft.server.engine.queues import Wakeup
-from zmqraft.server.runtime.interface import MachineHost
+from zmqraft.server.runtime.interface import (
+    CommandQueue,
+    LeaderHandle,
+    MachineHost,
+    QueueOptions,
+    ReadBudget,
+    ReadQueue,
+    Wakeup,
+)
 
 TERM = 1
 ENTRY = LogEntry(3, TERM, EntryType.STATE, REQUEST_ID_NONE, b"data")
@@ -49,17 +56,24 @@ class Harness:
         self.start_worker = Mock()
         self.start_worker.return_value.wakeup = Wakeup()
         self.dropped = Counter[str]()
-        self.host = Mock(MachineHost, wakeup=Wakeup(), written_at={}, settings=Mock(), log=Mock())
+        self.host = Mock(MachineHost, settings=Mock(), log=Mock(), open_queues=self._open_queues)
+        self.handle = Mock(LeaderHandle, budget=ReadBudget({}))
         self.host.call_soon = lambda function: function()
         self.host.count_dropped = lambda reason: self.dropped.update([reason])
-        self.host.spare_size.return_value = math.inf
-        self.host.disk_shortage.return_value = None
+        self.handle.spare_size.return_value = math.inf
+        self.handle.disk_shortage.return_value = None
         self.host.cluster.return_value.configuration.urls = ["a"]
         self.host.log.term_at.return_value = TERM
         self.host.log.read.return_value = EntryBatch.from_entries([ENTRY])
         self.replica = Mock(state=State(Position(inline.store.origin, TERM, 1), inline.store))
         self.leader = Leader(inline.services, self.host, self.start_worker, self.replica)
-        self.commands, self.reads = self.host.open_queues.call_args.args
+
+    def _open_queues(self, term: int, options: QueueOptions) -> Mock:
+        headers = (options.query_start, options.refresh_header)
+        limits = (options.count_max, options.size_max, options.unsent_size_max)
+        self.commands = self.handle.commands = CommandQueue(term, Wakeup(), options.count_max, options.size_max)
+        self.reads = self.handle.reads = ReadQueue(term, Wakeup(), headers, limits)
+        return self.handle
 
     def steps(self, name: str) -> Steps[None]:
         """Return what the worker with this name would run."""
@@ -77,7 +91,7 @@ def test_poll_sees_the_entry_that_is_applied_while_it_awaits_read_index() -> Non
     harness.leader.receive(PendingRequest(ReadEntries(2, TERM), executors.WRITER, None, frames.append, 0))
     harness.apply(2)
     harness.apply(3)
-    (confirm,) = harness.host.begin_read.call_args.args
+    (confirm,) = harness.handle.begin_read.call_args.args
     confirm(2)
     assert [decode_response([frame]).position.log_index for frame in frames] == [3]
 
@@ -85,7 +99,7 @@ def test_poll_sees_the_entry_that_is_applied_while_it_awaits_read_index() -> Non
 def test_pending_read_of_revoked_key_gets_no_data() -> None:
     harness, frames = Harness(), list[bytes]()
     harness.leader.receive(PendingRequest(ReadEntries(1, TERM), executors.WRITER, (b"client", b"1"), frames.append, 0))
-    harness.host.identify.return_value = None
+    harness.handle.identify.return_value = None
     harness.apply(2)
     assert [decode_response([frame]).status for frame in frames] == [Status.REFUSED]
 
@@ -94,7 +108,7 @@ def test_drops_queued_command_of_downgraded_key(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr("zmqraft.replicated.leader.writes.decode_request", Mock(return_value=OpenSession()))
     harness = Harness()
     harness.commands.add(b"client", b"1", b"", b"header", b"", 0.0)
-    harness.host.identify.return_value = executors.WRITER._replace(role=KeyRole.READER)
+    harness.handle.identify.return_value = executors.WRITER._replace(role=KeyRole.READER)
     next(harness.steps("commands"))
     assert harness.dropped == {"not allowed": 1}
 
@@ -104,7 +118,7 @@ def test_refuses_a_command_after_any_decoding_error(monkeypatch: pytest.MonkeyPa
     decode = Mock(side_effect=[OverflowError, OpenSession()])
     monkeypatch.setattr("zmqraft.replicated.leader.writes.decode_request", decode)
     harness = Harness()
-    harness.host.identify.return_value = executors.WRITER
+    harness.handle.identify.return_value = executors.WRITER
     for message_id in (b"hostile", b"valid"):
         harness.commands.add(b"client", message_id, b"", b"header", b"", 0.0)
     next(harness.steps("commands"))
@@ -134,7 +148,7 @@ def test_reader_cannot_wait_for_a_queue() -> None:
 def test_waiters_leave_room_for_reads(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zmqraft.replicated.leader.reads.PENDING_COUNT_MAX", 2)
     harness, frames = Harness(), list[bytes]()
-    harness.host.commit_index = 2
+    harness.handle.commit_index = 2
     for number, operation in enumerate([*[Wait(("Inbox.items",), each) for each in range(3)], ReadEntries(0, TERM)]):
         harness.leader.receive(
             PendingRequest(operation, executors.WRITER, (b"client", b"%d" % number), frames.append, 0)
@@ -144,16 +158,16 @@ def test_waiters_leave_room_for_reads(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_entries_are_not_read_for_a_caller_that_reads_no_replies() -> None:
     harness = Harness()
-    harness.host.admit_reply.return_value = False
+    harness.handle.admit_reply.return_value = False
     harness.leader.receive(remote(ReadEntries(0, TERM), "a", 0, Mock()))
     harness.host.log.read.assert_not_called()
 
 
 def test_keys_take_turns_on_the_worker_and_one_in_debt_waits() -> None:
     harness, served = Harness(), list[str]()
-    harness.host.begin_read = lambda confirm: confirm(1)
+    harness.handle.begin_read = lambda confirm: confirm(1)
     now = harness.leader._services.now()
-    harness.host.written_at["writer"] = now
+    harness.handle.budget.written_at["writer"] = now
     harness.leader._leadership.budget.charge(Caller("c", "c", KeyRole.READER), 1.0, now)
     for number, key in enumerate("caaab"):
         reply = partial(lambda key, _: served.append(key), key)
@@ -164,9 +178,9 @@ def test_keys_take_turns_on_the_worker_and_one_in_debt_waits() -> None:
 
 
 def test_worker_waits_until_its_responses_are_taken(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmqraft.replicated.leader.reads._UNSENT_SIZE_MAX", 1)
+    monkeypatch.setattr("zmqraft.replicated.leader.reads.UNSENT_SIZE_MAX", 1)
     harness = Harness()
-    harness.host.begin_read, harness.host.call_soon = lambda confirm: confirm(1), Mock()
+    harness.handle.begin_read, harness.host.call_soon = lambda confirm: confirm(1), Mock()
     for number in range(3):
         harness.leader.receive(remote(ReadTable("KeyValue._items", b"", None), "a", number, Mock()))
     steps = harness.steps("queries")
@@ -179,10 +193,10 @@ def test_worker_waits_until_its_responses_are_taken(monkeypatch: pytest.MonkeyPa
 def test_command_counts_as_a_write_of_its_key(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zmqraft.replicated.leader.writes.decode_request", Mock(return_value=OpenSession()))
     harness = Harness()
-    harness.host.identify.return_value = executors.WRITER
+    harness.handle.identify.return_value = executors.WRITER
     harness.commands.add(b"client", b"id", b"", b"header", b"", 0.0)
     next(harness.start_worker.call_args.args[1])
-    assert [*harness.host.written_at] == [executors.WRITER.key]
+    assert [*harness.handle.budget.written_at] == [executors.WRITER.key]
 
 
 def test_values_of_a_query_are_freed_without_garbage_collection() -> None:
@@ -193,7 +207,7 @@ def test_values_of_a_query_are_freed_without_garbage_collection() -> None:
     writes.put("KeyValue._items", encode_key("key"), codec.encode((["unique marker"], 1)))
     harness.replica.state = State(position, store._replace(spaces=writes.spaces))
     _, query = encode_request(Queries([("KeyValue.items", None, codec.encode({}), b"")]))
-    harness.host.identify.return_value = executors.WRITER
+    harness.handle.identify.return_value = executors.WRITER
     harness.reads.add([b"client", b"1", b"", *query], 1, 1, harness.leader._services.now())
     steps = harness.steps("queries")
     gc.collect()

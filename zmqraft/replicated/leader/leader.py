@@ -24,8 +24,8 @@ from typing import Final
 from zmqraft.errors import CommandError
 from zmqraft.replicated import manifests
 from zmqraft.replicated.leader.executor import PendingRequest
-from zmqraft.replicated.leader.leadership import Leadership, StartWorker
-from zmqraft.replicated.leader.reads import ENCODED_REFRESH, Reads, ReadWorker
+from zmqraft.replicated.leader.leadership import ENCODED_REFRESH, Leadership, StartWorker
+from zmqraft.replicated.leader.reads import Reads, ReadWorker
 from zmqraft.replicated.leader.services import Services
 from zmqraft.replicated.leader.writes import Writes
 from zmqraft.replicated.messages import (
@@ -66,7 +66,6 @@ class Leader:
         self._read_worker = ReadWorker(self._leadership)
         self.reads = Reads(self._leadership, self._read_worker, state)
         self.writes = Writes(self._leadership)
-        host.open_queues(self.writes.queue, self._read_worker.queue)
 
     @property
     def time_offset(self) -> float | None:
@@ -86,7 +85,7 @@ class Leader:
         """Stop, and return the requests without a response."""
         leadership = self._leadership
         leadership.is_closed = True
-        self._host.close_queues()
+        leadership.handle.close()
         self.writes.stop()
         pending_reads = self.reads.close()
         self._read_worker.stop()
@@ -117,8 +116,7 @@ class Leader:
             self.submit(request)
         else:
             message_type, frames = encode_request(request.operation)
-            is_read = isinstance(request.operation, Queries)
-            self._host.enqueue(request.route, message_type, frames, request.caller, is_read=is_read)
+            self._leadership.handle.enqueue(request.route, message_type, frames, request.caller)
 
     def submit(self, request: PendingRequest) -> bool:
         """Put a request from this process into its queue. Return False if this leader is closed.

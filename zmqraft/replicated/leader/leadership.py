@@ -11,17 +11,22 @@ from zmqraft.replicated.leader.clock import LeaderClock
 from zmqraft.replicated.leader.executor import PendingRequest
 from zmqraft.replicated.leader.services import Services
 from zmqraft.replicated.leader.worker import Steps, Worker
-from zmqraft.replicated.messages import (
-    OpenSession,
-)
+from zmqraft.replicated.messages import REFRESH, OpenSession, encode_request, header_start
 from zmqraft.replicated.replica import Replica, State
-from zmqraft.server.engine.clients.read_budget import ReadBudget
-from zmqraft.server.runtime.interface import MachineHost
+from zmqraft.server.runtime.interface import MachineHost, QueueOptions
 
 #: The limits for pending commands and their bytes. They also apply to each key's queries, other reads, and waits. All
 #: keys together may have twice as much of those. Further requests are dropped and retried.
 PENDING_COUNT_MAX: Final = 8192
 PENDING_SIZE_MAX: Final = 64 * 1024 * 1024
+#: The read worker builds no more responses while the peer's thread has yet to take this many bytes of them.
+UNSENT_SIZE_MAX: Final = 4 * 1024 * 1024
+
+#: Refreshes are frequent and all the same, so they are encoded only once.
+ENCODED_REFRESH: Final = encode_request(REFRESH)
+#: The `ReadQueue` recognizes a request by its header, without decoding it.
+_, (_REFRESH_HEADER, _) = ENCODED_REFRESH
+_QUERIES_START: Final = header_start(REFRESH)
 
 StartWorker = Callable[[str, Steps[None]], Worker]
 
@@ -44,7 +49,9 @@ class Leadership:
             state.store, services.now(), is_frozen=services.is_time_frozen, is_local=host.settings.local
         )
         self.members = tuple(host.cluster().configuration.urls)
-        self.budget = ReadBudget(host.written_at)
+        options = QueueOptions(PENDING_COUNT_MAX, PENDING_SIZE_MAX, UNSENT_SIZE_MAX, _QUERIES_START, _REFRESH_HEADER)
+        self.handle = host.open_queues(self.term, options)
+        self.budget = self.handle.budget
         self.is_closed = False
         #: The pending commands and queries of this process, by message id. Whoever removes one must reply to it.
         self.local_requests: dict[bytes, PendingRequest] = {}
@@ -75,7 +82,7 @@ class Leadership:
 
     def is_revoked(self, request: PendingRequest) -> bool:
         """Return whether the key of a pending read has been revoked since it arrived. Runs in any thread."""
-        return request.route is not None and self.host.identify(request.caller.key) is None
+        return request.route is not None and self.handle.identify(request.caller.key) is None
 
     def count_dropped_soon(self, reason: str) -> None:
         """Count a dropped message. Runs in any thread."""

@@ -20,14 +20,13 @@ from zmqraft.protocol.keys import Caller, KeyRole
 from zmqraft.protocol.packing import pack
 from zmqraft.replicated.leader.executor import PendingRequest
 from zmqraft.replicated.leader.invoker import Series
-from zmqraft.replicated.leader.leadership import PENDING_COUNT_MAX, PENDING_SIZE_MAX, Leadership
+from zmqraft.replicated.leader.leadership import PENDING_COUNT_MAX, PENDING_SIZE_MAX, UNSENT_SIZE_MAX, Leadership
 from zmqraft.replicated.leader.services import reject
 from zmqraft.replicated.leader.waiters import Waiters
 from zmqraft.replicated.leader.watches import Watches, read_table
 from zmqraft.replicated.leader.worker import Steps
 from zmqraft.replicated.messages import (
     BATCH_SIZE,
-    REFRESH,
     RETURNED,
     SKIPPED,
     Queries,
@@ -39,16 +38,13 @@ from zmqraft.replicated.messages import (
     Wait,
     WatchTable,
     decode_request,
-    encode_request,
     encode_without_index,
-    header_start,
     not_understood,
     refusal,
 )
 from zmqraft.replicated.replica import State
 from zmqraft.replicated.store.view import QueryView
-from zmqraft.server.engine.clients.read_budget import FairQueue, transfer_seconds
-from zmqraft.server.engine.queues import ReadQueue
+from zmqraft.server.runtime.interface import FairQueue, transfer_seconds
 
 #: Seconds for which a request for entries waits for new ones. Clients retransmit after 0.5 s.
 POLL_TIMEOUT: Final = 0.4
@@ -56,8 +52,6 @@ POLL_TIMEOUT: Final = 0.4
 _SLICE_SECONDS: Final = 0.05
 #: Seconds after which the peer's thread leaves the remaining requests for entries to its next iteration.
 _POLL_SLICE_SECONDS: Final = 0.005
-#: The worker builds no more responses while the peer's thread has yet to take this many bytes of them.
-_UNSENT_SIZE_MAX: Final = 4 * 1024 * 1024
 #: After a job of this many seconds, the worker pauses. While it runs, the peer's thread must wait for the GIL after
 #: every system call, so consecutive long jobs could delay the heartbeats until the followers time out.
 _LONG_JOB_SECONDS: Final = 0.02
@@ -77,12 +71,6 @@ _STATE_RELEASE_INTERVAL: Final = 0.25
 _REVOKED: Final = Response(
     Status.REFUSED, refusal(AccessDeniedError("the key of this client was removed from the authorized keys"))
 )
-
-#: Refreshes are frequent and all the same, so they are encoded only once.
-ENCODED_REFRESH: Final = encode_request(REFRESH)
-#: The `ReadQueue` recognizes a request by its header, without decoding it.
-_, (_REFRESH_HEADER, _) = ENCODED_REFRESH
-_QUERIES_START: Final = header_start(REFRESH)
 
 #: The caller of the queries of this process.
 _SELF: Final = Caller("#self", "", KeyRole.PEER)
@@ -154,10 +142,6 @@ class ReadWorker:
 
     def __init__(self, leadership: Leadership) -> None:
         self._leadership = leadership
-        self._host = leadership.host
-        self._services = leadership.services
-        self._replica = leadership.replica
-        self._term = leadership.term
         # The queries whose read index is not applied yet.
         self._unapplied: deque[_ReadJob] = deque()
         # The jobs that may run. Only the worker may use _jobs, so they pass through _new_jobs.
@@ -166,8 +150,7 @@ class ReadWorker:
         # The total bytes of the responses that the worker has built, and that the peer's thread has taken.
         self._built_size = 0
         self._taken_size = 0
-        limits = PENDING_COUNT_MAX, PENDING_SIZE_MAX, _UNSENT_SIZE_MAX
-        self.queue = ReadQueue(self._term, self._host.wakeup, (_QUERIES_START, _REFRESH_HEADER), limits)
+        self.queue = leadership.handle.reads
         self._worker = leadership.start_worker("queries", self._run_read_jobs())
         self.queue.worker = self._worker.wakeup
         self.queue.on_local_reply = leadership.reply_locally
@@ -187,7 +170,7 @@ class ReadWorker:
     def answer_refreshes(self, origin: bytes) -> None:
         """Let the queue answer each `REFRESH`. That needs the origin, which a new cluster gets with an entry."""
         if origin:
-            self.queue.answer_refreshes(encode_without_index(Status.OK, [RETURNED], origin, self._term))
+            self.queue.answer_refreshes(encode_without_index(Status.OK, [RETURNED], origin, self._leadership.term))
 
     def submit(self, request: PendingRequest, build: Callable[[], Response], send: Callable[[bytes], None]) -> None:
         """Let the worker build a large response, and then call ``send`` with it in the peer's thread."""
@@ -200,7 +183,7 @@ class ReadWorker:
 
         def finish(frame: bytes) -> None:
             self._built_size += len(frame)
-            self._host.call_soon(partial(self._send_built, send, frame))
+            self._leadership.host.call_soon(partial(self._send_built, send, frame))
 
         self._new_jobs.append(_ReadJob(request.caller, run, finish))
         self._worker.wake()
@@ -217,14 +200,14 @@ class ReadWorker:
         """The main loop of the read worker."""
         jobs = self._jobs
         budget = self._leadership.budget
-        now = self._services.now
+        now = self._leadership.services.now
         while True:
             self._take_queries()
             while self._new_jobs:
                 # No variable may keep the job while this generator is idle, because its request may be large.
                 jobs.put(self._new_jobs[0].caller.key, self._new_jobs.popleft())
             started_at = now()
-            if not jobs.by_key or self._built_size - self._taken_size >= _UNSENT_SIZE_MAX or self.queue.is_full:
+            if not jobs.by_key or self._built_size - self._taken_size >= UNSENT_SIZE_MAX or self.queue.is_full:
                 yield math.inf
             elif (job := jobs.take(started_at)) is None:
                 yield jobs.ready_at()
@@ -239,18 +222,18 @@ class ReadWorker:
     def _take_queries(self) -> None:
         """Turn the new queries into jobs, once their read index is applied."""
         for serial, index, key, header, body, received_at in self.queue.take():
-            caller = _SELF if key is None else self._host.identify(key.decode())
+            caller = _SELF if key is None else self._leadership.handle.identify(key.decode())
             if caller is None:
                 self.queue.answer(serial, _REVOKED.encode())
             else:
                 run = partial(self._serve_queries, caller, (header, body), received_at)
                 self._unapplied.append(_ReadJob(caller, run, partial(self.queue.answer, serial), index))
         # Read the position after filling _unapplied. An entry is then either seen here, or `on_applied` wakes us.
-        position = self._replica.state.position
+        position = self._leadership.replica.state.position
         while self._unapplied and self._unapplied[0].read_index <= position.log_index and position.origin:
             self._new_jobs.append(self._unapplied.popleft())
         if self._unapplied:
-            self._host.hurry()
+            self._leadership.host.hurry()
 
     def _serve_queries(self, caller: Caller, frames: tuple[bytes, bytes], received_at: float) -> Steps[bytes]:
         try:
@@ -261,22 +244,24 @@ class ReadWorker:
             return Response(Status.REFUSED, not_understood(error)).encode()
         assert isinstance(queries, Queries)
         response = _REVOKED
-        if caller is _SELF or self._host.identify(caller.key) is not None:
-            response = yield from self._run_queries(queries, self._replica.state, received_at + queries.wait_max)
+        if caller is _SELF or self._leadership.handle.identify(caller.key) is not None:
+            response = yield from self._run_queries(
+                queries, self._leadership.replica.state, received_at + queries.wait_max
+            )
         frame = response.encode()
         seconds = _CONFIRMATION_SECONDS + transfer_seconds(len(frame))
-        self._leadership.budget.charge(caller, seconds, self._services.now())
+        self._leadership.budget.charge(caller, seconds, self._leadership.services.now())
         # The key may have been revoked while the queries ran.
-        if caller is not _SELF and self._host.identify(caller.key) is None:
+        if caller is not _SELF and self._leadership.handle.identify(caller.key) is None:
             return _REVOKED.encode()
         return frame
 
     def _run_queries(self, queries: Queries, state: State, expires_at: float) -> Steps[Response]:
         """Run a batch of queries. Once it has used up its time or its size, the caller must send the rest again."""
-        services = self._services
+        services = self._leadership.services
         leadership = self._leadership
         size = 0
-        now = self._services.now()
+        now = services.now()
         if now > expires_at:
             return Response(Status.OK, [SKIPPED] * len(queries.calls), state.position)
         results: list[bytes] = []
@@ -296,7 +281,7 @@ class ReadWorker:
                         services, leadership.clock, leadership.members, spaces, name, target, code
                     )
                     if successor is not None:
-                        self._host.call_soon(partial(leadership.transfer, successor))
+                        leadership.host.call_soon(partial(leadership.transfer, successor))
                     new = [result] * len(calls)
                 else:
                     series = Series(name, target, calls)
@@ -315,6 +300,7 @@ class Reads:
         self._leadership = leadership
         self._worker = worker
         self._host = leadership.host
+        self._handle = leadership.handle
         self._services = leadership.services
         self._replica = leadership.replica
         self._term = leadership.term
@@ -437,7 +423,7 @@ class Reads:
         frame = response if isinstance(response, bytes) else response.encode()
         if table is self._reads:
             self._leadership.budget.charge(request.caller, transfer_seconds(len(frame)), self._services.now())
-        if request.route is None or self._host.admit_reply(request.route, len(frame)):
+        if request.route is None or self._handle.admit_reply(request.route, len(frame)):
             request.reply(frame)
 
     def _respond_to_wait(self, request: PendingRequest, value: tuple[bool, bytes]) -> None:
@@ -458,7 +444,7 @@ class Reads:
                 self._when_applied(index, serve)
 
         self._leadership.budget.charge(request.caller, _CONFIRMATION_SECONDS, self._services.now())
-        self._host.begin_read(on_confirmed)
+        self._handle.begin_read(on_confirmed)
 
     def _when_applied(self, index: int, serve: Callable[[], None]) -> None:
         if index <= self.state.position.log_index and self.state.store.origin:
@@ -475,7 +461,7 @@ class Reads:
             self._respond(request, Response(Status.REFUSED, refusal(error)))
         else:
             # An older state could still have the item that the caller has just taken or missed.
-            index = self._host.commit_index
+            index = self._handle.commit_index
             now = self._services.now
             self._when_applied(index, lambda: self._waiters.add(request, wait, self.state.store, now()))
 
@@ -520,7 +506,7 @@ class Reads:
     def _retain_log(self, request: PendingRequest, index: int) -> None:
         if request.route is not None:
             is_copying = isinstance(request.operation, ReadState)
-            self._host.retain_log(request.route, "an observer", index, is_copying=is_copying)
+            self._handle.retain_log(request.route, "an observer", index, is_copying=is_copying)
 
     def _serve_polls(self, polls: deque[PendingRequest]) -> None:
         """Respond to requests that have waited for entries. Thousands at once would delay the heartbeats."""
@@ -543,7 +529,7 @@ class Reads:
         if index > position.log_index or log.term_at(index) != term:
             value = None  # The replica must copy the state again.
         elif index < position.log_index:
-            if request.route is not None and not self._host.admit_reply(request.route):
+            if request.route is not None and not self._handle.admit_reply(request.route):
                 self._reads.remove(request)
                 return
             value = pack(log.read(index + 1, position.log_index, BATCH_SIZE))

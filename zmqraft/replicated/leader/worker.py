@@ -19,7 +19,7 @@ from itertools import dropwhile
 from types import FrameType
 from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
-from zmqraft.server.engine.queues import Wakeup
+from zmqraft.server.runtime.interface import Wakeup
 
 _T = TypeVar("_T")
 

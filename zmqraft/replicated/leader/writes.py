@@ -12,7 +12,7 @@ from zmqraft.constants import OBJECT_ANNOUNCE, OBJECT_CALL
 from zmqraft.errors import DiskFullError
 from zmqraft.protocol.keys import KeyRole
 from zmqraft.replicated.leader.executor import Executor, ExecutorHost, PendingRequest, Proposal
-from zmqraft.replicated.leader.leadership import PENDING_COUNT_MAX, PENDING_SIZE_MAX, Leadership
+from zmqraft.replicated.leader.leadership import Leadership
 from zmqraft.replicated.messages import (
     Announce,
     Commands,
@@ -28,7 +28,6 @@ from zmqraft.replicated.messages import (
 )
 from zmqraft.replicated.replica import State
 from zmqraft.replicated.store.records import Store
-from zmqraft.server.engine.queues import CommandQueue
 
 #: Seconds before a new executor starts after the log has refused a proposal.
 _RESTART_DELAY: Final = 0.02
@@ -43,11 +42,7 @@ class Writes:
 
     def __init__(self, leadership: Leadership) -> None:
         self._leadership = leadership
-        self._host = leadership.host
-        self._services = leadership.services
-        self._replica = leadership.replica
-        self._term = leadership.term
-        self.queue = CommandQueue(self._term, self._host.wakeup, PENDING_COUNT_MAX, PENDING_SIZE_MAX)
+        self.queue = leadership.handle.commands
         # Protects _proposed, _appended and _speculative. Application threads never take it.
         self._lock = threading.Lock()
         # A proposal is in _proposed until the log has given it an index, and then in _appended until it is applied.
@@ -98,7 +93,7 @@ class Writes:
             for index in self.queue.take_indexes():
                 proposal = self._proposed.popleft()
                 self._appended[index] = proposal
-                self._speculative[self._term, index] = proposal.store
+                self._speculative[self._leadership.term, index] = proposal.store
         return self._speculative
 
     def on_applied(self, state: State) -> None:
@@ -114,11 +109,11 @@ class Writes:
                 if index > state.position.log_index:
                     break
                 proposal = self._appended.pop(index)
-                del self._speculative[self._term, index]
+                del self._speculative[self._leadership.term, index]
                 proposal.executor.committed_cost += proposal.cost
                 for request, status, value in proposal.responses:
                     if request.route is None:
-                        position = Position(proposal.store.origin, self._term, index)
+                        position = Position(proposal.store.origin, self._leadership.term, index)
                         responses.append((request, Response(status, value, position)))
         if executor is not None and executor.is_paused:
             self._command_worker.wake()
@@ -131,7 +126,7 @@ class Writes:
         All later proposals were computed from its state. So they are discarded too, and a new executor runs the calls.
         """
         self._stop_executor()
-        self._restart_at = self._services.now() + _RESTART_DELAY
+        self._restart_at = self._leadership.services.now() + _RESTART_DELAY
         self.collect_appended()
         with self._lock:
             self._proposed.clear()
@@ -145,17 +140,18 @@ class Writes:
         self.collect_appended()
         with self._lock:
             proposals = [*self._appended.values()]
-            store = proposals[-1].store if proposals else self._replica.state.store
+            store = proposals[-1].store if proposals else self._leadership.replica.state.store
         # The queue ignores an earlier executor, whose thread may still be running, by its generation.
         generation = self.queue.generation
         host = ExecutorHost(
             propose=partial(self._propose, generation),
             refill=partial(self._refill, generation),
-            shortage=self._host.disk_shortage,
-            spare_size=self._host.spare_size,
+            shortage=self._leadership.handle.disk_shortage,
+            spare_size=self._leadership.handle.spare_size,
         )
-        executor = Executor(self._services, self._term, store, self._leadership.clock, host, self._leadership.members)
-        self._command_worker = self._leadership.start_worker("commands", executor.steps())
+        leadership = self._leadership
+        executor = Executor(leadership.services, leadership.term, store, leadership.clock, host, leadership.members)
+        self._command_worker = leadership.start_worker("commands", executor.steps())
         self.executor = executor
         self.queue.executor = self._command_worker.wakeup
         self._restart_at = math.inf
@@ -168,7 +164,7 @@ class Writes:
 
     def _hand_over(self, generation: int, successor: str) -> None:
         # The log would refuse the proposal once the transfer has begun.
-        self._host.accept_proposals()
+        self._leadership.handle.accept_proposals()
         if generation == self.queue.generation:
             self._leadership.transfer(successor)
 
@@ -188,7 +184,7 @@ class Writes:
                 continue
             if request is not None:
                 request.number = number
-                self._host.written_at[request.caller.key] = self._services.now()
+                self._leadership.budget.written_at[request.caller.key] = self._leadership.services.now()
                 if isinstance(request.operation, Commands):
                     request.expires_at = received_at + request.operation.wait_max
                 inbox.append(request)
@@ -196,7 +192,7 @@ class Writes:
 
     def _decode_write(self, number: int, key: bytes, header: bytes, body: bytes) -> PendingRequest | None:
         """Return a remote request, or drop it."""
-        caller = self._host.identify(key.decode())
+        caller = self._leadership.handle.identify(key.decode())
         is_announce = header.startswith(_ANNOUNCE_START)
         role_min = KeyRole.PEER if is_announce else KeyRole.WRITER
         if caller is None or caller.role < role_min:
@@ -220,7 +216,7 @@ class Writes:
             assert request.number is not None
             reply = b""  # `on_applied` replies to local requests.
             if request.route is not None:
-                reply = encode_without_index(status, value, origin, self._term)
+                reply = encode_without_index(status, value, origin, self._leadership.term)
             replies.append((request.number, reply))
             if isinstance(request.operation, Commands) and request.operation.member_id is not None:
                 member_ids.append(request.operation.member_id.encode())
@@ -229,4 +225,4 @@ class Writes:
                 return
             self._proposed.append(proposal)
         if proposal.successor is not None:
-            self._host.call_soon(partial(self._hand_over, generation, proposal.successor))
+            self._leadership.host.call_soon(partial(self._hand_over, generation, proposal.successor))

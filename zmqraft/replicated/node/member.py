@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, NoReturn, Protocol
 
 from zmqraft._logging import get_logger
 from zmqraft.api import LogBase, SnapshotBase
@@ -95,13 +95,16 @@ class _HeldRequest(NamedTuple):
 
 
 class Threads(Protocol):
-    """The sources of concurrency, randomness and cluster time, which the simulator and test peers replace."""
+    """The sources of concurrency, randomness and time, which the simulator and test peers replace."""
 
     random: Random
     #: Whether the cluster time is exactly `wall_seconds`, because a test controls it.
     is_time_frozen: bool
     #: See `Services.skip_idle_time`.
     skip_idle_time: Callable[[float], bool] | None
+
+    def now(self) -> float:
+        """Return the monotonic time."""
 
     def wall_seconds(self) -> float:
         """Return the Unix time."""
@@ -185,7 +188,11 @@ class Member(HostedMachine):
 
     def fail(self, error: BaseException) -> None:
         """Stop the peer. Thread-safe."""
-        self._host.fail(error)
+
+        def raise_error() -> NoReturn:
+            raise error
+
+        self._host.call_soon(raise_error)
 
     def resume_from(self, state: State) -> None:
         """Repair the replica with a copy of the leader's state. Thread-safe."""
@@ -255,8 +262,8 @@ class Member(HostedMachine):
         self.replica.replace(state, force=False)
         return True
 
-    def wants_snapshot(self) -> bool:
-        return self._can_snapshot and self._history.wants_snapshot(self.replica.state, self._host.wall_seconds())
+    def wants_snapshot(self, wall_seconds: float) -> bool:
+        return self._can_snapshot and self._history.wants_snapshot(self.replica.state, wall_seconds)
 
     def snapshot_size(self) -> int:
         spaces = self.replica.state.store.spaces.values()
@@ -264,11 +271,11 @@ class Member(HostedMachine):
             return 0
         return sum(space.size + space.length * _RECORD_OVERHEAD for space in spaces)
 
-    def retention_reason(self, index: int) -> str | None:
+    def retention_reason(self, index: int, wall_seconds: float) -> str | None:
         position, store = self.replica.state
         # After a repair, the replica can be ahead of the local log.
         state = State(position._replace(log_index=min(position.log_index, self._delivered_index)), store)
-        if self._history.retains(index, state, self._host.wall_seconds()):
+        if self._history.retains(index, state, wall_seconds):
             return f"the entries up to {index} are part of the retained history"
         return None
 
@@ -278,7 +285,7 @@ class Member(HostedMachine):
         settings = host.settings
         random = self._threads.random
         self._own_caller = Caller("" if settings.keys is None else settings.keys.public, self._id, KeyRole.PEER)
-        self._invoker = Invoker(self._id, self._limits, host.now)
+        self._invoker = Invoker(self._id, self._limits, self._threads.now)
         self._history = History(host.log, self._limits, random.random())
         self._services = Services(
             self._id,
@@ -287,7 +294,7 @@ class Member(HostedMachine):
             self._limits,
             self._invoker,
             random,
-            host.now,
+            self._threads.now,
             self._threads.wall_seconds,
             settings.max_log_entry_data_size,
             self._verify,
@@ -300,15 +307,10 @@ class Member(HostedMachine):
         self._update_routing()
 
     def replace_code(self, catalog: Catalog) -> None:
-        """Let a test peer lead a new term with other code. To its callers, that is a failover. Thread-safe."""
-
-        def switch() -> None:
-            self.manifest = manifests.encode(catalog)
-            self._catalog = catalog
-            self._services = replace(self._services, catalog=catalog, manifest=self.manifest)
-            self._host.start_new_term("the code was replaced")
-
-        self._host.call_soon(switch)
+        """Use other code in later terms. Only a test peer does this, and it starts a new term at once."""
+        self.manifest = manifests.encode(catalog)
+        self._catalog = catalog
+        self._services = replace(self._services, catalog=catalog, manifest=self.manifest)
 
     def _verify(self, store: Store) -> None:
         """Run the startup check now, if this peer is elected before `Node` has run it."""
@@ -346,7 +348,8 @@ class Member(HostedMachine):
 
     def _update_routing(self) -> None:
         cluster = self._host.cluster()
-        urls = {peer_id: url for peer_id, url in self._host.link_urls().items() if peer_id != self._id}
+        link_urls = self._host.survey(self._threads.now()).link_urls
+        urls = {peer_id: url for peer_id, url in link_urls.items() if peer_id != self._id}
         self._log_new_cluster(cluster)
         submit = self.submit if cluster.is_leader else None
         is_voter = self._id in cluster.configuration
@@ -392,7 +395,7 @@ class Member(HostedMachine):
         # After a restore, a majority must have left the old cluster before this one serves.
         reason = None
         if may_lead and self._leader is None and state.store.entry_id == RESTORED:
-            reason = explain_wait(self._host, self._host.now())
+            reason = explain_wait(self._host, self._threads.now())
         if reason not in (None, self.restore_wait):
             logger.warning("%s: %s", self._id, reason)
         self.restore_wait = reason
@@ -404,7 +407,7 @@ class Member(HostedMachine):
             self._release(math.inf)
 
     def _start_worker(self, name: str, steps: Steps[None]) -> Worker:
-        worker = self._threads.start_worker(f"zmqraft {self._id} {name}", steps, self._host.fail)
+        worker = self._threads.start_worker(f"zmqraft {self._id} {name}", steps, self.fail)
         self._workers.append(worker)
         return worker
 
@@ -427,7 +430,7 @@ class Member(HostedMachine):
         if request.route is not None and (len(self._held) >= _HELD_COUNT_MAX or self._held_size >= _HELD_SIZE_MAX):
             self._reject(request, status)
         else:
-            self._held.append(_HeldRequest(self._host.now() + POLL_TIMEOUT, request, status))
+            self._held.append(_HeldRequest(self._threads.now() + POLL_TIMEOUT, request, status))
             self._held_size += request.size
 
     def _release(self, now: float) -> None:

@@ -91,9 +91,6 @@ class NodeRole(enum.Enum):
 class NodePlatform(Threads, Protocol):
     """The clocks, threads and sockets of a node, which the simulator replaces. Times are in seconds."""
 
-    def now(self) -> float:
-        """Return the monotonic time."""
-
     def start_driver(self, session: CallSession) -> SessionDriver:
         """Run a session in a new thread."""
 

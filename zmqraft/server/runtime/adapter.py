@@ -226,7 +226,7 @@ class MachineAdapter(HostedMachine):
         return f"the state machine of {self.id} raised {type(error).__name__}; {remedy}"
 
     def _count_malformed(self) -> None:
-        self._host.engine.dropped["malformed message"] += 1
+        self._host.count_dropped("malformed message")
 
     # --- roles --------------------------------------------------------------------------------------------------------
 
@@ -341,7 +341,7 @@ class MachineAdapter(HostedMachine):
                 self._message_count += 1
                 self._message_size += size
         if is_full:
-            self._host.engine.dropped["too many pending calls"] += 1
+            self._host.count_dropped("too many pending calls")
             self._fail_message(route, f"too many messages wait for the state machine of {self.id}; try again later")
         else:
             self._host.submit(partial(self._handle_message, route, message_type, frames, size))
@@ -376,11 +376,10 @@ class MachineAdapter(HostedMachine):
 
     def _send(self, route: Route, frames: list[bytes]) -> None:
         identity, _ = route
-        engine = self._host.engine
-        if engine.unread.has_capacity(identity, sum(map(len, frames))):
+        if self._host.engine.unread.has_capacity(identity, sum(map(len, frames))):
             self._host.send(route, frames)
         else:
-            engine.dropped["too many unread replies"] += 1
+            self._host.count_dropped("too many unread replies")
 
     def _in_peer_thread(self, callback: Callable[[], object]) -> None:
         if self._host.in_peer_thread():

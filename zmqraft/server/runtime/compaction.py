@@ -75,6 +75,9 @@ _Result = TypeVar("_Result")
 class CompactionHost(Protocol):
     """The services that a `Compactor` requires from its peer. All callbacks run in the peer's thread."""
 
+    def wall_seconds(self) -> float:
+        """Return the Unix time."""
+
     def capture_snapshot(self, on_captured: Callable[[int, CapturedState | Exception], None]) -> None:
         """Report the last applied index and the state there, or the exception that the state machine has raised."""
 
@@ -95,13 +98,13 @@ class CompactedMachine(Protocol):
 
     has_snapshots: bool
 
-    def wants_snapshot(self) -> bool:
+    def wants_snapshot(self, wall_seconds: float) -> bool:
         """See `HostedMachine.wants_snapshot`."""
 
     def snapshot_size(self) -> int:
         """See `HostedMachine.snapshot_size`."""
 
-    def retention_reason(self, index: int) -> str | None:
+    def retention_reason(self, index: int, wall_seconds: float) -> str | None:
         """See `HostedMachine.retention_reason`."""
 
 
@@ -327,7 +330,7 @@ class Compactor:
             names = " and ".join(legacy)
             return f"the request ids up to entry {index} must expire first, because {names} might be running zmq-raft"
         has_space = self._engine.spare_size == math.inf
-        if has_space and (reason := self._machine.retention_reason(index)) is not None:
+        if has_space and (reason := self._machine.retention_reason(index, self._host.wall_seconds())) is not None:
             return reason
         # Followers copy the old snapshot, and observers a recent state.
         size = self._log.snapshot.size
@@ -345,7 +348,7 @@ class Compactor:
             return False  # A persistent state machine can be ahead of a log that was repaired.
         if self._engine.spare_size < math.inf and (size := self._expected_size()):
             return self._is_due_early(now, applied, size)
-        if self._machine.wants_snapshot():
+        if self._machine.wants_snapshot(self._host.wall_seconds()):
             return True
         if self._is_automatic and compact.after_bytes is not None:
             size_max = max(compact.after_bytes, self._estimated_size())

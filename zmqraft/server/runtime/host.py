@@ -18,7 +18,7 @@ from typing import Any, Literal, NoReturn, Protocol, TypeVar
 from zmqraft._logging import get_logger
 from zmqraft.api import LogBase, PersistenceBase, SnapshotBase
 from zmqraft.api.state_machine import Route as Route
-from zmqraft.constants import CUSTOM_ID_PREFIX, FAILED
+from zmqraft.constants import CUSTOM_ID_PREFIX, FAILED, OBJECT_QUERY
 from zmqraft.core.raft import Role
 from zmqraft.errors import ConfigurationError, PeerFailedError, RemoteProtocolError, StorageError, ZmqRaftError, shown
 from zmqraft.protocol import EntryBatch, Protocols
@@ -27,7 +27,7 @@ from zmqraft.protocol.request_id import request_id_to_base64
 from zmqraft.protocol.results import encode_results
 from zmqraft.server.config.settings import Limits, Settings
 from zmqraft.server.engine.clients.backpressure import COUNTED_SIZE_MIN
-from zmqraft.server.engine.clients.read_budget import WRITE_WINDOW
+from zmqraft.server.engine.clients.read_budget import WRITE_WINDOW, ReadBudget
 from zmqraft.server.engine.clients.requests import ACCEPT_AFTER, UNCOMMITTED_SIZE_MAX
 from zmqraft.server.engine.clients.router import ReplyQueue
 from zmqraft.server.engine.engine import Changes, Engine
@@ -38,7 +38,7 @@ from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.server.engine.queues import ApplyQueue, CommandQueue, ReadQueue, Wakeup
 from zmqraft.server.engine.status import SECONDS, Histogram, planned
 from zmqraft.server.runtime.compaction import CapturedState, Compactor
-from zmqraft.server.runtime.interface import ClusterView, PeerSurvey
+from zmqraft.server.runtime.interface import ClusterView, LeaderHandle, PeerSurvey, QueueOptions
 from zmqraft.server.runtime.local_updates import InternalClientBase, LocalUpdates
 from zmqraft.server.runtime.results import ResultCache, fitting
 from zmqraft.storage import FileLog
@@ -205,7 +205,7 @@ class HostedMachine(ABC):
     def fail_running_call(self) -> None:
         """Fail the running query or message for good, so that a retry cannot hang the next leader."""
 
-    def wants_snapshot(self) -> bool:
+    def wants_snapshot(self, wall_seconds: float) -> bool:
         """Return whether a snapshot is due, regardless of the thresholds. Not called while a snapshot is deferred."""
         return False
 
@@ -213,7 +213,7 @@ class HostedMachine(ABC):
         """Return the approximate bytes of a snapshot of the current state, or 0 if that is unknown."""
         return 0
 
-    def retention_reason(self, index: int) -> str | None:
+    def retention_reason(self, index: int, wall_seconds: float) -> str | None:
         """Return why the log must not be compacted up to ``index`` yet, or None. A forced compaction ignores it."""
         return None
 
@@ -279,7 +279,6 @@ class Host:
         self.wall_seconds = platform.wall_seconds
         self.in_peer_thread = platform.in_peer_thread
         self.hurry = platform.hurry
-        self.identify = platform.identify
         self.wakeup = platform.peer_wakeup
         self._platform = platform
         self.applier_wakeup = platform.applier_wakeup
@@ -300,10 +299,6 @@ class Host:
             on_request=self._on_message if machine.is_exclusive else None,
             limits=limits,
         )
-        self.written_at = engine.written_at
-        # The executor calls these two in every round. Unlike methods, they add no Python call.
-        self.disk_shortage: Callable[[], str | None] = partial(getattr, engine.clients, "rejection_reason")
-        self.spare_size: Callable[[], float] = partial(getattr, engine, "spare_size")
         self.compactor = Compactor(engine, self, machine, deferred)
         self._results = ResultCache()
         self.local_updates = LocalUpdates(
@@ -527,7 +522,7 @@ class Host:
             news = "no leader" if leader_id is None else f"{leader_id} is the leader"
             logger.info("%s: %s in term %d: %s", self.id, news, term, reason, extra=extra)
         if changes.leader or changes.configuration or changes.links:
-            self.local_updates.on_cluster_change(leader_id, self.link_urls())
+            self.local_updates.on_cluster_change(leader_id, self._link_urls())
         platform.on_changes(changes)
         self.machine.on_changes(changes)
         if changes.leader:
@@ -793,54 +788,24 @@ class Host:
         awaited_foreign = frozenset[str]()
         if foreign and not engine.raft.is_admitted:
             awaited_foreign = foreign.intersection(engine.admission.status(now)["waitingFor"])
-        return PeerSurvey(acknowledged, foreign, awaited_foreign)
+        return PeerSurvey(self._link_urls(), acknowledged, foreign, awaited_foreign)
 
-    def link_urls(self) -> dict[str, str]:
+    def _link_urls(self) -> dict[str, str]:
         return self.settings.link_urls(self.engine.known_urls)
 
-    def open_queues(self, commands: CommandQueue, reads: ReadQueue) -> None:
-        self.engine.commands = commands
-        self.engine.reads = reads
-
-    def close_queues(self) -> None:
-        self.engine.commands = None
-        self.engine.reads = None
-
-    def enqueue(
-        self, route: Route, message_type: bytes, frames: Sequence[bytes], caller: Caller, *, is_read: bool
-    ) -> None:
-        if is_read:
-            self.engine.queue_read(route, message_type, frames, caller, self.now())
-        else:
-            self.engine.queue_call(route, message_type, frames, caller, self.now())
-        self.engine.needs_iteration = True
-
-    def begin_read(self, callback: Callable[[int | None], None]) -> None:
-        self.engine.begin_read(callback)
-
-    def admit_reply(self, route: Route, size: int = COUNTED_SIZE_MIN) -> bool:
-        identity, _ = route
-        if self.engine.unread.has_capacity(identity, size):
-            return True
-        self.count_dropped("too many unread replies")
-        return False
+    def open_queues(self, term: int, options: QueueOptions) -> LeaderHandle:
+        handle = _LeaderHandle(self, self._platform, term, options)
+        self.engine.commands = handle.commands
+        self.engine.reads = handle.reads
+        return handle
 
     def count_dropped(self, reason: str) -> None:
         self.engine.dropped[reason] += 1
-
-    def retain_log(self, route: Route, name: str, index: int, *, is_copying: bool) -> None:
-        identity, _ = route
-        self.engine.clients.log_readers.record(identity, name, index, self.now(), is_copying=is_copying)
 
     def transfer_leadership(self, target_id: str | None, now: float, reason: str, *, is_planned: bool) -> None:
         if is_planned:
             reason = planned(reason)
         self.engine.transfer.begin(target_id, now, reason, force=False)
-
-    def start_new_term(self, reason: str) -> None:
-        now = self.now()
-        self.engine.raft.step_down(now, reason)
-        self.engine.raft.become_candidate(now, reason)
 
     # --- `CompactionHost` ---------------------------------------------------------------------------------------------
 
@@ -871,6 +836,52 @@ class Host:
     def on_compacted(self, index: int) -> None:
         """See `CompactionHost.on_compacted`."""
         self._platform.emit("compact", index)
+
+
+class _LeaderHandle:
+    """Implements `LeaderHandle`, which documents the members."""
+
+    def __init__(self, host: Host, platform: Platform, term: int, options: QueueOptions) -> None:
+        engine = host.engine
+        self._host = host
+        self._engine = engine
+        self.commands = CommandQueue(term, platform.peer_wakeup, options.count_max, options.size_max)
+        headers = (options.query_start, options.refresh_header)
+        limits = (options.count_max, options.size_max, options.unsent_size_max)
+        self.reads = ReadQueue(term, platform.peer_wakeup, headers, limits)
+        self.budget = ReadBudget(engine.written_at)
+        # These functions run for every request, or for every batch of commands. Methods would add a Python call.
+        self.identify = platform.identify
+        self.disk_shortage: Callable[[], str | None] = partial(getattr, engine.clients, "rejection_reason")
+        self.spare_size: Callable[[], float] = partial(getattr, engine, "spare_size")
+        self.accept_proposals = host.accept_proposals
+        self.begin_read = engine.begin_read
+
+    @property
+    def commit_index(self) -> int:
+        return self._host.commit_index
+
+    def enqueue(self, route: Route, message_type: bytes, frames: Sequence[bytes], caller: Caller) -> None:
+        if message_type == OBJECT_QUERY:
+            self._engine.queue_read(route, message_type, frames, caller, self._host.now())
+        else:
+            self._engine.queue_call(route, message_type, frames, caller, self._host.now())
+        self._engine.needs_iteration = True
+
+    def admit_reply(self, route: Route, size: int = COUNTED_SIZE_MIN) -> bool:
+        identity, _ = route
+        if self._engine.unread.has_capacity(identity, size):
+            return True
+        self._host.count_dropped("too many unread replies")
+        return False
+
+    def retain_log(self, route: Route, name: str, index: int, *, is_copying: bool) -> None:
+        identity, _ = route
+        self._engine.clients.log_readers.record(identity, name, index, self._host.now(), is_copying=is_copying)
+
+    def close(self) -> None:
+        self._engine.commands = None
+        self._engine.reads = None
 
 
 def _raise(error: BaseException) -> NoReturn:

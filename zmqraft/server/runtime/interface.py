@@ -1,7 +1,10 @@
-"""What a host offers its state machine. Replicated objects reach the peer through nothing else.
+"""What a `Host`, the event loop of a peer, offers its state machine. Replicated objects use nothing else of the peer.
 
-The engine and Raft belong to the peer's thread, and their attributes are stale while the commit loop runs. So a state
-machine never sees them. It gets a `MachineHost`, whose members are grouped by the threads that may use them.
+The engine and Raft belong to the peer's thread. Their attributes are stale while the compiled commit loop runs in their
+place. So a state machine never sees them. It gets a `MachineHost`, and for each term in which it leads, a
+`LeaderHandle`. The members of both are grouped by the threads that may use them.
+
+This module also exports the data structures that a state machine shares with the engine.
 """
 
 from __future__ import annotations
@@ -14,10 +17,24 @@ from zmqraft.api.state_machine import Route
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.protocol.keys import Caller
 from zmqraft.server.config.settings import Settings
+from zmqraft.server.engine.clients.read_budget import FairQueue, ReadBudget, transfer_seconds
 from zmqraft.server.engine.engine import Changes
 from zmqraft.server.engine.queues import CommandQueue, ReadQueue, Wakeup
 
-__all__ = ["Changes", "ClusterView", "MachineHost", "PeerSurvey"]
+__all__ = [
+    "Changes",
+    "ClusterView",
+    "CommandQueue",
+    "FairQueue",
+    "LeaderHandle",
+    "MachineHost",
+    "PeerSurvey",
+    "QueueOptions",
+    "ReadBudget",
+    "ReadQueue",
+    "Wakeup",
+    "transfer_seconds",
+]
 
 
 class ClusterView(NamedTuple):
@@ -25,11 +42,11 @@ class ClusterView(NamedTuple):
 
     term: int
     is_leader: bool
-    #: The leader to which clients are redirected, and the reason for the last change of that.
+    #: The leader to which clients are redirected, and the reason why `leader_id` has last changed.
     leader_id: str | None
     leader_change_reason: str
     configuration: ClusterConfiguration
-    #: None while it is unknown.
+    #: None until this peer has learned the id of its cluster.
     cluster_id: str | None
     #: Whether this peer may take part in Raft; see docs/protocol.md, "Admission".
     is_admitted: bool
@@ -42,6 +59,8 @@ class ClusterView(NamedTuple):
 class PeerSurvey(NamedTuple):
     """What one peer knows about the others. It takes longer to collect than a `ClusterView`."""
 
+    #: The URLs to connect to, by id, for the members and all other peers that this peer may need to contact.
+    link_urls: dict[str, str]
     #: The peers that have acknowledged an entry of this leader.
     acknowledged: frozenset[str]
     #: The peers at whose addresses another cluster has recently responded.
@@ -50,79 +69,103 @@ class PeerSurvey(NamedTuple):
     awaited_foreign: frozenset[str]
 
 
+class QueueOptions(NamedTuple):
+    """The limits of a leader's `CommandQueue` and `ReadQueue`, and the headers by which the latter recognizes reads."""
+
+    #: The limit for the number of pending commands. The pending reads of each client key have the same limit.
+    count_max: int
+    #: The same kind of limit for their size in bytes.
+    size_max: int
+    #: The bytes of unsent replies at which `ReadQueue.is_full` is set.
+    unsent_size_max: int
+    #: The start of the header of every query.
+    query_start: bytes
+    #: The whole header of a refresh, which is a query that asks only for the read index.
+    refresh_header: bytes
+
+
 class MachineHost(Protocol):
-    """The part of a `Host` that its `HostedMachine` may use. Times are in seconds, and sizes in bytes."""
+    """The part of a `Host` that its `HostedMachine` may use in any role. Times are monotonic, in seconds."""
 
     # --- any thread ---------------------------------------------------------------------------------------------------
 
     settings: Settings
-    #: Wakes the peer's thread. The queues need it.
-    wakeup: Wakeup
-    #: When each key has last written, for a `ReadBudget`. The state machine records the writes that it runs.
-    written_at: dict[str, float]
 
     @property
     def is_leader(self) -> bool:
         """Whether this peer leads. Outside the peer's thread, that may change at any moment."""
 
-    @property
-    def commit_index(self) -> int:
-        """The highest index that this peer knows to be committed."""
-
-    def now(self) -> float:
-        """Return the monotonic time."""
-
-    def wall_seconds(self) -> float:
-        """Return the Unix time."""
-
-    def identify(self, key: str) -> Caller | None:
-        """Return the caller with this public key, or None if it is revoked."""
-
-    def disk_shortage(self) -> str | None:
-        """Return why this leader must reject writes that need more disk space, or None."""
-
-    def spare_size(self) -> float:
-        """Return how much may still be written in order to free disk space, or infinity if there is no shortage."""
-
-    def hurry(self) -> None:
-        """Suspend `HostedMachine.apply_delay` for a moment, because someone waits for the next entries."""
-
     def call_soon(self, callback: Callable[[], object]) -> None:
-        """Schedule ``callback`` in the peer's thread. It is dropped if the peer stops first."""
+        """Schedule ``callback`` in the peer's thread. If it raises an exception, the peer stops with that error.
+
+        The callback is dropped if the peer stops first.
+        """
 
     def send(self, route: Route, frames: Sequence[bytes]) -> None:
         """Reply to a message that the state machine has received."""
 
-    def fail(self, error: BaseException) -> None:
-        """Stop the peer by raising an exception in its thread."""
+    def hurry(self) -> None:
+        """Suspend `HostedMachine.apply_delay` for a moment, because someone waits for the next entries."""
 
     # --- only the peer's thread, or while `HostedMachine.start` or `HostedMachine.close` runs -------------------------
 
-    #: The state machine must only read it.
+    #: The state machine must not change the log.
     log: LogBase
 
     def cluster(self) -> ClusterView:
         """Return the current view of the cluster."""
 
     def survey(self, now: float) -> PeerSurvey:
-        """Return which other peers have joined this cluster, and which belong to another one."""
+        """Return the addresses of the other peers, and which of them have joined this cluster or another one."""
 
-    def link_urls(self) -> dict[str, str]:
-        """Return the URLs to connect to, by id, for the members and all other peers that this one may need."""
+    def count_dropped(self, reason: str) -> None:
+        """Count a dropped message for the status."""
 
-    def open_queues(self, commands: CommandQueue, reads: ReadQueue) -> None:
-        """Put calls and queries into these queues instead of passing them to `HostedMachine.on_request`."""
+    def open_queues(self, term: int, options: QueueOptions) -> LeaderHandle:
+        """Begin to serve requests as the leader of ``term``.
 
-    def close_queues(self) -> None:
-        """Stop using the queues. The state machine must respond to the requests that remain in them."""
+        Until `LeaderHandle.close`, commands and queries go to the queues of the handle instead of
+        `HostedMachine.on_request`.
+        """
 
-    def enqueue(
-        self, route: Route, message_type: bytes, frames: Sequence[bytes], caller: Caller, *, is_read: bool
-    ) -> None:
-        """Put a request into one of the open queues, or drop it if that is full."""
+    def transfer_leadership(self, target_id: str | None, now: float, reason: str, *, is_planned: bool) -> None:
+        """Begin to hand over to the member ``target_id``. With None, any member that has the whole log will do.
+
+        Does nothing if this peer does not lead, or is already transferring. A planned transfer is not counted as a
+        failover.
+        """
+
+
+class LeaderHandle(Protocol):
+    """What a state machine needs to serve requests during one term as the leader. Sizes are in bytes."""
+
+    # --- any thread; the queues say which of their methods belong to which thread -------------------------------------
+
+    commands: CommandQueue
+    reads: ReadQueue
+    #: Limits the time that the reads of each key take. The state machine must record its writes in ``written_at``.
+    budget: ReadBudget
+
+    def identify(self, key: str) -> Caller | None:
+        """Return the caller with this public key, or None if the key is revoked."""
+
+    def disk_shortage(self) -> str | None:
+        """Return why this leader must reject writes that need more disk space, or None."""
+
+    def spare_size(self) -> float:
+        """Return how much may still be written in order to free disk space, or infinity if this disk is not low."""
+
+    # --- only the peer's thread, or while `HostedMachine.close` runs --------------------------------------------------
+
+    @property
+    def commit_index(self) -> int:
+        """The highest index that this peer knows to be committed."""
+
+    def enqueue(self, route: Route, message_type: bytes, frames: Sequence[bytes], caller: Caller) -> None:
+        """Put a query into `reads`, or any other request into `commands`. Drop the request if its queue is full."""
 
     def accept_proposals(self) -> None:
-        """Append the proposals in the command queue now. If the log refuses one, call `HostedMachine.on_refusal`."""
+        """Append the proposals in `commands` now. If the log refuses one, call `HostedMachine.on_refusal`."""
 
     def begin_read(self, callback: Callable[[int | None], None]) -> None:
         """Begin a linearizable read (ReadIndex; Raft thesis, §6.4).
@@ -132,19 +175,13 @@ class MachineHost(Protocol):
         """
 
     def admit_reply(self, route: Route, size: int = ...) -> bool:
-        """Return whether a client has room for a reply, by default for a large one. If not, count that as dropped."""
+        """Return whether a client has room for a reply of ``size`` bytes, or by default, for a large reply.
 
-    def count_dropped(self, reason: str) -> None:
-        """Count a dropped message for the status."""
+        If the client has too many unread replies, this reply is counted as dropped, and must not be sent.
+        """
 
     def retain_log(self, route: Route, name: str, index: int, *, is_copying: bool) -> None:
         """Delay compaction, because a client needs the entries after ``index``. Operators see its ``name``."""
 
-    def transfer_leadership(self, target_id: str | None, now: float, reason: str, *, is_planned: bool) -> None:
-        """Begin to hand over to a member, or with None, to any that has the whole log.
-
-        Does nothing if this peer does not lead, or is already transferring. A planned transfer counts as no failover.
-        """
-
-    def start_new_term(self, reason: str) -> None:
-        """Step down, and campaign at once. Test peers imitate a failover with this."""
+    def close(self) -> None:
+        """Stop filling the queues. The state machine must respond to the requests that remain in them."""

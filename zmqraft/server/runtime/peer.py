@@ -581,6 +581,13 @@ def begin_close(peer: ZmqRaft) -> None:
     peer._opened.wake()
 
 
+def start_new_term(peer: ZmqRaft, reason: str) -> None:
+    """Step down and campaign at once, so that a test peer can imitate a failover. Call this in the peer's thread."""
+    now = time.monotonic()
+    peer.engine.raft.step_down(now, reason)
+    peer.engine.raft.become_candidate(now, reason)
+
+
 class _Worker(NamedTuple):
     """A background thread and its jobs. The job None stops it."""
 
