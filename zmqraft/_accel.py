@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Final
 
 _PACKAGE: Final = "zmqraft._speedups"
-#: Keep in sync with setup.py.
+#: The names of the compiled modules. Keep this list in sync with setup.py.
 _MODULES: Final = (
     "frames",
     "log_index",
@@ -39,7 +39,7 @@ _MODULES: Final = (
 
 
 def env_flag(name: str) -> bool:
-    """Return whether an environment variable is set to something other than 0."""
+    """Return whether an environment variable is set to a value other than 0 or the empty string."""
     return os.environ.get(name, "") not in ("", "0")
 
 
@@ -47,7 +47,10 @@ def _find_in_checkout() -> None:
     """Make the compiled modules importable in a checkout, where they are next to the package instead of inside it."""
     root = Path(__file__).parent.parent
     source = root / "_speedups" / "__init__.py"
-    if importlib.util.find_spec(_PACKAGE) is not None or not (source.is_file() and (root / "setup.py").is_file()):
+    if importlib.util.find_spec(_PACKAGE) is not None:
+        return  # The modules are installed inside the package.
+    is_checkout = source.is_file() and (root / "setup.py").is_file()
+    if not is_checkout:
         return
     spec = importlib.util.spec_from_file_location(_PACKAGE, source, submodule_search_locations=[str(source.parent)])
     if spec is not None and spec.loader is not None:
@@ -78,5 +81,5 @@ def _choose() -> tuple[bool, str]:
 
 #: Whether the compiled modules were explicitly disabled.
 EXTENSIONS_DISABLED: Final = env_flag("ZMQRAFT_NO_EXTENSIONS")
-#: Whether the compiled modules are in use, and the reason if they are not.
+#: EXTENSIONS is whether the compiled modules are in use. If they are not, PURE_REASON says why. Otherwise it is empty.
 EXTENSIONS, PURE_REASON = _choose()

@@ -1,7 +1,8 @@
 """Loggers whose handlers run in a separate thread, so that a blocked handler cannot stop a peer or a client.
 
-Records go through one bounded queue per process. They reach the same filters and handlers as without it, in order.
-Queuing takes no lock, so it is safe in a signal handler and in a thread that is aborted.
+Log records go through one bounded queue per process. A *writer thread* takes them from the queue, and passes them to
+the usual filters and handlers, in order. Queuing takes no lock, so it is safe in a signal handler, and in a thread that
+an asynchronous exception can abort at any point.
 
 Records may quote untrusted data, so their control characters are escaped before any handler sees them.
 """
@@ -23,9 +24,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-#: The number of queued records at which new ones are dropped. It is doubled for critical ones, as from a fail-stop.
+#: The number of queued records at which new records are dropped. The limit is doubled for critical records, such as the
+#: one that says why a peer has stopped.
 _QUEUE_LENGTH_MAX: Final = 1000
-#: Seconds for which the main thread waits for its own record, to keep that in order with the rest of its output.
+#: Seconds for which the main thread waits until its record is handled, so that the record appears in order with the
+#: thread's other output.
 _MAIN_THREAD_WAIT: Final = 0.1
 #: Seconds to wait for queued records when a peer or client stops, or the process forks.
 _CLOSE_WAIT: Final = 1.0
@@ -36,13 +39,14 @@ _CONTROLS: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-
 
 
 def escape_controls(text: str) -> str:
-    """Escape the characters that a terminal would interpret, other than tab and newline. JSON remains valid."""
+    """Escape the characters that a terminal would interpret, other than tab and newline."""
+    # These are JSON's own escapes, so a text that is JSON remains valid JSON.
     return _CONTROLS.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
 
 
 def _escape_record(record: logging.LogRecord) -> None:
     """Escape the message and the traceback. Indent continuation lines, so that a message cannot forge a record."""
-    # If formatting fails, the handler reports that.
+    # Formatting errors are ignored here, because the handler formats the record again, and reports them.
     with contextlib.suppress(Exception):
         message = record.getMessage()
         escaped = re.sub(r"\n(?=\S)", "\n  ", escape_controls(message))
@@ -56,7 +60,7 @@ def _escape_record(record: logging.LogRecord) -> None:
 
 
 class LogQueue:
-    """The records that await their handlers. Its thread exists only while there are any."""
+    """A queue of log records that wait for their handlers. The writer thread exists only while there are records."""
 
     def __init__(self) -> None:
         #: Whether every thread waits for its records, so that a test can inspect them at once.
@@ -64,22 +68,27 @@ class LogQueue:
         self.reset()
 
     def reset(self) -> None:
-        """Start empty, as a forked child must."""
+        """Start with an empty queue and no writer thread. A forked child calls this, because it inherits no threads."""
         #: The number of records that did not fit into the queue.
         self.dropped = 0
+        # How many of the dropped records a warning has already reported.
         self._reported = 0
+        # Each job passes one record to its handlers, or wakes a caller of `flush`.
         self._jobs: deque[Callable[[], object]] = deque()
+        # Held by the thread that is running jobs, and during a `pause`.
         self._writer_lock = threading.Lock()
+        # The ids of the thread that is running jobs, and of the thread that has paused the queue.
         self._writer_id: int | None = None
         self._paused_by: int | None = None
+        # When the current job began, or infinity if no job is running.
         self._busy_since = math.inf
 
     def defer(self, target: logging.Logger | logging.Handler, record: logging.LogRecord) -> bool:
-        """Queue a record for the writer thread. This is a logging filter of ``target``.
+        """Queue a record for the writer thread. This method is installed as a logging filter of ``target``.
 
         Returns:
-            False in the thread that logs. The writer thread then hands the record to ``target`` again, and this time
-            the result is True.
+            Whether ``target`` may handle the record now. In the thread that logs, this is False. The writer thread then
+            passes the record to ``target`` again, and this time the result is True.
         """
         if not self._can_defer():
             _escape_record(record)
@@ -90,30 +99,42 @@ class LogQueue:
         if len(self._jobs) >= length_max:
             self.dropped += 1
             return False
-        if not all(isinstance(each, str | int | float | None) for each in record.args or ()):
-            # The arguments may change meanwhile. If formatting fails, the handler reports that.
+        arguments = record.args or ()
+        are_immutable = all(isinstance(argument, str | int | float | None) for argument in arguments)
+        if not are_immutable:
+            # Format the message now, because the arguments may change while the record is queued. If formatting fails,
+            # the handler tries again, and reports the error.
             with contextlib.suppress(Exception):
                 record.msg = record.getMessage()
                 record.args = ()
-        self._submit(partial(contextvars.copy_context().run, target.handle, record))
+        # Filters and handlers see the context variables of the thread that logs.
+        context = contextvars.copy_context()
+        self._submit(partial(context.run, target.handle, record))
         if self.is_synchronous:
             self.flush(EXIT_WAIT)
         elif threading.current_thread() is threading.main_thread() and running_loop() is None:
-            # An event loop must not wait, because it may have leases to renew.
+            # The main thread waits only if it runs no event loop, because a blocked loop could not renew its leases.
             self.flush(_MAIN_THREAD_WAIT)
         return False
 
     def flush(self, timeout: float = _CLOSE_WAIT) -> bool:
-        """Return whether the queued records are handled, after waiting for that.
+        """Wait up to ``timeout`` seconds until the queued records are handled.
 
         The time for which a handler has already been blocked counts toward ``timeout``. A stuck handler therefore
-        delays one flush, and later ones return at once.
+        delays one flush, and later flushes return at once.
+
+        Returns:
+            Whether the records were handled in time.
         """
-        if not self._can_defer() or not (self._jobs or self._writer_lock.locked()):
+        if not self._can_defer():
+            return True
+        is_idle = not self._jobs and not self._writer_lock.locked()
+        if is_idle:
             return True
         remaining = self._remaining(timeout)
         if not remaining:
             return False
+        # Jobs run in order, so a job that releases this lock runs after all records that are queued now.
         done = threading.Lock()
         done.acquire()
         self._submit(done.release)
@@ -124,7 +145,10 @@ class LogQueue:
 
         A running handler may hold a lock, such as that of its stream, which would never be released in the child.
         """
-        if self._can_defer() and self._writer_lock.acquire(timeout=self._remaining(_CLOSE_WAIT)):
+        if not self._can_defer():
+            return
+        is_paused = self._writer_lock.acquire(timeout=self._remaining(_CLOSE_WAIT))
+        if is_paused:
             self._paused_by = threading.get_ident()
 
     def resume(self) -> None:
@@ -136,11 +160,17 @@ class LogQueue:
                 self._start_writer()
 
     def _remaining(self, timeout: float) -> float:
+        """Return ``timeout`` minus the time for which the current handler has been running."""
         # While no handler runs, `_busy_since` is infinite, so the busy time is 0.
         busy_seconds = max(time.monotonic() - self._busy_since, 0)
         return max(timeout - busy_seconds, 0)
 
     def _can_defer(self) -> bool:
+        """Return whether the caller can leave work to the writer thread.
+
+        The writer thread itself cannot. Nor can any thread at the end of the interpreter's exit, when daemon threads no
+        longer run.
+        """
         return threading.get_ident() != self._writer_id and not sys.is_finalizing()
 
     def _submit(self, job: Callable[[], object]) -> None:
@@ -153,20 +183,26 @@ class LogQueue:
                 writer = threading.Thread(target=self._write, name="zmqraft logging", daemon=True)
                 writer.start()
                 if _is_multiprocessing_child():
-                    # Such a child runs no atexit hooks, but it waits for threads that are not daemons.
+                    # Such a child runs no atexit hooks, so nothing would flush the queue when it exits. But the child
+                    # does wait for threads that are not daemons, so let such a thread wait for the writer.
                     threading.Thread(target=writer.join, args=[EXIT_WAIT], name="zmqraft flush", daemon=False).start()
             except RuntimeError:
-                self._write()  # The interpreter is exiting, or the process is out of threads.
+                # No thread can start, because the interpreter is exiting or the process is out of threads.
+                self._write()
 
     def _write(self) -> None:
+        """Run jobs until the queue is empty, unless another thread is already doing that."""
+        # Check again after releasing the lock. A job that was added while the lock was held has started no writer.
         while self._jobs and self._writer_lock.acquire(blocking=False):
             try:
                 self._writer_id = threading.get_ident()
                 while self._jobs:
                     self._busy_since = time.monotonic()
-                    # An exception from a handler or filter has no caller to go to, and must not strand other records.
+                    # Ignore exceptions from handlers and filters. There is no caller that could receive them, and the
+                    # remaining records must still be handled.
                     with contextlib.suppress(Exception):
-                        self._jobs.popleft()()
+                        job = self._jobs.popleft()
+                        job()
                         self._report_drops()
             finally:
                 self._writer_id = None
@@ -185,7 +221,8 @@ class LogQueue:
 
 def _is_multiprocessing_child() -> bool:
     """Return whether `multiprocessing` has started this process, without importing that module."""
-    parent_process = getattr(sys.modules.get("multiprocessing"), "parent_process", None)
+    multiprocessing = sys.modules.get("multiprocessing")
+    parent_process = getattr(multiprocessing, "parent_process", None)
     return parent_process is not None and parent_process() is not None
 
 
@@ -194,6 +231,7 @@ def running_loop() -> object:
     try:
         return sys.modules["asyncio"].get_running_loop()
     except (KeyError, AttributeError, RuntimeError):
+        # asyncio is not imported, is still being imported, or has no running loop.
         return None
 
 
@@ -206,7 +244,10 @@ if hasattr(os, "register_at_fork"):  # Windows cannot fork.
 def get_logger(name: str) -> logging.Logger:
     """Return the standard logger of that name, with its records going through `LOG_QUEUE`."""
     logger = logging.getLogger(name)
-    if not any(getattr(each, "func", None) == LOG_QUEUE.defer for each in logger.filters):
-        # As the first filter, it keeps the others from running twice.
+    # The filter is a `partial`, whose ``func`` is the function that it wraps.
+    has_filter = any(getattr(each, "func", None) == LOG_QUEUE.defer for each in logger.filters)
+    if not has_filter:
+        # Each record passes through the logger twice. This filter must come first, so that the other filters see the
+        # record only the second time.
         logger.filters.insert(0, partial(LOG_QUEUE.defer, logger))
     return logger

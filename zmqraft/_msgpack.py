@@ -1,7 +1,8 @@
-"""MessagePack with limits, for json frames, META segments and state files.
+"""MessagePack with limits, for the protocol's json frames, and for metadata in log, snapshot and state files.
 
-`pack` and `unpack` handle JSON values the way zmq-raft does. JavaScript has a single number type, so integral numbers
-decode to int, and integers from 2**31 on are encoded as float64.
+zmq-raft, which runs on Node.js, encodes JSON values as MessagePack, and `pack` and `unpack` do so in the same way.
+JavaScript has a single number type, so integral numbers decode to int, and integers from 2**31 on are encoded as
+float64.
 
 `decode` parses untrusted input. All peers must agree on whether a log entry is valid, so it neither recurses nor uses
 the msgpack library, whose limits differ between versions and between its C and Python builds.
@@ -27,14 +28,18 @@ SIZE_MAX: Final = 1024 * 1024
 VALUES_MAX: Final = 65_536
 #: The maximum depth of nested lists and maps. The protocol's own messages have at most 3 levels.
 DEPTH_MAX: Final = 16
-#: Data with up to this many arrays of more than 15 items is unpacked without checking their lengths first.
+#: The first bytes of arrays with a 16-bit and a 32-bit length. Other arrays have at most 15 items.
+_ARRAY_16: Final = 0xDC
+_ARRAY_32: Final = 0xDD
+#: `unpack_untrusted` verifies the lengths of such arrays only if the data may have more than this many of them.
 _UNCHECKED_ARRAYS_MAX: Final = 8
 
 #: Node.js writes integers outside of this range as float64.
 _INT_MIN: Final = -(2**31)
 _INT_MAX: Final = 2**31 - 1
 
-# The kinds of values. `_decode_first` depends on their order.
+# The kinds of values. A constant is a value that its first byte determines completely. `_decode_first` compares kinds
+# with ``<=``, so their order matters.
 _CONSTANT: Final = 0
 _NUMBER: Final = 1
 _TEXT: Final = 2
@@ -45,30 +50,31 @@ _UNSUPPORTED: Final = 6
 
 
 def _read_by(kind: int, *formats: str) -> Iterator[tuple[int, Any, Any, int]]:
+    """Yield rows of `_TYPES` for types whose first byte is followed by a number or length in a `struct` format."""
     for code in formats:
         reader = struct.Struct(f">{code}")
         yield kind, None, reader.unpack_from, reader.size
 
 
-#: By first byte: (kind, constant or length, reader, size). If a number or length follows in the data, ``reader``
-#: unpacks it from the next ``size`` bytes.
+#: The MessagePack types, indexed by the first byte of a value. Each row is (kind, constant or length, reader, size).
+#: If the number or the length is not part of the first byte, ``reader`` unpacks it from the next ``size`` bytes.
 _TYPES: Final[list[tuple[int, Any, Any, int]]] = [
-    *((_CONSTANT, value, None, 0) for value in range(128)),
-    *((_MAP, length, None, 0) for length in range(16)),
-    *((_LIST, length, None, 0) for length in range(16)),
-    *((_TEXT, length, None, 0) for length in range(32)),
-    (_CONSTANT, None, None, 0),
-    (_UNSUPPORTED, 0, None, 0),
-    (_CONSTANT, False, None, 0),
-    (_CONSTANT, True, None, 0),
-    *_read_by(_BYTES, "B", "H", "I"),
-    *[(_UNSUPPORTED, 0, None, 0)] * 3,
-    *_read_by(_NUMBER, "f", "d", "B", "H", "I", "Q", "b", "h", "i", "q"),
-    *[(_UNSUPPORTED, 0, None, 0)] * 5,
-    *_read_by(_TEXT, "B", "H", "I"),
-    *_read_by(_LIST, "H", "I"),
-    *_read_by(_MAP, "H", "I"),
-    *((_CONSTANT, value, None, 0) for value in range(-32, 0)),
+    *((_CONSTANT, value, None, 0) for value in range(128)),  # 0x00: positive fixint
+    *((_MAP, length, None, 0) for length in range(16)),  # 0x80: fixmap
+    *((_LIST, length, None, 0) for length in range(16)),  # 0x90: fixarray
+    *((_TEXT, length, None, 0) for length in range(32)),  # 0xa0: fixstr
+    (_CONSTANT, None, None, 0),  # 0xc0: nil
+    (_UNSUPPORTED, 0, None, 0),  # 0xc1: never used
+    (_CONSTANT, False, None, 0),  # 0xc2: false
+    (_CONSTANT, True, None, 0),  # 0xc3: true
+    *_read_by(_BYTES, "B", "H", "I"),  # 0xc4: bin
+    *[(_UNSUPPORTED, 0, None, 0)] * 3,  # 0xc7: ext
+    *_read_by(_NUMBER, "f", "d", "B", "H", "I", "Q", "b", "h", "i", "q"),  # 0xca: float, uint and int
+    *[(_UNSUPPORTED, 0, None, 0)] * 5,  # 0xd4: fixext
+    *_read_by(_TEXT, "B", "H", "I"),  # 0xd9: str
+    *_read_by(_LIST, "H", "I"),  # 0xdc: array
+    *_read_by(_MAP, "H", "I"),  # 0xde: map
+    *((_CONSTANT, value, None, 0) for value in range(-32, 0)),  # 0xe0: negative fixint
 ]
 
 
@@ -95,14 +101,15 @@ def decode(data: bytes) -> Any:
 def _decode_first(data: bytes) -> tuple[Any, int]:
     """Return the first value in ``data`` and the position after it."""
     position = 0
-    count_so_far = 1
+    value_count = 1  # the outermost value, plus the announced items of all containers so far
     # The current container: its items (alternating keys and values for a map), its expected length, and whether it is a
-    # map. Enclosing containers are on the stack, and the outermost list receives the result.
+    # map. Enclosing containers are on the stack. At the bottom is an artificial list, whose only item is the result.
     items: list[Any] = []
     length_wanted = 1
     is_map = False
     stack: list[tuple[list[Any], int, bool]] = []
     while True:
+        # Close each container that is full, and add it to its parent.
         while len(items) == length_wanted:
             if not stack:
                 return items[0], position
@@ -114,21 +121,22 @@ def _decode_first(data: bytes) -> tuple[Any, int]:
         if read is not None:
             (value,) = read(data, position)
             position += size
-        if kind <= _NUMBER:
+        if kind <= _NUMBER:  # a constant or a number
             items.append(value)
-        elif kind <= _BYTES:
+        elif kind <= _BYTES:  # text or bytes, and `value` is the length
             end = position + value
             if end > len(data):
-                raise IndexError
-            items.append(data[position:end] if kind == _BYTES else data[position:end].decode())
+                raise IndexError  # `decode` reports this as truncated data.
+            content = data[position:end]
+            items.append(content if kind == _BYTES else content.decode())
             position = end
         elif kind == _UNSUPPORTED:
             raise RemoteProtocolError(f"MessagePack of type 0x{data[position - 1]:02x} is not accepted")
-        else:
+        else:  # a list or a map, and `value` is the number of items or pairs
             length = 2 * value if kind == _MAP else value
-            count_so_far += length
-            if count_so_far > VALUES_MAX or len(stack) == DEPTH_MAX:
-                raise _limit_error(count_so_far)
+            value_count += length
+            if value_count > VALUES_MAX or len(stack) == DEPTH_MAX:
+                raise _limit_error(value_count)
             stack.append((items, length_wanted, is_map))
             items = []
             length_wanted = length
@@ -143,7 +151,9 @@ def _limit_error(value_count: int) -> RemoteProtocolError:
 
 
 def _to_map(items: list[Any]) -> dict[str, Any]:
-    # This comes first, because numbers can be chosen so that inserting them takes quadratic time.
+    """Return the dict for a list of alternating keys and values."""
+    # Check the keys before building the dict. An attacker could choose numeric keys whose hashes collide, and inserting
+    # those would take quadratic time.
     for key in items[::2]:
         if type(key) is not str:
             raise RemoteProtocolError(f"the keys of a map must be strings, not {shown(key)}")
@@ -151,10 +161,13 @@ def _to_map(items: list[Any]) -> dict[str, Any]:
 
 
 def unpack_untrusted(data: bytes, **options: Any) -> Any:
-    """Like ``msgpack.unpackb``, but with memory in proportion to the data. Raises ValueError if it is malformed."""
+    """Like ``msgpack.unpackb``, but use memory only in proportion to the data. Raises ValueError for malformed data."""
     try:
-        # The library allocates an array before it reads the items, and 1,000 nested ones can each claim a huge length.
-        if data.count(0xDC) + data.count(0xDD) > _UNCHECKED_ARRAYS_MAX:
+        # The library allocates an array before it reads the items, so 1,000 nested arrays that each claim a huge length
+        # could exhaust the memory. A first pass with `skip` allocates nothing, and fails if the items are missing.
+        # Counting bytes can only overestimate the number of long arrays.
+        long_arrays_max = data.count(_ARRAY_16) + data.count(_ARRAY_32)
+        if long_arrays_max > _UNCHECKED_ARRAYS_MAX:
             unpacker = msgpack.Unpacker(max_buffer_size=len(data))
             unpacker.feed(data)
             unpacker.skip()
@@ -165,7 +178,7 @@ def unpack_untrusted(data: bytes, **options: Any) -> Any:
 
 def pack(value: object) -> bytes:
     """Encode a value. Raises LocalProtocolError if JSON cannot represent it, or if it exceeds the limits."""
-    plain = _to_node(value, DEPTH_MAX, count(1))
+    plain = _to_node(value, depth_left=DEPTH_MAX, counter=count(1))
     try:
         data: bytes = msgpack.packb(plain)
     except UnicodeEncodeError as error:
@@ -182,8 +195,10 @@ def unpack(data: bytes) -> object:
     return _from_node(decode(data))
 
 
-def _to_node(value: object, depth: int, values: Iterator[int]) -> object:
-    if next(values) > VALUES_MAX:
+def _to_node(value: object, depth_left: int, counter: Iterator[int]) -> object:
+    """Validate a JSON value, and give each number the type with which Node.js would encode it."""
+    # All recursive calls share `counter`, so it counts the nested values, too.
+    if next(counter) > VALUES_MAX:
         raise LocalProtocolError(f"a message can have at most {VALUES_MAX} values")
     if value is None or isinstance(value, (bool, str)):
         return value
@@ -194,26 +209,28 @@ def _to_node(value: object, depth: int, values: Iterator[int]) -> object:
     if isinstance(value, float):
         if not math.isfinite(value):
             raise LocalProtocolError(f"JSON cannot represent {value}")
-        return int(value) if value.is_integer() and _INT_MIN <= value <= _INT_MAX else value
-    if depth == 0:
+        is_int32 = value.is_integer() and _INT_MIN <= value <= _INT_MAX
+        return int(value) if is_int32 else value
+    if depth_left == 0:
         raise LocalProtocolError(f"lists and maps can be nested at most {DEPTH_MAX} deep")
     if isinstance(value, (list, tuple)):
-        return [_to_node(item, depth - 1, values) for item in value]
+        return [_to_node(item, depth_left - 1, counter) for item in value]
     if isinstance(value, dict):
-        _check_keys(value, values)
-        return {key: _to_node(item, depth - 1, values) for key, item in value.items()}
+        _check_keys(value, counter)
+        return {key: _to_node(item, depth_left - 1, counter) for key, item in value.items()}
     raise LocalProtocolError(f"JSON cannot represent {type(value).__name__}")
 
 
-def _check_keys(mapping: dict[Any, Any], values: Iterator[int]) -> None:
-    """Raise LocalProtocolError unless all keys are strings, and count them in ``values``."""
+def _check_keys(mapping: dict[Any, Any], counter: Iterator[int]) -> None:
+    """Raise LocalProtocolError unless all keys are strings, and advance ``counter`` once per key."""
     for key in mapping:
         if not isinstance(key, str):
             raise LocalProtocolError(f"the keys of a map must be strings, not {shown(key)}")
-        next(values)
+        next(counter)
 
 
 def _from_node(value: object) -> object:
+    """Validate a decoded value as JSON, and turn integral floats into ints, which Node.js does not distinguish."""
     if value is None or isinstance(value, (bool, str)):
         return value
     if isinstance(value, int):
@@ -223,7 +240,8 @@ def _from_node(value: object) -> object:
     if isinstance(value, float):
         if not math.isfinite(value):
             raise RemoteProtocolError(f"JSON cannot represent {value}")
-        return int(value) if value.is_integer() and abs(value) <= INTEGER_MAX else value
+        is_exact_integer = value.is_integer() and abs(value) <= INTEGER_MAX
+        return int(value) if is_exact_integer else value
     if isinstance(value, list):
         return [_from_node(item) for item in value]
     if isinstance(value, dict):

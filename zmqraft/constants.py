@@ -1,4 +1,10 @@
-"""Wire and file format constants, and default settings. Durations are in seconds."""
+"""Wire and file format constants, and default settings. Durations are in seconds.
+
+zmqraft shares its protocol and files with zmq-raft, a Node.js package. An *extension* is a message or frame that only
+zmqraft understands. "After CAPABILITIES" means that a peer sends the message only to peers that have answered its
+`CAPABILITIES` request. An *exclusive* state machine, like that of the replicated objects, is the only writer of its
+log. docs/protocol.md describes all messages.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +15,10 @@ VERSION: Final = "0.2.0"
 
 #: The largest integer on the wire and on disk. JavaScript represents all integers up to this value exactly.
 INTEGER_MAX: Final = 2**53 - 1
-#: The maximum term increase from one request, because anyone with the secret can send requests. Exhausting the terms
-#: then takes 2**43 requests.
+#: The maximum by which one request can raise a peer's term. Anyone with the secret can send requests, and could
+#: otherwise use up all terms at once. With this limit, that takes 2**43 requests.
 TERM_STEP_MAX: Final = 2**10
-#: The highest term that a peer accepts from a response. That leaves 2**40 elections.
+#: The highest term that a peer accepts from a response. The terms above it are enough for 2**40 elections.
 TERM_JUMP_MAX: Final = 2**53 - 2**40
 #: The minimum number of terms that a recovery or restore skips, since the lost peers may have reached higher terms.
 RECOVERY_TERM_MARGIN: Final = 1000
@@ -38,7 +44,7 @@ class Absent(enum.Enum):
         return "ABSENT"
 
 
-#: A falsy sentinel for a missing optional json frame, since None means null.
+#: A falsy sentinel for an optional json frame that is missing from a message. None stands for a frame with JSON null.
 ABSENT: Final = Absent.ABSENT
 
 # Message types: the frame after the message id.
@@ -53,8 +59,8 @@ REQUEST_LOG_INFO: Final = b"%"
 REQUEST_BROADCAST_URL: Final = b"*"
 REQUEST_WEB_MONITOR_URL: Final = b"W"
 
-#: Extension: feature negotiation. A zmq-raft peer passes it to its state machine and does not respond. One-byte types
-#: are reserved for zmq-raft, so extension types are longer. `Protocols` has their schemas.
+#: Extension: feature negotiation. A zmq-raft peer passes this message to its state machine and does not respond.
+#: One-byte types are reserved for zmq-raft, so the types of extensions are longer. `Protocols` has their schemas.
 CAPABILITIES: Final = b"zmqraft"
 #: Extension, after CAPABILITIES: AppendEntries with all entries in two frames.
 PACKED_APPEND: Final = b"zmqraft.append"
@@ -92,8 +98,8 @@ QUERY: Final = b"zmqraft.query"
 RESULT_SIZE_MAX: Final = 8 * 1024 * 1024
 #: The maximum number of updates in a batch. Larger batches would defeat pipelining between clients and peers.
 UPDATES_MAX: Final = 512
-#: The placeholder client identity for updates that need no response: all but the last update of a batch, and the
-#: entries of an exclusive state machine. No socket can have this identity.
+#: The placeholder for the client's socket identity in updates that need no response. These are the updates of a batch
+#: other than the last, and the entries of an exclusive state machine. No real socket can have this identity.
 LOCAL_IDENTITY: Final = b"\0own"
 #: Extension: a client's request for the status of a known zmqraft peer.
 PEER_STATUS: Final = b"zmqraft.status"
@@ -113,7 +119,8 @@ OBJECT_ANNOUNCE: Final = b"replicated.announce"
 OBJECT_TYPES: Final = frozenset({OBJECT_QUERY, OBJECT_CALL, OBJECT_ANNOUNCE})
 #: The message types with these prefixes are reserved for extensions. No state machine receives them.
 EXTENSION_PREFIXES: Final = (b"zmqraft.", b"replicated.")
-#: The extensions that this version knows. Any other type with such a prefix gets `UNSUPPORTED`.
+#: The extensions that this version knows. A request of any other type with such a prefix gets the response
+#: `UNSUPPORTED`.
 EXTENSION_TYPES: Final = OBJECT_TYPES | {
     CAPABILITIES,
     PACKED_APPEND,
@@ -141,12 +148,14 @@ UNSUPPORTED: Final = b"zmqraft.unsupported"
 #: Extension: the first frame of the response to a request that the sender's key does not authorize. The second frame is
 #: the reason.
 DENIED: Final = b"zmqraft.denied"
-#: Extension: like `DENIED`, for a custom message on which the state machine has raised an exception. It is sent only if
-#: the message id starts with the prefix, because a zmq-raft client would take it for the state machine's reply.
+#: Extension: the first frame of the response to a custom message on which the state machine has raised an exception.
+#: The second frame is the reason. A zmq-raft client would mistake this response for the state machine's reply, so a
+#: peer sends it only if the message id starts with `CUSTOM_ID_PREFIX`.
 FAILED: Final = b"zmqraft.failed"
+#: The prefix of the message ids of a zmqraft client's custom messages.
 CUSTOM_ID_PREFIX: Final = b"zmqraft"
-#: Extension: the prefix of the only frame of the response to a raw update that an exclusive state machine refuses. The
-#: reason follows. zmq-raft reads the frame as false, a permanent rejection.
+#: Extension: an exclusive state machine refuses updates from log clients. The response has one frame: this prefix,
+#: followed by the reason. A zmq-raft client reads that frame as false, which is a permanent rejection.
 UPDATE_REFUSED: Final = b"\0"
 
 # Status of a ConfigUpdate reply.
@@ -162,11 +171,12 @@ ENTRIES_LAST: Final = 1
 ENTRIES_MORE: Final = 2
 ENTRIES_SNAPSHOT: Final = 3
 
-#: Message ids of peers: 1 to 3 bytes.
+#: The highest message id that a peer uses. Its ids have 1 to 3 bytes.
 PEER_MESSAGE_ID_MAX: Final = 2**24 - 1
-#: Message ids of clients: 1 to 4 bytes.
+#: The highest message id that a client uses. Its ids have 1 to 4 bytes.
 CLIENT_MESSAGE_ID_MAX: Final = 2**32 - 1
-#: The size limit of any message id, in bytes. Ids are kept and echoed, but the limits on memory do not count them.
+#: The size limit of any message id, in bytes. A peer keeps each id until it echoes the id in the response, and its
+#: memory quotas do not count ids.
 ECHOED_ID_SIZE_MAX: Final = 64
 
 PORT_DEFAULT: Final = 8047
@@ -191,26 +201,34 @@ PACKED_APPEND_SIZE_MAX: Final = 4 * 1024 * 1024
 #: The maximum number of entries in one reply to RequestEntries.
 REQUEST_ENTRIES_COUNT_MAX: Final = 4096
 
+#: How long a peer keeps a request id, in order to recognize a retried update.
 REQUEST_ID_TTL: Final = 8 * 3600.0
+#: The tolerated clock skew for the timestamps in request ids.
 REQUEST_ID_TTL_ACCEPT_MARGIN: Final = 15 * 60.0
 #: The maximum number of cached request ids. Beyond it, the oldest ids are evicted early. A full cache takes about 40
 #: MB, or 20 MB in a snapshot.
 REQUEST_ID_CACHE_MAX: Final = 1_000_000
+#: The maximum number of concurrent RequestEntries streams.
 REQUEST_ENTRIES_HIGH_WATERMARK: Final = 8000
+#: The idle timeout of a RequestEntries stream.
 REQUEST_ENTRIES_TTL: Final = 5.0
+#: The number of responses with entries in flight per stream.
 REQUEST_ENTRIES_PIPELINES: Final = 5
+#: The number of snapshot chunks in flight per stream.
 REQUEST_ENTRIES_SNAPSHOT_PIPELINES: Final = 2
 
-#: Entries per index file. zmq-raft uses 16384, but each new file stalls updates for several syncs.
+#: The number of entries per index file, which is a segment of the log. It is higher than zmq-raft's 16384, because
+#: creating a file stalls updates for several syncs.
 INDEX_FILE_CAPACITY: Final = 65536
 INDEX_FILE_CAPACITY_MAX: Final = 16777215
 #: The size limit for the entries of one index file, in bytes. An entry that does not fit starts a new file.
 INDEX_FILE_DATA_SIZE_MAX: Final = 2**30 - 1
-#: The number of rotated snapshots, state files and replaced logs to keep. Only operators need them, and each may be as
-#: large as the data itself.
+#: The number of old snapshots, state files and logs to keep as backups after they were replaced. It is low, because
+#: only operators need these backups, and each may be as large as the data itself.
 ROTATED_FILES_MAX: Final = 2
 
 BROADCAST_HEARTBEAT_INTERVAL: Final = 0.5
 
-#: The error of a timer that waits because it would make the state grow.
+#: The error that is recorded for a timer of a replicated object, if the timer must wait because its command would make
+#: the state grow while there is no space.
 NO_SPACE: Final = "the disk or the quota is full"

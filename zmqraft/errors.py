@@ -1,6 +1,10 @@
 """The exceptions that zmqraft raises. All of them derive from `ZmqRaftError`.
 
 Each message states what is wrong (with the value), where (file, offset, peer or setting), and how to fix it.
+
+Some classes have a ``__zmqraft_name__``. It is the stable name under which the codec of the replicated objects encodes
+the exception, so that a caller in another process receives the same class. Classes whose constructors require other
+arguments than the message define ``__reduce__``, so that they can be pickled.
 """
 
 from __future__ import annotations
@@ -9,8 +13,9 @@ import reprlib
 from itertools import islice
 from typing import Any
 
-#: The remedy for a peer whose data is unusable. It never deletes, because the diagnosis may be wrong. And it requires a
-#: leader, because an empty peer whose cluster has no other data starts a new one.
+#: The advice in errors about a peer whose data is unusable. It says to move the data instead of deleting it, because
+#: the diagnosis may be wrong. It asks for a leader first, because an empty peer starts a new cluster if no member has
+#: data.
 RESYNC_REMEDY = (
     "if the other members have a leader (see zmqraft status), move the data directory away while this peer is stopped, "
     "and restart it to copy their data. Otherwise keep the directory, which may hold the only copy"
@@ -125,8 +130,8 @@ class AccessDeniedError(RequestError):
 class NotSupportedError(RequestError):
     """The peer does not support the request, or this process does not support the format of a response or of data.
 
-    The peer runs zmq-raft or another version of zmqraft, or it received a raw update although it serves replicated
-    objects. Nothing was changed.
+    Usually, the peer runs zmq-raft or another version of zmqraft. A peer that serves replicated objects also refuses
+    raw updates from a log client with this error. Nothing was changed.
     """
 
 
@@ -216,12 +221,12 @@ class ClosedError(RequestError):
 class CommandError(ZmqRaftError):
     """A command or query failed.
 
-    With replicated objects, nothing was changed. Either the leader refused or aborted the call, or it raised an
-    exception that this process cannot represent. Only a `DecodeError` about a result can follow a call that has
-    succeeded, and then it says so.
+    With replicated objects, nothing was changed. Either the leader refused or aborted the call, or the method raised an
+    exception that this process cannot represent. There is one exception: if a call has succeeded but its result cannot
+    be decoded, the caller gets a `DecodeError` whose message says so.
 
-    A state machine raises it in ``apply`` or ``query`` to send its message to the caller. Nothing is rolled back: the
-    entry stays in the log, and whatever ``apply`` has changed stays changed.
+    A state machine raises this error in ``apply`` or ``query`` to send the message to the caller. Nothing is rolled
+    back: the entry stays in the log, and whatever ``apply`` has changed stays changed.
     """
 
     __zmqraft_name__ = "zmqraft.CommandError"
@@ -246,10 +251,11 @@ class DecodeError(CommandError):
 class SchemaError(CommandError):
     """This version of the code does not fit the stored data, so it would misread or lose some of it.
 
-    A peer raises this at startup if its code is incompatible with the deployed code, and has the same ``version``. A
-    call or watch raises it if its code is older than the data or incompatible, if the upgrade to its version has
-    failed, or if the code of the leader lacks the method. A local read also raises it while the upgrade to its version
-    is pending.
+    A peer raises this error at startup if its code has the same ``version`` as the deployed code, but is incompatible.
+
+    A call or a watch raises it if the caller's code is older than the data or incompatible with it, if the upgrade to
+    the caller's version has failed, or if the leader's code lacks the method. A local read also raises it while the
+    upgrade to the reader's version is pending.
     """
 
     __zmqraft_name__ = "zmqraft.SchemaError"
@@ -275,13 +281,14 @@ class ReplicaFailedError(RequestError):
 class HistoryLostError(RequestError):
     """A watch or a subscriber cannot continue without skipping changes.
 
-    The cluster was recovered, restored or replaced. Or a watcher has fallen behind the retained history or an upgrade,
-    or its table was dropped. Discard what was delivered, and start again without a revision or ``last_index``.
+    This happens if the cluster was recovered, restored or replaced. A watch also fails if it needs changes that are no
+    longer retained or that precede an upgrade, or if its table was dropped. Discard what was delivered, and start again
+    without a revision or ``last_index``.
     """
 
 
 class LeaseLostError(ZmqRaftError):
-    """A lease has ended, or a lock can no longer be relied on, so another process may be about to get it."""
+    """A lease has ended, or a lock can no longer be relied on, so another process may soon hold the lock."""
 
     __zmqraft_name__ = "zmqraft.LeaseLostError"
 
@@ -292,11 +299,16 @@ class LockTimeoutError(ZmqRaftError, TimeoutError):
 
 # --- formatting values ----------------------------------------------------------------------------------------------
 
+#: The maximum length of a value in an error message, in characters.
 _SHOWN_LENGTH_MAX = 100
 
 
 class _Shown(reprlib.Repr):
-    repr_bytes = repr_bytearray = reprlib.Repr.repr_str
+    """Formats one value for `shown`, with a bounded amount of work."""
+
+    # Truncate bytes like strings, before formatting them. By default, reprlib would format them whole.
+    repr_bytes = reprlib.Repr.repr_str
+    repr_bytearray = reprlib.Repr.repr_str
 
     def __init__(self) -> None:
         super().__init__()
@@ -309,14 +321,22 @@ class _Shown(reprlib.Repr):
         self._count = 0
 
     def repr1(self, x: Any, level: int) -> str:
-        # Each value takes at least one character, so any further ones would be cut off.
+        # reprlib calls this for each nested value. Each takes at least one character, so once there are more values
+        # than the length limit, the remaining values would be cut off anyway.
         self._count += 1
         if self._count > _SHOWN_LENGTH_MAX:
             return "..."
-        # reprlib would sort all keys, or format all of a subclass.
+        # Keep only the first items of a large dict or set. reprlib would sort all keys, and it would format an instance
+        # of a subclass in full.
         if isinstance(x, (dict, set, frozenset)) and len(x) > _SHOWN_LENGTH_MAX:
-            x = dict(islice(x.items(), 10)) if isinstance(x, dict) else set(islice(x, 10))
+            x = _first_items(x, count=10)
         return super().repr1(x, level)
+
+
+def _first_items(collection: dict[Any, Any] | set[Any] | frozenset[Any], count: int) -> dict[Any, Any] | set[Any]:
+    if isinstance(collection, dict):
+        return dict(islice(collection.items(), count))
+    return set(islice(collection, count))
 
 
 def shown(value: object) -> str:

@@ -9,7 +9,10 @@ import pytest
 
 @pytest.fixture(autouse=True)
 def _zmqraft_caplog(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Let ``caplog`` see each record as soon as it is logged, although handlers run in another thread."""
+    """Let ``caplog`` see each record as soon as it is logged.
+
+    zmqraft runs log handlers in another thread. During a test that uses ``caplog``, each logging call waits for them.
+    """
     if "caplog" not in request.fixturenames:
         yield
         return

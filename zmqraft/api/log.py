@@ -1,4 +1,9 @@
-"""The log interface: durable storage for entries and for the snapshot that precedes them."""
+"""The log interface: durable storage for entries and for the snapshot that precedes them.
+
+Each update has a *request id*, which includes the time of its creation. The log *retains* the ids of recent entries, so
+that a retried update is not appended twice, and *evicts* old ids. zmq-raft is the Node.js implementation whose files
+and protocol zmqraft shares.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +49,7 @@ class RequestLookup(Protocol):
         """Return the latest timestamp in the ids up to ``last_index``, or 0. Far-future timestamps are ignored."""
 
     def prune_index(self, last_index: int) -> int:
-        """Return the index before the first entry with a retained id, or ``last_index`` if there is none."""
+        """Return the index before the first entry with a retained id, or ``last_index`` if no id is retained."""
 
     def packed(self, last_index: int, after_seconds: int = -1, first_index: int = 0) -> bytes:
         """Serialize the request ids of a range of entries.
@@ -63,8 +68,8 @@ class LogBase(ABC):
     """Base class of logs: a snapshot, followed by the entries from `first_index` to `last_index`.
 
     The invariant is ``snapshot.index + 1 == first_index <= last_index + 1``. The effects of `append` and
-    `truncate_after` are visible immediately, but durable only after `sync`, and the peer must not acknowledge them
-    before that. After a failed write or sync, every later write raises `StorageFailedError`.
+    `truncate_after` are visible immediately, but durable only after `sync`. The peer must not acknowledge entries
+    before they are durable. After a failed write or sync, every later write raises `StorageFailedError`.
 
     The standard implementation is `zmqraft.server.FileLog`. For custom storage, implement `LogStore` instead.
     """
@@ -136,10 +141,11 @@ class LogBase(ABC):
     def begin_sync(self) -> Callable[[], None] | None:
         """Prepare a sync that can run in another thread, concurrently with `append`.
 
-        Until it has finished, do not call `begin_sync` again or modify the log in any other way.
+        Until the sync has finished, do not call `begin_sync` again, and do not modify the log except with `append`.
 
         Returns:
-            A function that makes all changes so far durable and raises like `sync`, or None if they already are.
+            A function that makes all changes so far durable, and raises the errors of `sync`. None if all changes are
+            already durable.
         """
         self.sync()
         return None
@@ -162,7 +168,7 @@ class LogBase(ABC):
         """
 
     def batches(self, first: int, last: int, size_max: int = _BATCH_SIZE_MAX) -> Iterator[EntryBatch]:
-        """Yield the whole range in batches, by calling `read` repeatedly with the same arguments."""
+        """Yield all entries from ``first`` to ``last`` inclusive, in batches. The arguments are those of `read`."""
         while first <= last:
             batch = self.read(first, last, size_max)
             yield batch
@@ -191,7 +197,7 @@ class LogBase(ABC):
     def request_index(self) -> RequestLookup:
         """The request ids of the entries. It must be a ``zmqraft.storage.request_index.RequestIndex``.
 
-        The log updates it on every `append` and `truncate_after`. Compaction does not remove ids from it.
+        The log updates this index on every `append` and `truncate_after`. Compaction removes no ids from the index.
         """
 
     def find_request(self, request_id: bytes) -> int | None:
@@ -215,12 +221,12 @@ class LogBase(ABC):
 
     @property
     def lacks_request_ids(self) -> bool:
-        """Whether the snapshot lacks request ids that the log still retains, because zmq-raft created it."""
+        """Whether the snapshot lacks request ids that the log still retains. Snapshots from zmq-raft have no ids."""
         return self.snapshot.requests_expired_until > self.requests_expired_until
 
     @property
     def prune_index(self) -> int:
-        """The index before the first entry whose request id is retained, or `last_index` if there is none."""
+        """The index before the first entry whose request id is retained, or `last_index` if no id is retained."""
         return self.request_index.prune_index(self.last_index)
 
     # --- compaction (Raft paper, §7) ----------------------------------------------------------------------------------
@@ -262,7 +268,7 @@ class LogBase(ABC):
         Returns:
             A function that makes the replacement durable, and must be followed by `compact`. It may run in another
             thread while the log is in use. If it raises `StorageFailedError`, so does every later write. If a newer
-            snapshot has been installed in the meantime, it does nothing, and `compact` raises `ValueError`.
+            snapshot has been installed in the meantime, the function does nothing, and `compact` raises `ValueError`.
 
         Raises:
             ValueError: The snapshot's index is not above the current snapshot or is above the last entry, or the entry
@@ -286,8 +292,8 @@ class LogBase(ABC):
         """Prepare to delete obsolete files.
 
         Log files are obsolete once the snapshot covers their entries. If the snapshot lacks the request ids of those
-        entries, the files are kept until the ids expire. Logs that a leader's snapshot has replaced are also obsolete,
-        except for the most recent log.
+        entries, the files are kept until the ids expire. When `install` discards the whole log, that log is set
+        aside as a backup. All such backups except the most recent are obsolete, too.
 
         Args:
             keep_files: The number of obsolete log files to keep, newest first, or None to keep all.
@@ -335,9 +341,9 @@ class LogBase(ABC):
         """Durably replace the current snapshot with a snapshot received from the leader.
 
         If the log contains the snapshot's last entry with the same term, this is a compaction: later entries and all
-        request ids are retained. Otherwise the whole log is discarded, and only the request ids and
-        ``requests_expired_until`` of the snapshot's context remain. The snapshot's index must therefore be above the
-        commit index.
+        request ids are retained. Otherwise the whole log is discarded, and its request ids and
+        ``requests_expired_until`` are replaced by those in the snapshot's context. The snapshot's index must be above
+        the commit index, so that no committed entry is lost.
 
         It is safe to call this while `preallocate` or a function from `begin_compaction` or `begin_prune` is running.
 
@@ -370,7 +376,10 @@ class LogBase(ABC):
         return None
 
     def spare_size(self) -> float:
-        """Return the bytes that deletes and snapshots may still use during a `shortage`, in order to end it.
+        """Return how many bytes may still be written during a `shortage`.
+
+        During a shortage, commands that delete data and snapshots may still use this space, because they can end the
+        shortage.
 
         Raises:
             StorageError: The log is no longer usable.

@@ -49,16 +49,19 @@ class PersistenceBase(ABC):
     @property
     @abstractmethod
     def admission(self) -> str | None:
-        """The value last passed to `update_admission`, or None."""
+        """The admission record that was last passed to `update_admission`, or None."""
 
     @property
     def is_identified(self) -> bool:
-        """Whether the stored data identifies this peer and its cluster, which requires a non-empty secret."""
+        """Whether the stored data records which peer and cluster it belongs to. That requires a non-empty secret."""
         return False
 
     @property
     def is_from_zmq_raft(self) -> bool:
-        """Whether zmq-raft has written the last update. If so, `update_vote` must write even if nothing changes."""
+        """Whether the Node.js package zmq-raft has written the last update.
+
+        If so, `update_vote` must write even if nothing changes, to record that zmqraft has taken over the data.
+        """
         return False
 
     @abstractmethod
@@ -100,7 +103,10 @@ class PersistenceBase(ABC):
 
     @abstractmethod
     def update_admission(self, admission: str) -> None:
-        """Store the admission record, which includes whether the peer may vote.
+        """Store the admission record, which says whether the peer may vote.
+
+        A peer that starts without data may have lost votes and entries, so it must not vote until it is *admitted*. See
+        docs/protocol.md, "Admission".
 
         Args:
             admission: The record, as an opaque string.

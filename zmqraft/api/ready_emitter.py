@@ -21,7 +21,8 @@ class Emitter:
     """
 
     def __init__(self) -> None:
-        # No lock, only atomic operations: a signal handler that closes the peer could deadlock with the lock's holder.
+        # This class uses only atomic operations, and no lock. A signal handler that closes a peer emits events, and it
+        # would deadlock if the code that it has interrupted held a lock.
         self._callbacks: dict[str, list[Callback]] = {}
 
     def on(self, event: str, callback: Callback) -> Callback:
@@ -48,11 +49,11 @@ class Emitter:
             The wrapper to pass to `off`.
         """
 
-        def call(*values: Any) -> None:
-            self.off(event, call)
+        def call_once(*values: Any) -> None:
+            self.off(event, call_once)
             callback(*values)
 
-        return self.on(event, call)
+        return self.on(event, call_once)
 
     def off(self, event: str, callback: Callback) -> None:
         """Unregister ``callback`` from ``event``, if it is registered."""
@@ -61,7 +62,7 @@ class Emitter:
 
     def emit(self, event: str, *values: Any) -> bool:
         """Call the callbacks for ``event`` with ``values``, in registration order. Return whether there were any."""
-        callbacks = self._callbacks.get(event, []).copy()
+        callbacks = self._callbacks.get(event, []).copy()  # Callbacks may be added or removed during the loop.
         for callback in callbacks:
             try:
                 callback(*values)

@@ -17,14 +17,16 @@ _CHUNK_SIZE: Final = 65536
 class SnapshotContext:
     """The metadata that must survive when a snapshot replaces log entries (Raft paper, §7).
 
-    It includes the request ids of those entries, because clients may still retry them.
+    The context includes the request ids of the replaced entries. A client may still retry one of those updates, and the
+    id is how the peer recognizes the retry.
 
     Attributes:
         peers: The configuration at the snapshot's index, or None if it is unknown, as in a zmq-raft snapshot.
-        peers_index: The index of its CONFIG entry, or 0 if there is none.
+        peers_index: The index of the CONFIG entry that contains ``peers``, or 0 if there is none.
         request_ids: One 20-byte record per entry, oldest first: the 12-byte request id, then the index as a
             little-endian 64-bit integer.
-        requests_expired_until: The latest timestamp of any id that may be missing, in seconds since the epoch.
+        requests_expired_until: Each request id includes a timestamp. Ids with a timestamp up to this one, in seconds
+            since the epoch, may be missing from ``request_ids``.
         is_zmqraft: Whether all members were known to run zmqraft when the snapshot was taken.
     """
 
@@ -119,7 +121,7 @@ class SnapshotReceiver(ABC):
         index: The last index that the snapshot covers.
         term: The term of the entry at ``index``.
         size: The total size of the data in bytes.
-        received: The result of `finish`, with which the log can validate `LogBase.install`.
+        received: The snapshot that `finish` has returned, or None. `LogBase.install` uses it to check its argument.
     """
 
     index: int

@@ -45,13 +45,13 @@ class StateMachineBase:
     `apply` must be deterministic, because every peer derives its state from the same entries. Do not depend on the
     clock, random numbers or the iteration order of a set.
 
-    One thread runs all methods, one at a time, so they need no locks. It is not the thread that runs Raft, so they may
-    block. But each delays all others, and one that hangs is not interrupted. A method cannot wait for its own peer:
-    such a call raises RuntimeError.
+    One thread runs all methods, one at a time, so the methods need no locks. That thread does not run Raft, so a method
+    may block. But a slow method delays all other methods, and a method that hangs is not interrupted. A method cannot
+    wait for its own peer: such a call raises RuntimeError.
 
     Attributes:
-        inline: Whether to run in Raft's thread instead, which saves a thread switch. Set this only if no method ever
-            blocks, because that would delay heartbeats.
+        inline: Whether to run the methods in Raft's thread, which saves a thread switch. Set this only if no method
+            ever blocks, because that would delay heartbeats.
     """
 
     inline = False
@@ -60,34 +60,35 @@ class StateMachineBase:
     def last_applied(self) -> int:
         """The last index that a persistent state machine has stored, or 0 if it starts empty.
 
-        The entry must be committed. At startup, the peer calls `restore` if necessary, reads this index, and resumes
-        with the next entry.
+        The entry at this index must be committed. At startup, the peer calls `restore` if necessary, reads this index,
+        and resumes with the next entry.
         """
         return 0
 
     def start(self, peer: PeerHandle) -> None:
-        """Initialize the state machine when the peer starts, before its loop runs.
+        """Initialize the state machine when the peer starts, before the peer handles any message.
 
         Args:
             peer: A handle for replying to messages and scheduling callbacks.
         """
 
     def apply(self, entry: LogEntry) -> bytes | None:
-        """Apply one committed update. Every peer calls this once for each, in log order.
+        """Apply one committed update. Every peer calls this once per update, in log order.
 
-        Any exception other than `~zmqraft.errors.CommandError` stops the peer, because its state would have a gap.
-        Clients can append arbitrary data, so reject it with that error. An entry that fails at every start stops the
-        peer until the code is fixed.
+        Any exception other than `~zmqraft.errors.CommandError` stops the peer, because continuing would skip the entry.
+        If the entry fails again at each restart, the peer stays down until the code is fixed. Clients can append
+        arbitrary data, so validate the data, and raise `~zmqraft.errors.CommandError` if it is invalid.
 
         Args:
             entry: The entry. Its ``data`` is what the caller has passed.
 
         Returns:
-            The result for the caller, at most 8 MiB. Any other value fails only the caller's request.
+            The result for the caller, at most 8 MiB. A value that is larger, or is neither bytes nor None, fails the
+            caller's request, but does not stop the peer.
 
         Raises:
-            CommandError: The caller gets this error, with its message. Nothing is rolled back, so raise it before you
-                change the state.
+            CommandError: The caller gets this error, with its message. Nothing is rolled back, so raise the error
+                before you change the state.
         """
         raise NotImplementedError
 
@@ -121,10 +122,10 @@ class StateMachineBase:
         """Answer a linearizable query, on the leader. It must not change the state.
 
         An exception fails only this query. Unless it is a `~zmqraft.errors.CommandError`, the peer logs it, and the
-        caller gets a `~zmqraft.errors.RequestError` that names only its type.
+        caller gets a `~zmqraft.errors.RequestError` that names only the type of the exception.
 
         Args:
-            data: What the caller has passed. Any client that may read can send anything.
+            data: What the caller has passed. Validate it, because any client with read access can send arbitrary data.
 
         Returns:
             The result for the caller, at most 8 MiB.
@@ -137,9 +138,10 @@ class StateMachineBase:
     def snapshot(self) -> bytes | Iterable[bytes] | None:
         """Capture the state after the last applied entry.
 
-        Return a small state as bytes. For a large one, write a generator that captures the state and then yields
-        chunks. It runs in the state machine's thread up to its first ``yield``. The rest runs in another thread, while
-        more entries are applied, so it must not use anything that `apply` changes. Before the first ``yield``:
+        Return a small state as bytes. For a large state, write a generator that captures the state and then yields
+        chunks. The generator runs in the state machine's thread up to its first ``yield``. It then continues in another
+        thread, while more entries are applied, so it must no longer use anything that `apply` changes. To capture the
+        state before the first ``yield``:
 
         - Make shallow copies of containers whose values are never mutated: ``dict(self.values)``.
         - Or begin a database transaction on another connection.
@@ -176,9 +178,9 @@ class StateMachineBase:
     def on_message(self, route: tuple[bytes, bytes], message_type: bytes, frames: Sequence[bytes]) -> None:
         """Handle a client message of an application-defined type. Reply with `PeerHandle.send`.
 
-        Unlike a query, a message is not linearizable, and any peer may receive it. Any client that may write can send
-        one, so validate it. If this method raises, the exception is logged, and a zmqraft client gets a `RequestError`
-        that names only its type. A zmq-raft client gets no reply.
+        Unlike a query, a message is not linearizable, and any peer may receive it. Validate the message, because any
+        client with write access can send it. If this method raises, the exception is logged, and a zmqraft client gets
+        a `RequestError` that names only the type of the exception. A zmq-raft client gets no reply.
 
         Args:
             route: ``(routing id, message id)``, which addresses the reply.
@@ -189,7 +191,8 @@ class StateMachineBase:
     def status(self) -> Mapping[str, Any]:
         """Report on the state machine for operators.
 
-        The peer calls this a few times per second, and reports the last result, so it must return quickly.
+        This method must return quickly, because the peer calls it a few times per second. The peer's status includes
+        the most recent result.
 
         Returns:
             JSON-serializable fields to add to the peer's status.
@@ -199,8 +202,8 @@ class StateMachineBase:
     def on_role_change(self, role: str, term: int) -> None:
         """Handle a change in the peer's role or term.
 
-        A new leader reports its role only after it has applied all entries of earlier terms. By then, or at any later
-        time, another peer may be the leader.
+        A new leader reports its role only after it has applied all entries of earlier terms. The role can be out of
+        date: another peer may already have become the leader when this method runs.
 
         Args:
             role: "follower", "candidate", "leader" or "client".

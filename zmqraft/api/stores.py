@@ -11,12 +11,13 @@ from zmqraft.protocol import LogEntry
 class LogStore(ABC):
     """Base class of custom storage for log entries. Return one from the ``log`` factory of a peer.
 
-    A store holds entries with consecutive indexes. The peer validates, caches and indexes them, and recovers from
-    crashes. It relies on three rules:
+    A store only holds entries with consecutive indexes. The peer validates, caches and indexes the entries, and
+    recovers from crashes. The peer relies on three rules:
 
     - `append` and `delete` are atomic, and durable when they return.
-    - A method that fails raises an exception. After a failed write, the peer stops, and never retries it.
-    - Methods may be called from any thread. They never overlap with each other, or with those of `snapshots`.
+    - A method that fails raises an exception. After a failed write, the peer stops, and never retries the write.
+    - Methods may be called from any thread. Calls never overlap with each other, or with calls of the
+      `snapshots` store.
 
     Attributes:
         snapshots: Where the snapshots are kept. With None, they are files in the data directory.
@@ -38,10 +39,10 @@ class LogStore(ABC):
 
     @abstractmethod
     def delete(self, first: int, last: int) -> None:
-        """Delete the entries from ``first`` to ``last`` inclusive: the oldest entries, the newest, or all of them."""
+        """Delete the entries from ``first`` to ``last`` inclusive. The range is a prefix or a suffix of the store."""
 
     def close(self) -> None:
-        """Release the store's resources. It is the last call, and is made once."""
+        """Release the store's resources. The peer calls this once, and no other method afterward."""
 
 
 class SnapshotStore(ABC):

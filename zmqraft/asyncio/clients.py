@@ -105,7 +105,8 @@ class RaftRequests(ZmqProtocolSocket):
         Returns:
             The log index of the entry.
         """
-        index: int = await (await self._submit(self._updates, request_id, data, timeout))
+        future = await self._submit(self._updates, request_id, data, timeout)  # waits for in-flight capacity
+        index: int = await future
         return index
 
     async def submit_update(
@@ -188,7 +189,10 @@ class RaftRequests(ZmqProtocolSocket):
     async def request_config_update(
         self, request_id: bytes | None, peers: Iterable[tuple[str, str]], *, timeout: float | None = None
     ) -> int:
-        """Set the members, whatever they are now.
+        """Replace the whole membership of the cluster, unconditionally.
+
+        This undoes any change that someone else has made since you read the members. To preserve such changes, use
+        `change_members`.
 
         The arguments and errors are those of `zmqraft.client.ZmqRaftClient.request_config_update`. If the call is
         cancelled, the change may still take effect.
@@ -266,7 +270,8 @@ class ZmqRaftClient(ClusterClientBase, RaftRequests):
         Returns:
             What the state machine has returned.
         """
-        result: bytes | None = await (await self._submit(self._applies, request_id, data, timeout))
+        future = await self._submit(self._applies, request_id, data, timeout)  # waits for in-flight capacity
+        result: bytes | None = await future
         return result
 
     async def submit(
@@ -289,7 +294,8 @@ class ZmqRaftClient(ClusterClientBase, RaftRequests):
         Returns:
             What the state machine has returned.
         """
-        result: bytes | None = await (await self._submit(self._queries, None, data, timeout))
+        future = await self._submit(self._queries, request_id=None, data=data, timeout=timeout)
+        result: bytes | None = await future
         return result
 
     async def transfer_leadership(self, peer_id: str | None = None, *, timeout: float | None = None) -> str:
@@ -360,11 +366,18 @@ class ZmqRaftPeerSub(PeerSubBase, ZmqRaftPeerClient):
         return await self._read_or_stop(self._queue.get())
 
 
+#: Returned by `_next_item` when the iterable is exhausted.
+_EXHAUSTED = object()
+
+
 class _AsyncSource(UpdateInput):
-    """An async iterable of updates. A task awaits the next item, so that indexes can be yielded meanwhile."""
+    """Wraps an async iterable that a caller passes to ``request_updates``.
+
+    A separate task awaits the next item, so that the stream can yield the indexes of earlier updates meanwhile.
+    """
 
     def __init__(self, items: AsyncIterator[object]) -> None:
-        super().__init__(iter(()))
+        super().__init__(items=iter(()))  # The synchronous iterator is unused, because `_next` is overridden.
         self._async_items = items
         self._task: asyncio.Task[object] | None = None
 
@@ -377,7 +390,7 @@ class _AsyncSource(UpdateInput):
         task = self._task
         self._task = None
         item = task.result()
-        if item is NOT_READY:
+        if item is _EXHAUSTED:
             raise StopIteration
         return item
 
@@ -389,12 +402,12 @@ class _AsyncSource(UpdateInput):
             task.cancel()
             await asyncio.wait([task])
             if not task.cancelled():
-                task.exception()  # otherwise asyncio reports that it was never retrieved
+                task.exception()  # Retrieve any exception, so that asyncio does not log it.
 
 
 async def _next_item(items: AsyncIterator[object]) -> object:
-    """Return the next item, or NOT_READY at the end, because a task cannot raise StopAsyncIteration."""
+    """Return the next item, or _EXHAUSTED at the end, because a task cannot raise StopAsyncIteration."""
     try:
         return await items.__anext__()
     except StopAsyncIteration:
-        return NOT_READY
+        return _EXHAUSTED

@@ -1,10 +1,11 @@
-"""Drives the session of an asyncio client from the event loop.
+"""Runs the sockets of an asyncio client in the event loop. `zmqraft.client.io.driver` explains sessions and drivers.
 
-ZMQ_FD is edge-triggered, and any use of the socket can consume the edge. So each iteration ends with a receive that
-finds nothing, and only then does `LoopDriver` wait for ZMQ_FD.
+The event loop watches each ZeroMQ socket through its file descriptor, ZMQ_FD. That descriptor is edge-triggered, and
+any use of the socket can consume a pending notification. So each *iteration* of `LoopDriver` ends with a receive that
+finds nothing, and only then does the driver wait for ZMQ_FD.
 
-`zmq.asyncio` is not used because it costs a future and a loop iteration per message. An I/O thread, as in the blocking
-clients, would have to hand over every result.
+`zmq.asyncio` is not used, because it costs a future and a pass of the event loop per message. An I/O thread, as in the
+blocking clients, is not used either, because every result would have to be passed between threads.
 """
 
 from __future__ import annotations
@@ -33,14 +34,16 @@ _T = TypeVar("_T")
 
 
 def _check_loop(loop: asyncio.AbstractEventLoop) -> None:
-    if running_loop() not in (loop, None):
+    """Raise RuntimeError if the caller runs in an event loop other than ``loop``."""
+    current_loop = running_loop()
+    if current_loop is not None and current_loop is not loop:
         raise RuntimeError("this client belongs to another event loop; create one in each loop, or a blocking client")
 
 
 class RequestFuture(RequestFutureBase, asyncio.Future[Any]):
     """The outcome of a request. Cancelling the future cancels the request immediately."""
 
-    #: Sets the result of a request that is already detached. Bypasses the Python override for speed.
+    #: Sets the result after the caller has done the work of `detach`. For speed, this bypasses `set_result` below.
     resolve = asyncio.Future.set_result
 
     def set_result(self, result: Any, /) -> None:
@@ -68,7 +71,7 @@ class RequestFuture(RequestFutureBase, asyncio.Future[Any]):
 
 
 class LoopSignal:
-    """A `Signal` that suspends the waiting coroutine."""
+    """A `Signal`, which wakes one waiter, whose `wait` suspends the coroutine."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -81,7 +84,7 @@ class LoopSignal:
         if running_loop() is self._loop:
             self._wake()
         else:
-            with contextlib.suppress(RuntimeError):  # a closed loop has no waiters
+            with contextlib.suppress(RuntimeError):  # The loop is closed, so nobody waits.
                 self._loop.call_soon_threadsafe(self._wake)
 
     async def wait(self, deadline: float = math.inf) -> bool:
@@ -109,7 +112,7 @@ class LoopSignal:
 
 
 class LoopDriver(Driver):
-    """Runs a session, and optionally a feed, in the current event loop until `close` is called. Not thread-safe.
+    """Runs a client's session, and any subscription, in the current event loop until it is closed. Not thread-safe.
 
     Raises:
         RuntimeError: No event loop is running.
@@ -118,13 +121,15 @@ class LoopDriver(Driver):
 
     def __init__(self, session: ClientSession, options: ClientOptions) -> None:
         self.loop = asyncio.get_running_loop()
-        # This is the default event loop on Windows.
-        if isinstance(self.loop, getattr(asyncio, "ProactorEventLoop", ())):
+        # ProactorEventLoop exists only on Windows, where it is the default.
+        proactor_type = getattr(asyncio, "ProactorEventLoop", None)
+        if proactor_type is not None and isinstance(self.loop, proactor_type):
             raise ConfigurationError(
                 "ZeroMQ does not work with asyncio's ProactorEventLoop; run your application with "
                 "asyncio.Runner(loop_factory=asyncio.SelectorEventLoop)"
             )
         super().__init__(session, options)
+        # The ZMQ_FD of each watched socket.
         self._descriptors: dict[zmq.Socket[bytes], int] = {}
         #: Whether an iteration is scheduled.
         self.is_scheduled = False
@@ -153,6 +158,7 @@ class LoopDriver(Driver):
     async def run_in_loop(self, function: Callable[[], Awaitable[_T]]) -> _T:
         """Await a function in the driver's event loop, from another one. Raises RuntimeError if that loop stops."""
 
+        # `run_coroutine_threadsafe` needs a coroutine, and ``function`` must be called in the driver's loop.
         async def run() -> _T:
             return await function()
 
@@ -168,7 +174,7 @@ class LoopDriver(Driver):
             outcome.cancel()
 
     async def close_with(self, close: Callable[[], None]) -> None:
-        """Call a function that closes the driver. If the driver's event loop is running, it must run there."""
+        """Call a function that closes the driver. If the driver's event loop is running, call it in that loop."""
         if self.loop.is_running() and self.loop is not asyncio.get_running_loop():
             await self.run_in_loop(lambda: self.close_with(close))
         else:
@@ -187,7 +193,7 @@ class LoopDriver(Driver):
         self.wake()
 
     def flush_early(self) -> None:
-        # Otherwise a full batch would wait until every coroutine that has just received a result has run.
+        # The next iteration runs only after all coroutines that are ready now. A full batch should not wait for them.
         try:
             self._run_commands()
             self._sync_connections()
@@ -196,7 +202,7 @@ class LoopDriver(Driver):
             self._close(self._report_failure(cause))
 
     def post(self, command: Command) -> None:
-        with contextlib.suppress(RuntimeError):  # a closed loop has no waiters
+        with contextlib.suppress(RuntimeError):  # The loop is closed, so nobody waits for the command.
             self.loop.call_soon_threadsafe(self._run_posted, command)
 
     def _run_posted(self, command: Command) -> None:
@@ -206,7 +212,10 @@ class LoopDriver(Driver):
 
     def call_from_finalizer(self, command: Command) -> None:
         if self.loop.is_closed():
-            command(0.0)  # only `close` matters now
+            # The loop will never run the command, so run it here. All that matters now is that the sockets get closed,
+            # which does not depend on the time.
+            now = 0.0
+            command(now)
         else:
             self.loop.call_soon_threadsafe(self.call_if_open, command)
 
@@ -228,7 +237,7 @@ class LoopDriver(Driver):
             self._timer = None
         try:
             self._end(error)
-            self._run_commands()
+            self._run_commands()  # The closed session fails their requests, which wakes the callers.
         finally:
             self._close_sockets()
 
@@ -251,7 +260,7 @@ class LoopDriver(Driver):
         self.loop.add_reader(monitor_fd, self._on_connection_event)
 
     def unwatch(self, zmq_socket: zmq.Socket[bytes], monitor_fd: int) -> None:
-        # A closed loop watches nothing.
+        # A closed event loop raises RuntimeError, but has no readers left to remove.
         with contextlib.suppress(RuntimeError):
             self.loop.remove_reader(self._descriptors.pop(zmq_socket))
             self.loop.remove_reader(monitor_fd)
@@ -267,30 +276,35 @@ class LoopDriver(Driver):
     # --- one iteration ----------------------------------------------------------------------------------------------
 
     def _iterate(self) -> None:
+        """Run the deferred commands, exchange messages, process the timers, and arrange for the next iteration."""
+        # If an iteration is already scheduled, that iteration does the work.
         if self._closed or self.is_scheduled:
             return
         try:
             if self._commands:
                 self._run_commands()
             now = self.loop.time()
-            # Receive first, so that after a stall of the event loop, nothing times out whose reply has arrived.
+            # Receive before processing the timers. After a stall of the event loop, a request whose reply has already
+            # arrived must not time out.
             self.receive(now)
             for _ in range(_ROUNDS_MAX):
                 deadline = self.step(now)
-                if not self.receive(now) and not (self.blocked and self._is_dealer_ready()):
+                received_count = self.receive(now)
+                has_more_work = received_count > 0 or (self.blocked and self._is_dealer_ready())
+                if not has_more_work:
                     break
                 now = self.loop.time()
             else:
-                deadline = now
+                deadline = now  # Work remains, so continue after other tasks have had their turn.
             if deadline <= now:
                 self.wake()
-            elif deadline < self._timer_at:  # An earlier timer is kept, because firing early is harmless.
+            elif deadline < self._timer_at:  # A timer that is due sooner is kept, because firing early is harmless.
                 self._set_timer(deadline)
         except Exception as cause:
             self._close(self._report_failure(cause))
 
     def _is_dealer_ready(self) -> bool:
-        """Return whether the DEALER is writable, or has become readable meanwhile."""
+        """Return whether the request socket, whose send queue was full, is now writable or readable."""
         return self.dealer is not None and bool(self.dealer.events())
 
     def _set_timer(self, deadline: float) -> None:

@@ -1,7 +1,7 @@
 """A peer for asyncio applications, with a state machine that runs in the event loop.
 
 Raft itself runs in its own thread, so that a slow disk cannot block the event loop and a busy event loop cannot delay
-heartbeats. The lifecycle is that of `zmqraft.server.ZmqRaft`, whose blocking methods run in other threads here.
+heartbeats. `ZmqRaft` wraps the threaded `zmqraft.server.ZmqRaft`, and runs its blocking methods in worker threads.
 """
 
 from __future__ import annotations
@@ -29,7 +29,8 @@ from zmqraft.server.runtime.parts import make_state_machine, open_log, open_part
 from zmqraft.server.runtime.peer import PeerProperties, begin_close, local_updates_of, peer_from_parts
 from zmqraft.server.runtime.peer import ZmqRaft as ThreadedPeer
 
-#: Seconds for which one call of the state machine may run while a task that it has created waits for the peer.
+#: If a method of the state machine creates a task, and that task waits for the peer, the method must make progress
+#: within this many seconds. Otherwise, the two are assumed to wait for each other. See `ZmqRaft._guarded`.
 _CHILD_WAIT = 3.0
 
 _Result = TypeVar("_Result")
@@ -37,16 +38,17 @@ _Result = TypeVar("_Result")
 
 @dataclass(slots=True)
 class _Method:
-    """A method of the state machine that the peer has called."""
+    """One running call of a state machine's method. It is tracked in order to detect deadlocks."""
 
+    #: The wrapper of the state machine to which the method belongs.
     machine: LoopMachine | None = None
-    #: None once it has returned.
+    #: The task that runs the method, or None once the method has returned.
     task: asyncio.Task[Any] | None = None
-    #: Counts the entries or queries of its batch.
+    #: A measure of progress: the number of entries or queries that the method has begun.
     step: int = 0
 
 
-#: The method that is running in the current task, or in which that was created.
+#: The method that the current task is running. A task that a method creates inherits this value.
 _METHOD: ContextVar[_Method | None] = ContextVar("zmqraft method", default=None)
 
 
@@ -54,9 +56,11 @@ class StateMachineBase:
     """Base class for state machines whose methods are coroutines. `zmqraft.api.StateMachineBase` has the contract.
 
     The methods run in the peer's event loop, one at a time: while one awaits, no other begins. So a method must not
-    await its own peer. It can create a task for that, and must then return: the task gets RuntimeError if
-    one call of a method takes 3 seconds. Other coroutines can read the state without locks, but see a partial update
-    if `apply` awaits in the middle of one.
+    await a call of its own peer. It can create a task that makes the call, but must not await that task. If the method
+    is still running after 3 seconds, the task gets RuntimeError.
+
+    Other coroutines can read the state without locks. But if `apply` awaits in the middle of an update, they can see
+    the partial update.
     """
 
     @property
@@ -89,11 +93,14 @@ class StateMachineBase:
             One result or error per entry, or None if all results are None.
         """
         results: list[bytes | CommandError | None] = []
-        method = _METHOD.get() or _Method()
+        method = _METHOD.get() or _Method()  # Nothing tracks the progress if the caller is not a peer.
         for entry in entries:
             method.step += 1
+            if not entry.is_state:
+                results.append(None)
+                continue
             try:
-                results.append(await self.apply(entry) if entry.is_state else None)
+                results.append(await self.apply(entry))
             except CommandError as error:
                 results.append(error)
             except Exception as error:
@@ -118,8 +125,8 @@ class StateMachineBase:
     async def snapshot(self) -> bytes | Iterable[bytes] | None:
         """Capture the state after the last applied entry, for log compaction.
 
-        This may also be a generator or an async generator. Either runs without interruption by other methods up to its
-        first ``yield``, so it must copy the state before that. An async generator continues in the event loop.
+        This may also be a generator or an async generator. A generator must copy the state before its first ``yield``,
+        because other methods can run from then on. An async generator continues in the event loop.
 
         Returns:
             The state as bytes or as an iterable of chunks, or None if snapshots are not supported. An iterable is
@@ -166,7 +173,11 @@ class StateMachineBase:
 
 
 class LoopMachine(zmqraft.api.StateMachineBase):
-    """Runs each call in the event loop, and blocks the applier thread until it has finished."""
+    """Presents an asyncio state machine as a blocking state machine.
+
+    The peer calls these methods in its applier thread, which applies the committed entries. Each method runs its
+    counterpart in the event loop, and blocks the thread until the counterpart has finished.
+    """
 
     def __init__(self, machine: StateMachineBase, loop: asyncio.AbstractEventLoop) -> None:
         self._machine = machine
@@ -174,7 +185,7 @@ class LoopMachine(zmqraft.api.StateMachineBase):
         self._peer: PeerHandle
 
     def call(self, method: Callable[..., Any], *arguments: object) -> Any:
-        """Call a method, which may be a coroutine function, and return its result."""
+        """Call a function or coroutine function in the event loop, and wait for its result."""
 
         async def run() -> Any:
             running = _Method(self, asyncio.current_task())
@@ -185,7 +196,7 @@ class LoopMachine(zmqraft.api.StateMachineBase):
                     return await result
                 return result
             except SystemExit as error:
-                # It would end the event loop.
+                # SystemExit in a task would stop the application's whole event loop.
                 raise RuntimeError(f"the state machine raised {error!r}") from error
             finally:
                 running.task = None
@@ -193,10 +204,11 @@ class LoopMachine(zmqraft.api.StateMachineBase):
         return self._wait(run())
 
     def _wait(self, coroutine: Coroutine[Any, Any, _Result]) -> _Result:
+        """Run a coroutine in the event loop, and block until it has finished."""
         try:
             future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
         except BaseException:
-            coroutine.close()
+            coroutine.close()  # This avoids the warning that the coroutine was never awaited.
             raise
         return future.result()
 
@@ -215,15 +227,20 @@ class LoopMachine(zmqraft.api.StateMachineBase):
         return self.call(self._capture)
 
     async def _capture(self) -> bytes | Iterable[bytes] | None:
+        """Take a snapshot. A generator runs up to its first chunk now, so that it copies the current state."""
         state: Any = self._machine.snapshot()
         if inspect.isawaitable(state):
             state = await state
         if isinstance(state, AsyncIterator):
-            return self._chunks(await anext(state, b""), state)
+            first_chunk = await anext(state, b"")
+            return self._chunks(first_chunk, state)
         return primed(state)
 
     def _chunks(self, first: bytes, rest: AsyncIterator[bytes]) -> Iterator[bytes]:
+        """Yield the chunks of an async generator to a blocking consumer in another thread."""
+
         async def fetch() -> list[bytes]:
+            """Return a list with the next chunk, or an empty list at the end."""
             async for chunk in rest:
                 return [chunk]
             return []
@@ -243,15 +260,18 @@ class LoopMachine(zmqraft.api.StateMachineBase):
 
 
 class _LoopAdapter(MachineAdapter):
-    """Fits a state machine in an event loop to the host. A batch of queries takes only one switch to the loop."""
+    """The `MachineAdapter`, through which a peer calls its state machine, for a state machine in an event loop.
+
+    It runs a whole batch of queries with a single switch to the event loop.
+    """
 
     def __init__(self, machine: StateMachineBase, loop: asyncio.AbstractEventLoop) -> None:
-        has = partial(overrides, machine, StateMachineBase)
-        if not (has("apply") or has("apply_entries")):
+        implements = partial(overrides, machine, StateMachineBase)
+        if not (implements("apply") or implements("apply_entries")):
             raise ConfigurationError(f"{type(machine).__name__} must implement apply() or apply_entries()")
-        self.caller = LoopMachine(machine, loop)
-        super().__init__(self.caller)
-        self.has_snapshots = has("snapshot") and has("restore")
+        self.loop_machine = LoopMachine(machine, loop)
+        super().__init__(self.loop_machine)
+        self.has_snapshots = implements("snapshot") and implements("restore")
         self._query = machine.query
         self._loop = loop
 
@@ -259,7 +279,7 @@ class _LoopAdapter(MachineAdapter):
         return running_loop() is self._loop
 
     def run_queries(self, batch: QueryBatch) -> None:
-        self.caller.call(self._run_queries, batch)
+        self.loop_machine.call(self._run_queries, batch)
 
     async def _run_queries(self, batch: QueryBatch) -> None:
         method = _METHOD.get() or _Method()
@@ -271,11 +291,11 @@ class _LoopAdapter(MachineAdapter):
                 batch.fail(error)
 
     def call_soon(self, callback: Callable[[], None]) -> None:
-        super().call_soon(partial(self.caller.call, callback))
+        super().call_soon(partial(self.loop_machine.call, callback))
 
 
 class _InternalClient(InternalClientBase, ZmqRaftClient):
-    """The asyncio kind of `InternalClientBase`."""
+    """The asyncio client with which a peer sends its own updates and queries to the leader."""
 
     def stop(self) -> None:
         self._driver.post(lambda _: self._close())
@@ -313,6 +333,7 @@ class ZmqRaft(PeerProperties):
         persistence: Callable[[Settings], PersistenceBase],
         log: Callable[[Settings], LogBase | LogStore],
     ) -> None:
+        """Initialize the peer from its factories. Both the constructor and `build_peer` call this."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._adapter: _LoopAdapter | None = None
         self._client: _InternalClient | None = None
@@ -321,11 +342,12 @@ class ZmqRaft(PeerProperties):
             machine = state_machine(settings)
             if not isinstance(machine, StateMachineBase):
                 return machine
-            assert self._loop is not None
+            assert self._loop is not None  # The factories run in `start`, which has set the loop.
             self._adapter = _LoopAdapter(machine, self._loop)
             return self._adapter
 
-        self._peer = peer_from_parts(settings, partial(open_parts, settings, make_machine, persistence, log))
+        open_peer_parts = partial(open_parts, settings, make_machine, persistence, log)
+        self._peer = peer_from_parts(settings, open_peer_parts)
 
     @property
     def peer(self) -> ThreadedPeer:
@@ -354,7 +376,7 @@ class ZmqRaft(PeerProperties):
     async def close(self) -> None:
         """Stop the peer. Idempotent. Cancellation is deferred until the peer has stopped.
 
-        In a method of the state machine, this returns immediately, and the peer stops after that method.
+        If a method of the state machine calls this, it returns immediately, and the peer stops after that method.
         """
         method = self._calling_method()
         if method is not None and method.task is asyncio.current_task():
@@ -362,20 +384,27 @@ class ZmqRaft(PeerProperties):
             return
         await uninterrupted(self.peer.close)
         if self._client is not None:
-            # The peer has asked the client's event loop to close it, but that loop may have stopped.
+            # The peer has already asked the client's event loop to close the client, but that loop may have stopped.
             await self._client.close()
 
     def _calling_method(self) -> _Method | None:
-        """Return the method of this peer's state machine that is the caller or has created it, while that runs."""
+        """Return the running method of this peer's state machine, if the current task is that method or its child."""
         method = _METHOD.get()
-        if method is None or method.task is None or self._adapter is None or method.machine is not self._adapter.caller:
+        if method is None or method.task is None:
             return None
+        if self._adapter is None or method.machine is not self._adapter.loop_machine:
+            return None  # The method belongs to another peer.
         return method
 
     async def _guarded(self, call: Callable[[], Awaitable[_Result]]) -> _Result:
-        """Return the result of a call that waits for the state machine, unless the state machine waits for it.
+        """Await a call that depends on the state machine, but raise an error instead of deadlocking.
 
-        Only time can tell a task that a method awaits from one that it leaves behind.
+        Methods of the state machine run one at a time, so a method that awaits such a call would wait forever. The same
+        is true if the method awaits a child task that makes the call. There is no way to see whether a method awaits
+        its child. So the child's call fails if the method keeps running for `_CHILD_WAIT` seconds without progress.
+
+        Returns:
+            The result of ``call``.
 
         Raises:
             RuntimeError: The caller is a method of the state machine, or a task whose creator makes no progress.
@@ -386,23 +415,23 @@ class ZmqRaft(PeerProperties):
         if method.task is asyncio.current_task():
             raise own_machine_error()
         loop = asyncio.get_running_loop()
-        timeout = asyncio.timeout(None)
+        timeout = asyncio.timeout(None)  # It has no deadline until `check_progress` expires it.
         timer: asyncio.TimerHandle
 
-        def check(step: int) -> None:
+        def check_progress(previous_step: int) -> None:
             nonlocal timer
-            if method.step != step:
-                timer = loop.call_later(_CHILD_WAIT, check, method.step)
-            elif method.task is not None:
+            if method.step != previous_step:
+                timer = loop.call_later(_CHILD_WAIT, check_progress, method.step)
+            elif method.task is not None:  # The method is still running, and is stuck.
                 timeout.reschedule(loop.time())
 
-        timer = loop.call_later(_CHILD_WAIT, check, method.step)
+        timer = loop.call_later(_CHILD_WAIT, check_progress, method.step)
         try:
             async with timeout:
                 return await call()
         except TimeoutError:
             if not timeout.expired():
-                raise
+                raise  # The call itself has timed out.
             raise RuntimeError(
                 f"the method of the state machine that created this task has made no progress for {_CHILD_WAIT:g} s; "
                 "it must not await the task. An update may still be committed"
@@ -418,9 +447,11 @@ class ZmqRaft(PeerProperties):
     async def wait_closed(self) -> None:
         """Wait until the peer has been closed or has failed."""
         closed = asyncio.Event()
-        notify = self.peer.on("close", partial(asyncio.get_running_loop().call_soon_threadsafe, closed.set))
+        loop = asyncio.get_running_loop()
+        notify = self.peer.on("close", partial(loop.call_soon_threadsafe, closed.set))
         try:
-            if not self.peer.wait_closed(0):
+            is_already_closed = self.peer.wait_closed(timeout=0)
+            if not is_already_closed:
                 await self._guarded(closed.wait)
         finally:
             self.peer.off("close", notify)
@@ -437,11 +468,12 @@ class ZmqRaft(PeerProperties):
             What the state machine has returned.
         """
         if asyncio.get_running_loop() is not self._loop:
+            # The asyncio client belongs to the peer's event loop, so any other loop goes through the threaded peer.
             future = await asyncio.to_thread(self.peer.submit, data, request_id=request_id, timeout=timeout)
             return await asyncio.wrap_future(future)
         try:
             call = partial(self._open_client().apply, data, request_id=request_id, timeout=timeout)
-            if _METHOD.get() is None:
+            if _METHOD.get() is None:  # the common case, in which no deadlock is possible
                 return await call()
             return await self._guarded(call)
         except ClosedError as error:
@@ -456,11 +488,12 @@ class ZmqRaft(PeerProperties):
             What the state machine has returned.
         """
         if asyncio.get_running_loop() is not self._loop:
+            # The asyncio client belongs to the peer's event loop, so any other loop goes through the threaded peer.
             future = await asyncio.to_thread(local_updates_of(self.peer).submit_query, data, timeout)
             return await asyncio.wrap_future(future)
         try:
             call = partial(self._open_client().query, data, timeout=timeout)
-            if _METHOD.get() is None:
+            if _METHOD.get() is None:  # the common case, in which no deadlock is possible
                 return await call()
             return await self._guarded(call)
         except ClosedError as error:
@@ -539,6 +572,7 @@ def build_peer(
     Returns:
         The peer. It owns the objects that the factories return.
     """
+    # Bypass the constructor, which builds its own settings from a few arguments.
     peer = ZmqRaft.__new__(ZmqRaft)
     peer._prepare(settings, state_machine, persistence, log)
     return peer
@@ -554,6 +588,6 @@ async def uninterrupted(function: Callable[[], _Result]) -> _Result:
         except asyncio.CancelledError as error:
             cancelled = error
     if cancelled is not None:
-        task.exception()  # otherwise asyncio reports that it was never retrieved
+        task.exception()  # Retrieve any exception, so that asyncio does not log it.
         raise cancelled
     return task.result()

@@ -1,4 +1,9 @@
-"""`Peer`, `Observer` and `Client` for asyncio. Their sessions run in the event loop, and their commands do not."""
+"""`Peer`, `Observer` and `Client` for asyncio.
+
+Each has a *channel* (`Channel`), through which it sends calls to the leader. The channel runs in the application's
+event loop. The commands themselves run in a thread on the leader. A peer or observer also has a *node*, which keeps its
+replica of the objects up to date in other threads.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +22,7 @@ from zmqraft._logging import get_logger
 from zmqraft.asyncio.direct import CallDriver
 from zmqraft.asyncio.locks import Locking
 from zmqraft.asyncio.peer import uninterrupted
-from zmqraft.client.arguments import as_seconds, deadline_after
+from zmqraft.client.arguments import as_seconds, check_timeout
 from zmqraft.replicated.caller.calls import Channel
 from zmqraft.replicated.client import ClientBase
 from zmqraft.replicated.peer import ObserverBase, PeerBase, RevisionIterator
@@ -31,36 +36,39 @@ _R = TypeVar("_R")
 
 async def _close_channel(channel: Channel) -> None:
     """Close a channel in its own event loop, because the driver is not thread-safe."""
-    driver = getattr(channel, "driver", None)
-    if isinstance(driver, CallDriver) and channel.process_id == os.getpid():
+    driver = getattr(channel, "driver", None)  # A channel that was never opened has no driver.
+    is_forked_child = channel.process_id != os.getpid()
+    if isinstance(driver, CallDriver) and not is_forked_child:
         await driver.close_with(channel.close)
     else:
         channel.close()
 
 
-#: The futures of peers starting in the main thread.
+#: For each peer that is starting in the main thread, the future for which its `Peer.start` waits.
 _starting: Final[set[asyncio.Future[None]]] = set()
 #: The application's SIGINT and SIGTERM handlers, saved while peers are starting.
 _handlers: Final[dict[int, Callable[[int, FrameType | None], object]]] = {}
 
 
 def _handle_signal(number: int, frame: FrameType | None) -> None:
+    """End the wait of all starting peers, and then call the application's own handler."""
     for future in _starting:
         future.get_loop().call_soon_threadsafe(future.cancel)
-    _handlers[number](number, frame)
+    application_handler = _handlers[number]
+    application_handler(number, frame)
 
 
 def _install_handlers() -> None:
     for number in (signal.SIGINT, signal.SIGTERM):
         handler = signal.getsignal(number)
-        if callable(handler):  # otherwise, the signal terminates the process
+        if callable(handler):  # Without a handler, the signal terminates the process anyway, or is ignored.
             _handlers[number] = handler
             signal.signal(number, _handle_signal)
 
 
 def _restore_handlers() -> None:
     for number, handler in _handlers.items():
-        if signal.getsignal(number) is _handle_signal:  # unless the application has replaced it
+        if signal.getsignal(number) is _handle_signal:  # Keep a handler that the application has set meanwhile.
             signal.signal(number, handler)
     _handlers.clear()
 
@@ -86,24 +94,25 @@ def _cancel_on_signal(future: asyncio.Future[None]) -> Iterator[None]:
 class Peer(PeerBase, Locking):
     """A cluster member that replicates Python objects, for asyncio applications.
 
-    The objects only change between two awaits, so coroutines can read them without locks. Use it with
+    The objects change only while a coroutine awaits, so coroutines can read them without locks. Use it with
     ``async with``::
 
         async with Peer("a", PEERS, counter, data_dir="data", secret="demo") as peer:
             total = await peer.apply(counter.add, 5)
 
-    The arguments and errors are those of `zmqraft.Peer`. With ``wait=False``, reads do not wait: they raise
-    `~zmqraft.errors.RequestTimeoutError` until it has caught up, as after `refresh`.
+    The arguments and errors are those of `zmqraft.Peer`. With ``wait=False``, reads raise
+    `~zmqraft.errors.RequestTimeoutError` until the replica has caught up. Await `refresh` to wait for that.
     """
 
+    # The objects show a new state only when the event loop advances them, so they never change between two awaits.
     _is_stepwise = True
 
     async def start(self, *, timeout: float | timedelta | None = None) -> None:
         """Start the peer and, unless ``wait=False``, wait until it is `ready`. ``async with`` calls this.
 
         Args:
-            timeout: The longest wait for the cluster, in seconds or as a timedelta, or None for no limit. If it is
-                given, this waits even with ``wait=False``.
+            timeout: The longest wait for the cluster, in seconds or as a timedelta, or None for no limit. With a
+                timeout, this method waits even if the peer has ``wait=False``.
 
         Raises:
             RequestTimeoutError: The peer was not ready in time, and is now closed. The message says why.
@@ -112,15 +121,16 @@ class Peer(PeerBase, Locking):
             StorageError: The stored data cannot be used.
             ClosedError: The peer was already started or closed.
         """
-        seconds = deadline_after(as_seconds(timeout), 0.0)
+        seconds = check_timeout(as_seconds(timeout))
         self._channel.check_process()
-        self._node.claim_start()  # first, so that a second start() cannot close a running peer
+        # This raises on a second start(). It is outside the ``try``, so that the error does not close the running peer.
+        self._node.claim_start()
         try:
             self._channel.open(CallDriver(self._channel.session, self._options))
             await uninterrupted(self._node.start)
             if self._wait or timeout is not None:
                 await self._wait_ready(seconds)
-            self._channel.advance()
+            self._channel.advance()  # Let the objects show the latest state.
         except BaseException:
             await self.close()
             raise
@@ -128,7 +138,8 @@ class Peer(PeerBase, Locking):
     async def _wait_ready(self, seconds: float) -> None:
         """Wait until the peer is ready, or until SIGINT or SIGTERM.
 
-        uvicorn acts on signals only after application startup, so Ctrl-C would otherwise have no effect.
+        A signal must end the wait, because uvicorn acts on signals only after the application has started. Ctrl-C would
+        have no effect while the peer waits for its cluster.
         """
         ready = asyncio.wrap_future(self._node.started)
         try:
@@ -138,8 +149,9 @@ class Peer(PeerBase, Locking):
                 raise self._channel.start_timeout_error(seconds)
         finally:
             ready.cancel()
+        # After a signal, the future is cancelled, and this returns normally so that the server can shut down.
         if not ready.cancelled():
-            ready.result()
+            ready.result()  # This raises if the start has failed.
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -159,19 +171,19 @@ class Peer(PeerBase, Locking):
             _: The application. Ignored.
         """
         async with self:
-            self._channel.check()  # The event may have occurred during the start.
+            self._channel.check()  # The peer may have failed already, before the callback is registered.
             self.on("failure", self._shut_down_server)
             yield
 
     def _shut_down_server(self, error: Exception) -> None:
-        # Without a handler, the signal would kill a process that is not a server, such as a test runner.
+        # Send SIGTERM only if it has a handler, as in a server. It would kill any other process, such as a test runner.
         if callable(signal.getsignal(signal.SIGTERM)):
             logger.critical("%s: shutting down the server, because %s", self.id, error)
             os.kill(os.getpid(), signal.SIGTERM)
 
     async def close(self) -> None:
         """Stop the peer. Idempotent. Cancellation is deferred until the peer has stopped."""
-        if self._channel.process_id == os.getpid():
+        if self._channel.process_id == os.getpid():  # A forked child must leave its parent's peer alone.
             try:
                 await uninterrupted(self._node.close)
             finally:
@@ -214,8 +226,8 @@ class Peer(PeerBase, Locking):
             timeout: The longest wait for each change, in seconds or as a timedelta, or None for no limit.
 
         Returns:
-            An iterator that yields the revision of the last write to the object, once the peer has caught up and then
-            after each change. It raises `~zmqraft.errors.ClosedError` when the peer closes, and
+            An iterator that yields the revision of the last write to the object. It yields once when the peer has
+            caught up, and then after each change. It raises `~zmqraft.errors.ClosedError` when the peer closes, and
             `~zmqraft.errors.RequestTimeoutError` after the timeout. After a timeout, it can be iterated further.
         """
         return RevisionIterator(self, target, timeout)
@@ -226,8 +238,8 @@ class Observer(ObserverBase, Peer):
 
     Any number of observers can join and leave without a membership change. A commit never waits for them.
 
-    The arguments and errors are those of `zmqraft.Observer`. With ``wait=False``, reads do not wait: they raise
-    `~zmqraft.errors.RequestTimeoutError` until it has caught up, as after `refresh`.
+    The arguments and errors are those of `zmqraft.Observer`. With ``wait=False``, reads raise
+    `~zmqraft.errors.RequestTimeoutError` until the replica has caught up. Await `refresh` to wait for that.
     """
 
 

@@ -7,7 +7,7 @@ import math
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, TypeAlias, TypedDict, TypeVar
+from typing import Any, TypeAlias, TypedDict, TypeGuard, TypeVar
 
 import zmq
 
@@ -34,8 +34,8 @@ class ClientOptions:
         keys: The path of this process's key file, for a cluster that requires encryption; see ``zmqraft keys new``.
             Each URL must then include its peer's public key: ``host:port?key=...``.
         timeout: The default time limit of a request, including all retries. None means no limit.
-        idle_timeout: Another time limit of each request, which is extended while the first handshake or a large message
-            makes progress. It detects an unresponsive peer regardless of the speed of the link. None means no limit.
+        idle_timeout: A second time limit of each request. It restarts whenever the first handshake or a large message
+            makes progress, so it detects an unresponsive peer even on a slow network. None means no limit.
         rpc_timeout: The timeout for one peer's reply. When it expires, the client searches for the leader (a
             single-peer client reconnects) and retries all pending requests. After a fifth of this time, the client
             starts polling the other peers, and fails over as soon as a peer reports a new leader.
@@ -50,8 +50,8 @@ class ClientOptions:
             setting, which has the same default.
         frame_size_max: The maximum size of a received frame. A peer that exceeds it is disconnected. Allow for several
             of the largest log entries.
-        buffer_size_max: The maximum size of a subscriber's buffer for a slow consumer. Entries beyond a gap have a
-            second buffer of the same size.
+        buffer_size_max: The maximum size of a subscriber's buffer for a slow consumer. Entries that arrive before
+            their predecessors have a second buffer of the same size.
         socket_options: ZeroMQ options for every socket, such as ``{zmq.SOCKS_PROXY: b"10.0.0.1:1080"}``.
         context: The ZeroMQ context. Defaults to ``zmq.Context.instance()``.
 
@@ -78,14 +78,14 @@ class ClientOptions:
         if not isinstance(self.secret, (str, bytes, bytearray, memoryview)):
             raise ConfigurationError(f"secret must be bytes or str, not {type(self.secret).__name__}")
         if self.keys is not None and not isinstance(self.keys, Keys):
-            object.__setattr__(self, "keys", Keys(self.keys))
-        # Called only to validate the timeouts.
-        deadline_after(self.timeout, 0.0)
-        deadline_after(self.idle_timeout, 0.0)
+            object.__setattr__(self, "keys", Keys(self.keys))  # A frozen dataclass refuses plain assignments.
+        check_timeout(self.timeout)
+        check_timeout(self.idle_timeout)
         for name in ("rpc_timeout", "election_grace_delay", "broadcast_timeout", "heartbeat_interval"):
             value = getattr(self, name)
             is_disabled = name == "heartbeat_interval" and value == 0
-            if not is_disabled and not (isinstance(value, (int, float)) and 0 < value < math.inf):
+            is_positive = isinstance(value, (int, float)) and 0 < value < math.inf
+            if not (is_disabled or is_positive):
                 raise ConfigurationError(f"{name} must be a positive number of seconds, not {value!r}")
         for name in ("in_flight_max", "data_size_max", "frame_size_max", "buffer_size_max"):
             check_count(name, getattr(self, name))
@@ -149,18 +149,27 @@ def as_seconds(duration: _T | timedelta) -> _T | float:
 def deadline_after(seconds: float | None, now: float) -> float:
     """Return ``now + seconds``, or infinity for None. Raises ConfigurationError unless ``seconds`` is positive."""
     number: object = math.inf if seconds is None else seconds
-    if not isinstance(number, (int, float)) or not number > 0:
+    if not isinstance(number, (int, float)) or not number > 0:  # Unlike ``<= 0``, this also rejects NaN.
         raise ConfigurationError(f"timeout must be a positive number of seconds, not {seconds!r}")
     return now + number
 
 
+def check_timeout(seconds: float | None) -> float:
+    """Return a timeout in seconds, or infinity for None. Raises ConfigurationError unless ``seconds`` is positive."""
+    return deadline_after(seconds, now=0.0)
+
+
 def check_integer(name: str, value: object, lowest: int) -> None:
     """Raise LocalProtocolError unless the value is an integer between ``lowest`` and the protocol's maximum."""
-    if not isinstance(value, int) or isinstance(value, bool) or not lowest <= value <= INTEGER_MAX:
+    if not _is_integer(value) or not lowest <= value <= INTEGER_MAX:
         raise LocalProtocolError(f"{name} must be an integer from {lowest} to {INTEGER_MAX}, not {value!r}")
 
 
 def check_count(name: str, value: object) -> None:
     """Raise ConfigurationError unless the value is a positive integer."""
-    if not isinstance(value, int) or isinstance(value, bool) or value < 1:
+    if not _is_integer(value) or value < 1:
         raise ConfigurationError(f"{name} must be a positive integer, not {value!r}")
+
+
+def _is_integer(value: object) -> TypeGuard[int]:
+    return isinstance(value, int) and not isinstance(value, bool)

@@ -1,4 +1,9 @@
-"""The blocking clients. Each request method corresponds to a message in docs/protocol.md, "Messages"."""
+"""The blocking clients. Each request method corresponds to a message in docs/protocol.md, "Messages".
+
+These clients share their logic with the asyncio clients, so much of it is written as coroutines, in
+`zmqraft.client.io`. Here, those coroutines block the calling thread instead of suspending, and `run` calls them like
+plain functions.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +47,7 @@ _T = TypeVar("_T")
 
 
 class _BlockingStream(Generic[_T]):
-    """Runs an async stream without an event loop."""
+    """A blocking iterator that wraps an async stream. It needs no event loop."""
 
     def __init__(self, stream: streams.Stream[_T]) -> None:
         self._stream = stream
@@ -54,9 +59,10 @@ class _BlockingStream(Generic[_T]):
         try:
             return next_item(self._stream.__anext__())
         except Exception:
-            raise
+            raise  # An ordinary error leaves the stream in a consistent state.
         except BaseException:
-            self.close()  # KeyboardInterrupt can occur anywhere, so an item may have been lost
+            # KeyboardInterrupt can occur anywhere, so an item may have been lost. Close the stream to avoid a gap.
+            self.close()
             raise
 
     def close(self) -> None:
@@ -98,6 +104,7 @@ class EntriesStream(_BlockingStream["LogEntry | SnapshotChunk"]):
         return self._stream.last_index
 
     def __next__(self) -> LogEntry | SnapshotChunk:
+        # Most entries come from a batch that has already arrived, which needs no coroutine.
         entry = self._stream.next_entry()
         if entry is not None:
             return entry
@@ -121,6 +128,7 @@ class UpdatesStream(_BlockingStream[int]):
     _stream: streams.UpdatesStream
 
     def __next__(self) -> int:
+        # Most indexes come from a batch that has already finished, which needs no coroutine.
         index = self._stream.next_index()
         if index is not None:
             return index
@@ -204,9 +212,11 @@ class ZmqProtocolSocket(LogClientBase):
         return cast("list[bytes]", self._call(MessageRequest(self._secret, message_type, frames), timeout))
 
     def _call(self, request: Request, timeout: float | None) -> Any:
+        """Send a request, and wait for its result."""
         return self._result(self._send(request, timeout))
 
     async def _wait(self, future: Any) -> Any:
+        """Block until a future has its result. This coroutine never suspends."""
         return self._result(future)
 
     def _result(self, future: Future[_T]) -> _T:
@@ -288,9 +298,9 @@ class RaftRequests(ZmqProtocolSocket):
     ) -> UpdatesStream:
         """Append a sequence of updates with pipelining. This is the fastest way to write many entries.
 
-        ``updates`` is consumed lazily, in the thread that iterates over the result, so it may be endless. No indexes
-        are returned while it blocks; use `submit_update` for a slow producer. After a failover, the updates in flight
-        are retried in order, with the same ids.
+        ``updates`` is consumed lazily, in the thread that iterates over the result, so it may be endless. While
+        ``updates`` blocks, no indexes are returned; use `submit_update` for a slow producer. After a failover, the
+        updates in flight are retried in order, with the same ids.
 
         If an update fails (see `request_update`) or ``updates`` raises, the iterator stops sending, yields the indexes
         of all earlier updates, and then raises the error. Later updates that were already sent may still be committed.
@@ -308,7 +318,8 @@ class RaftRequests(ZmqProtocolSocket):
             ConfigurationError: ``in_flight`` or ``timeout`` is not positive.
             ClosedError: The client is closed.
         """
-        return UpdatesStream(self._stream_updates(streams.UpdateInput(iter(updates)), in_flight, timeout))
+        source = streams.UpdateInput(iter(updates))
+        return UpdatesStream(self._stream_updates(source, in_flight, timeout))
 
     def request_entries(
         self,
@@ -408,10 +419,10 @@ class RaftRequests(ZmqProtocolSocket):
     def request_config_update(
         self, request_id: bytes | None, peers: Iterable[tuple[str, str]], *, timeout: float | None = None
     ) -> int:
-        """Set the members, whatever they are now.
+        """Replace the whole membership of the cluster, unconditionally.
 
-        This undoes any change that was made since you read the members. To edit them, use `add_member`,
-        `remove_member` or `change_members`.
+        This undoes any change that someone else has made since you read the members. To preserve such changes, use
+        `add_member`, `remove_member` or `change_members`.
 
         Args:
             request_id: The idempotency id; see `request_update`.
@@ -471,13 +482,13 @@ class RaftRequests(ZmqProtocolSocket):
     def change_members(self, edit: MembersEdit, *, timeout: float | None = None) -> int:
         """Edit the members in one change, without undoing a concurrent change, and wait until it is complete.
 
-        The leader applies the change only if the members are still those that ``edit`` has seen. Otherwise this waits
-        for the other change, and calls ``edit`` again. A zmq-raft leader makes no such check, so it can undo a change
-        that completes within the last round trip.
+        The leader applies the change only if the members are still those that ``edit`` has seen. Otherwise this
+        method waits for the other change, and calls ``edit`` again. A zmq-raft leader makes no such check. With that
+        leader, a concurrent change is undone if it completes between this method's last read and its write.
 
         Args:
-            edit: Receives a dict of the members' URLs by id, and returns the new one. It runs in the calling thread,
-                and may raise an exception to give up.
+            edit: Receives a dict of the members' URLs by id, and returns the new dict. It runs in the calling
+                thread, and may raise an exception to give up.
             timeout: The time limit in seconds, not counting ``edit``. Defaults to the ``timeout`` option of the client.
 
         Returns:
@@ -485,7 +496,7 @@ class RaftRequests(ZmqProtocolSocket):
 
         Raises:
             ConfigUpdateRefusedError: The leader rejected the new membership.
-            ConfigUpdateInProgressError: Other changes took up the time limit. Nothing was changed.
+            ConfigUpdateInProgressError: Other changes were in progress until the time limit. Nothing was changed.
             RequestTimeoutError: The timeout expired. The change may or may not take effect; check `request_config`.
             AccessDeniedError: The client's key does not have the admin role.
             NotLeaderError: This is a single-peer client, and its peer is not the leader.
@@ -550,7 +561,7 @@ class ZmqRaftClient(ClusterClientBase, RaftRequests):
             What `~zmqraft.api.StateMachineBase.apply` has returned.
 
         Raises:
-            CommandError: The state machine raised it. The entry is committed.
+            CommandError: The state machine raised this error. The entry is committed.
             ResultForgottenError: The entry is committed, but the leader no longer has its result.
             NotSupportedError: The leader runs zmq-raft, or serves replicated objects. Nothing was appended.
             RequestError: The result is too large or not bytes, or one of the errors of `request_update` occurred.
@@ -573,9 +584,10 @@ class ZmqRaftClient(ClusterClientBase, RaftRequests):
         return cast("Future[bytes | None]", run(self._submit(self._applies, request_id, data, timeout)))
 
     def query(self, data: Bytes, *, timeout: float | None = None) -> bytes | None:
-        """Run a linearizable query on the leader's state machine: it sees every update that has completed before.
+        """Run a linearizable query on the leader's state machine.
 
-        It writes nothing to the log. After a failover, it may run more than once.
+        The query sees every update that has completed before this call, and writes nothing to the log. After a
+        failover, it may run more than once.
 
         Args:
             data: The argument for `~zmqraft.api.StateMachineBase.query`. It may be empty.
@@ -585,23 +597,24 @@ class ZmqRaftClient(ClusterClientBase, RaftRequests):
             What the state machine has returned.
 
         Raises:
-            CommandError: The state machine raised it.
+            CommandError: The state machine raised this error.
             NotSupportedError: The leader runs zmq-raft.
             RequestTimeoutError: The timeout expired.
             RequestError: The state machine raised another exception, hangs, or returned an invalid result.
             ClosedError: The client is closed.
         """
-        future = run(self._submit(self._queries, None, data, timeout))
+        future = run(self._submit(self._queries, request_id=None, data=data, timeout=timeout))
         return cast("bytes | None", self._result(future))
 
     def transfer_leadership(self, peer_id: str | None = None, *, timeout: float | None = None) -> str:
         """Make another member the leader, and wait until it leads (Raft thesis, §3.10).
 
-        Writes pause briefly, and none is lost. If no member takes over within an election timeout, the leader stays.
+        Writes pause briefly, and none is lost. If no member takes over within an election timeout, the current
+        leader remains the leader.
 
         Args:
-            peer_id: The id of the new leader, or None for any member that is up to date. If it already leads, nothing
-                happens.
+            peer_id: The id of the new leader, or None for any member that is up to date. If that peer is already
+                the leader, nothing happens.
             timeout: The time limit in seconds. Defaults to the ``timeout`` option of the client.
 
         Returns:
@@ -631,7 +644,7 @@ class ZmqRaftSubscriber(SubscriberBase, ZmqRaftClient):
                     print(item.index, item.data)
 
     A recovery or a restore can discard committed entries and reuse their indexes. So reading raises
-    `~zmqraft.errors.HistoryLostError` if the subscriber finds only another cluster than the one that it has followed,
+    `~zmqraft.errors.HistoryLostError` if the cluster that the subscriber has followed is replaced by another cluster,
     or if the log does not contain the last entry that you have.
 
     Only one thread may iterate. Any thread may call `close`, which ends the iteration, or use the subscriber as a
@@ -650,8 +663,8 @@ class ZmqRaftSubscriber(SubscriberBase, ZmqRaftClient):
             URL is ``host``, ``host:port`` or ``tcp://host:port``; the default port is 8047. The client discovers the
             other members.
         last_index: The index of the last entry that you already have. Iteration starts after it.
-        last_term: The ``term`` of that entry or snapshot. Pass it whenever you resume: without it, the subscriber
-            cannot tell whether the log is still the one that you have read.
+        last_term: The ``term`` of that entry or snapshot. Pass it whenever you resume. The subscriber needs the term
+            to tell whether the log is still the one that you have read.
         options: Client options. Defaults to ``ClientOptions()``.
         **keywords: Fields of `~zmqraft.client.ClientOptions`, such as ``secret`` and ``timeout``. They override
             ``options``.

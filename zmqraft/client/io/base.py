@@ -1,4 +1,13 @@
-"""Base classes with the logic that the blocking and asyncio clients share."""
+"""Base classes with the logic that the blocking and asyncio clients share.
+
+A client consists of a *session* (`ClientSession`), which tracks the requests and finds the leader without doing any
+I/O, and a *driver* (`Driver`), which runs the session's sockets in a thread or in an event loop. Only the driver's
+thread may change the session, so a client passes functions to ``driver.call``. Each request reports its outcome to a
+*sink*: the caller's future, or an object that distributes the outcome of a batch among several futures.
+
+Methods that wait are coroutines. In a blocking client, they block instead of suspending; see
+`zmqraft.client.io.waiting`.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +15,7 @@ import dataclasses
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, ClassVar, TypeVar, Unpack, cast
+from typing import Any, ClassVar, Final, TypeVar, Unpack, cast
 
 from zmqraft.client.arguments import (
     Bytes,
@@ -26,6 +35,7 @@ from zmqraft.client.session.calls import BatchApplyRequest, BatchQueryRequest, O
 from zmqraft.client.session.entries_request import EntriesRequest, LinearizableEntriesRequest, item_size
 from zmqraft.client.session.requests import (
     BatchSink,
+    ClusterInfo,
     ClusterInfoRequest,
     ConfigUpdateRequest,
     Request,
@@ -47,8 +57,8 @@ from zmqraft.protocol.frames import encode_request_id
 from zmqraft.protocol.request_id import new_request_id
 from zmqraft.protocol.url import parse_url
 
-#: Idle timeout after which a single-peer subscriber requests the broadcast URL again, in seconds. Only the leader
-#: publishes.
+#: Idle timeout after which a single-peer subscriber requests the broadcast URL again, in seconds. Silence is normal for
+#: such a subscriber, because its peer publishes only while it is the leader.
 _PEER_IDLE_TIMEOUT_S = 5.0
 #: Interval between membership refreshes, in seconds. Keeps the peer list current as members are replaced.
 _MEMBERS_INTERVAL_S = 10.0
@@ -56,12 +66,16 @@ _MEMBERS_INTERVAL_S = 10.0
 _IN_FLIGHT_SIZE_MAX = 64 * 1024 * 1024
 #: Pause before a membership change is retried after a conflict with another one, in seconds.
 _CHANGE_PAUSE_S = 0.1
-#: The time that must be left for such a retry, in seconds. A timeout would turn a known outcome into an unknown one.
+#: A membership change is retried only if this many seconds are left until the deadline. After a conflict, the caller
+#: knows that nothing has changed. After a retry that times out, it would not know.
 _CHANGE_ATTEMPT_S = 1.0
 #: Interval at which a client checks whether a leadership transfer is complete, in seconds.
 _TRANSFER_POLL_S = 0.02
-#: How much longer than the leader a client waits for a transfer, in seconds.
+#: How long a client keeps waiting for a leadership transfer after the leader's own time limit, in seconds.
 _TRANSFER_MARGIN_S = 0.5
+
+#: The position of the future in an `Update` tuple.
+_FUTURE: Final = 3
 
 _T = TypeVar("_T")
 
@@ -70,14 +84,14 @@ MembersEdit = Callable[[dict[str, str]], Mapping[str, str]]
 
 
 def with_member(peer_id: str, url: str, members: dict[str, str]) -> dict[str, str]:
-    """Return the members with one more. Raises ConfigurationError if the id is in use or the URL is invalid."""
+    """Return the members, plus a new peer. Raises ConfigurationError if the id is in use or the URL is invalid."""
     if peer_id in members:
         raise ConfigurationError(f"{peer_id!r} is already a member, at {members[peer_id]}")
     return members | {peer_id: parse_url(url)}
 
 
 def without_member(peer_id: str, members: dict[str, str]) -> dict[str, str]:
-    """Return the members without one. Raises ConfigurationError if it is not a member."""
+    """Return the members, except ``peer_id``. Raises ConfigurationError if that id does not belong to a member."""
     check_member(peer_id, members)
     return {name: url for name, url in members.items() if name != peer_id}
 
@@ -99,7 +113,7 @@ class RequestFutureBase:
     _size = 0
 
     def detach(self) -> None:
-        """Detach from the finished request and release its capacity. Runs in the driver's thread."""
+        """Forget the finished request, and release its share of the in-flight limit. Runs in the driver's thread."""
         client = self._client
         self._client = None
         self._request = None
@@ -113,6 +127,7 @@ class RequestFutureBase:
             client._driver.call_if_open(self._cancel)
 
     def _cancel(self, _now: float) -> None:
+        """Carry out `cancel_request` in the driver's thread, where the request may have finished meanwhile."""
         if self._client is not None:
             if self._request is not None:
                 self._request.abandon(self._client._session)
@@ -120,7 +135,10 @@ class RequestFutureBase:
 
 
 class Futures:
-    """A `BatchSink` that passes the index of each update to its own future."""
+    """A `BatchSink` that passes the index of each update to the future of that update.
+
+    The futures are `RequestFutureBase` objects. A future whose ``_client`` is None is already done or cancelled.
+    """
 
     def __init__(self, futures: Sequence[Any]) -> None:
         self._futures = futures
@@ -139,10 +157,12 @@ class Futures:
         return pending
 
     def set_result(self, result: Any, /) -> None:
-        self.deliver(range(result - len(self._futures) + 1, result + 1))
+        # The result is the index of the last update, and the indexes of a batch are consecutive.
+        first_index = result - len(self._futures) + 1
+        self.deliver(range(first_index, result + 1))
 
     def deliver(self, outcomes: Sequence[object], /) -> None:
-        """Complete the first futures, each with a value or an exception."""
+        """Complete one future per outcome, in order. There may be fewer outcomes than futures."""
         client = None
         size = 0
         count = 0
@@ -152,6 +172,7 @@ class Futures:
             if isinstance(outcome, Exception):
                 future.set_exception(outcome)
                 continue
+            # This does the work of `detach`, but releases the capacity only once for the whole batch.
             client = future._client
             size += future._size
             count += 1
@@ -168,8 +189,9 @@ class Futures:
 
 
 class _Outcomes(Futures):
-    """An `OutcomesSink` that passes each outcome to its own future."""
+    """An `OutcomesSink` that passes each result or error of the state machine to the future that awaits it."""
 
+    # The result of such a batch is already a sequence of outcomes.
     set_result = Futures.deliver
 
     def skip(self, count: int, /) -> _Outcomes:
@@ -177,11 +199,11 @@ class _Outcomes(Futures):
 
 
 class FutureQueue(UpdateQueue):
-    """Batches the updates that have futures."""
+    """Batches updates, and passes the log index of each to its caller's future."""
 
     def _take(self) -> list[Update]:
-        # A future that was cancelled in the meantime has no client.
-        return [update for update in super()._take() if update[3]._client is not None]
+        # Drop the updates that were cancelled while they were queued. Their futures have no client anymore.
+        return [update for update in super()._take() if update[_FUTURE]._client is not None]
 
     def sink_for(self, updates: Sequence[Update]) -> Futures:
         return Futures([future for _, _, _, future in updates])
@@ -197,7 +219,7 @@ class _ApplyQueue(FutureQueue):
 
 
 class _QueryQueue(_ApplyQueue):
-    """Batches queries in the same way."""
+    """Batches queries. They are queued as `Update` tuples without a request id."""
 
     def _start(self, updates: Sequence[Update], sink: BatchSink, now: float) -> None:
         secret = self._session.secret
@@ -208,16 +230,22 @@ class _QueryQueue(_ApplyQueue):
             sink.begin(request)
             self._session.start(request, now)
             return
+        # `split` gives the request its sink, and returns nothing if the caller has cancelled.
         for single in sink.split([QueryRequest(secret, queries, deadline)]):
             self._session.start(single, now)
 
 
 class LogClientBase:
-    """Owns a session and its driver. `zmqraft.client.ZmqRaftClient` documents the arguments."""
+    """Base class of all log clients. It owns a session and its driver.
+
+    `zmqraft.client.ZmqRaftClient` documents the arguments.
+    """
 
     #: `IoThread` for blocking clients, `LoopDriver` for asyncio.
     _driver_type: ClassVar[type[Driver]]
+    #: Whether the client searches for the leader, instead of using only one peer.
     _follows_leader: ClassVar[bool] = False
+    #: True until the constructor has succeeded, so that `__del__` does nothing after a failed constructor.
     _closed = True
 
     def __init__(self, urls: Urls, options: ClientOptions | None = None, **keywords: Unpack[ClientKeywords]) -> None:
@@ -274,7 +302,10 @@ class LogClientBase:
         self._driver.close()
 
     def _deadline(self, timeout: float | None) -> float:
-        """Return the deadline of a request that begins now, or raise if the driver cannot serve it."""
+        """Return the deadline of a request that begins now.
+
+        This also validates ``timeout``, and raises if the caller cannot use the driver, as from another event loop.
+        """
         self._driver.check()
         if timeout is None:
             timeout = self._options.timeout
@@ -287,6 +318,7 @@ class LogClientBase:
         return self._send_until(request, self._deadline(timeout))
 
     def _send_until(self, request: Request, deadline: float) -> Any:
+        """Like `_send`, but with an absolute deadline on the driver's clock."""
         request.deadline = deadline
         future = self._driver.new_future()
         request.sink = cast(Any, future)
@@ -303,19 +335,39 @@ class LogClientBase:
         """Return the result of a future. Blocking clients override this."""
         return await future
 
+    async def _read_cluster_info(self, deadline: float) -> ClusterInfo:
+        future = self._send_until(ClusterInfoRequest(self._secret), deadline)
+        return cast(ClusterInfo, await self._wait(future))
+
+    async def _sleep_until(self, wake_at: float) -> None:
+        # Nothing sets this signal, so the wait ends at the deadline.
+        await self._driver.new_signal().wait(wake_at)
+
     async def _change_members(self, edit: MembersEdit, timeout: float | None) -> int:
-        """Read the members, edit them, and write them back unless they have changed. Start over if they have."""
+        """Change the members with a compare-and-swap.
+
+        This reads the members, edits them, reads them again, and writes the edited members. Whenever a read finds
+        different members than ``edit`` has seen, ``edit`` is called again.
+
+        Returns:
+            The index of the entry that starts the change.
+
+        Raises:
+            ConfigUpdateInProgressError: Other changes were in progress until shortly before the deadline.
+        """
         deadline = self._deadline(timeout)
         expected = None
         while True:
-            info = await self._wait(self._send_until(ClusterInfoRequest(self._secret), deadline))
+            info = await self._read_cluster_info(deadline)
             if info.peers != expected:
                 expected = info.peers
                 request_id = new_request_id()
                 started_at = self._driver.now()
-                peers = list(edit(dict(expected)).items())
-                deadline += self._driver.now() - started_at
-                # Read again, because the edit may have been slow, and a zmq-raft leader does not check `expected`.
+                edited = edit(dict(expected))
+                peers = list(edited.items())
+                deadline += self._driver.now() - started_at  # The time spent in `edit` does not count.
+                # Read the members again, because they may have changed during a slow edit. A zmq-raft leader would not
+                # notice that, since it ignores `expected`.
                 continue
             request = ConfigUpdateRequest(self._secret, request_id, peers, expected=expected)
             try:
@@ -324,28 +376,30 @@ class LogClientBase:
                 retry_at = self._driver.now() + _CHANGE_PAUSE_S
                 if retry_at + _CHANGE_ATTEMPT_S > deadline:
                     raise
-            await self._driver.new_signal().wait(retry_at)
+            await self._sleep_until(retry_at)
 
     async def _transfer_leadership(self, peer_id: str | None, timeout: float | None) -> str:
         """Ask the leader to hand over, and wait until another member leads or the leader has given up."""
         deadline = self._deadline(timeout)
-        info = await self._wait(self._send_until(ClusterInfoRequest(self._secret), deadline))
+        info = await self._read_cluster_info(deadline)
         old_id = info.leader_id
         if peer_id is not None:
             check_member(peer_id, dict(info.peers))
             if peer_id == old_id:
                 return peer_id
-        attempt_s = await self._wait(self._send_until(TransferRequest(self._secret, peer_id), deadline))
+        transfer = self._send_until(TransferRequest(self._secret, peer_id), deadline)
+        attempt_s = await self._wait(transfer)  # how long the leader will keep trying
         give_up_at = self._driver.now() + attempt_s + _TRANSFER_MARGIN_S
         while info.leader_id == old_id and self._driver.now() < give_up_at:
-            await self._driver.new_signal().wait(self._driver.now() + _TRANSFER_POLL_S)
+            await self._sleep_until(self._driver.now() + _TRANSFER_POLL_S)
             try:
-                info = await self._wait(self._send_until(ClusterInfoRequest(self._secret), deadline))
+                info = await self._read_cluster_info(deadline)
             except RequestTimeoutError as error:
                 raise RequestTimeoutError(
                     f"{old_id} has begun the leadership transfer, but no new leader was found in time"
                 ) from error
-        if info.leader_id == old_id or peer_id not in (None, info.leader_id):
+        is_wrong_leader = peer_id is not None and info.leader_id != peer_id
+        if info.leader_id == old_id or is_wrong_leader:
             raise RequestError(
                 f"{peer_id or 'another member'} did not take over, and {info.leader_id} is the leader. The new leader "
                 "must run zmqraft, and be up to date; see zmqraft doctor"
@@ -355,7 +409,14 @@ class LogClientBase:
     def _new_update(
         self, request_id: bytes | None, data: object, timeout: float | None, what: str = "update"
     ) -> Update:
-        """Validate an update or a query. Raises LocalProtocolError if the data or the request id is invalid."""
+        """Validate the data of an update or a query. ``what`` is "update" or "query".
+
+        Returns:
+            An `Update` that has no future yet.
+
+        Raises:
+            LocalProtocolError: The data or the request id is invalid.
+        """
         if not isinstance(data, (bytes, bytearray, memoryview)):
             raise LocalProtocolError(f"{what} data must be bytes, not {type(data).__name__}")
         content = bytes(data)
@@ -372,7 +433,8 @@ class LogClientBase:
         """Wait for in-flight capacity, add an update or a query to a queue, and return its future."""
         what = "query" if queue is self._queries else "update"
         request_id, content, deadline, _ = self._new_update(request_id, data, timeout, what)
-        size = len(content) or 1
+        size = len(content) or 1  # A query may be empty, but a future with size 0 would never release its capacity.
+        # Try `take` first, because it is cheaper than the coroutine `acquire`.
         if not self._limit.take(size):
             await self._limit.acquire(size, deadline)
         future = self._driver.new_future()
@@ -383,17 +445,17 @@ class LogClientBase:
 
     def _stream_updates(self, source: UpdateInput, in_flight: int, timeout: float | None) -> UpdatesStream:
         check_count("in_flight", in_flight)
-        self._deadline(timeout)
+        self._deadline(timeout)  # Report an invalid timeout now. Each update gets its own deadline later.
         if self._closed:
             raise ClosedError("the client is closed")
 
-        def make(item: object) -> Update:
+        def make_update(item: object) -> Update:
             if isinstance(item, tuple) and len(item) == 2:
                 request_id, data = item
                 return self._new_update(request_id, data, timeout)
-            return self._new_update(None, item, timeout)
+            return self._new_update(request_id=None, data=item, timeout=timeout)
 
-        return UpdatesStream(self._driver, self._session, self._limit, source, make, in_flight)
+        return UpdatesStream(self._driver, self._session, self._limit, source, make_update, in_flight)
 
     def _stream_entries(
         self,
@@ -403,13 +465,13 @@ class LogClientBase:
         linearizable: bool,
         timeout: float | None,
     ) -> EntriesStream:
-        check_integer("previous_index", previous_index, 0)
+        check_integer("previous_index", previous_index, lowest=0)
         if count is not None:
-            check_integer("count", count, 1)
+            check_integer("count", count, lowest=1)
         if snapshot_offset is not None:
-            check_integer("snapshot_offset", snapshot_offset, 0)
-        kind = LinearizableEntriesRequest if linearizable else EntriesRequest
-        request = kind(self._secret, EntriesFlow(previous_index, count, snapshot_offset))
+            check_integer("snapshot_offset", snapshot_offset, lowest=0)
+        request_type = LinearizableEntriesRequest if linearizable else EntriesRequest
+        request = request_type(self._secret, EntriesFlow(previous_index, count, snapshot_offset))
         request.deadline = self._deadline(timeout)
         return EntriesStream(self._driver, self._session, request)
 
@@ -447,7 +509,10 @@ class ClusterClientBase(LogClientBase):
 
 
 class _Subscriber(LogClientBase):
-    """Base class of subscribers. Event callbacks run in the client's I/O thread or event loop."""
+    """Base class of subscribers. Their `Feed` receives what a peer publishes, and puts it into a queue for the reader.
+
+    Event callbacks run in the client's I/O thread or event loop.
+    """
 
     _feed: Feed
 
@@ -485,18 +550,19 @@ class _Subscriber(LogClientBase):
         self._feed.off(event, callback)
 
     def _attach(self, queue: ItemQueue[_T], feed: Feed, size_of: Callable[[_T], int]) -> None:
-        """Start a feed, and tell it how much is read, so that it stays within ``buffer_size_max`` bytes."""
-        # Report every quarter of the limit: early enough not to stall the feed, but not once per item.
+        """Start a feed, and keep it informed of how much has been read, so that it can limit its buffer."""
         driver = self._driver
+        # Report after each quarter of the limit. That is early enough not to stall the feed, and cheaper than a report
+        # for each item.
         report_size = max(self._options.buffer_size_max // 4, 1)
-        size = 0
+        unreported_size = 0
 
         def on_consume(item: _T) -> None:
-            nonlocal size
-            size += size_of(item)
-            if size >= report_size:
-                report = partial(feed.consumed, size)
-                size = 0
+            nonlocal unreported_size
+            unreported_size += size_of(item)
+            if unreported_size >= report_size:
+                report = partial(feed.consumed, unreported_size)
+                unreported_size = 0
                 driver.call_if_open(report)
 
         self._feed = feed
@@ -527,9 +593,9 @@ class SubscriberBase(_Subscriber):
         last_term: int | None = None,
         **keywords: Unpack[ClientKeywords],
     ) -> None:
-        check_integer("last_index", last_index, 0)
+        check_integer("last_index", last_index, lowest=0)
         if last_term is not None:
-            check_integer("last_term", last_term, 0)
+            check_integer("last_term", last_term, lowest=0)
         super().__init__(urls, options, **keywords)
         options = self._options
         queue: ItemQueue[EntriesItem] = ItemQueue(self._driver)
@@ -561,6 +627,7 @@ class SubscriberBase(_Subscriber):
     @property
     def is_fresh(self) -> bool:
         """Whether the subscriber has caught up with the cluster's last known applied index."""
+        # The feed counts entries as delivered once they are in the queue, but the caller must also have read them.
         return self._feed.is_fresh and self.last_index >= self._feed.position
 
 

@@ -1,7 +1,13 @@
 """Connects a client session to its sockets.
 
-`Driver` implements everything except polling. `IoThread` polls in a thread for blocking clients, and
-`zmqraft.asyncio.loop_driver.LoopDriver` in an event loop. "The driver's thread" means either thread.
+The *session* (`ClientSession`) is the client's protocol logic, without any I/O. A subscriber also has a *feed*
+(`Feed`), which handles what the leader publishes. Both only say which connections they want, and the driver opens
+these: a DEALER socket for requests, a SUB socket for the feed, and *poll connections*, on which the session asks the
+other peers for a new leader.
+
+`Driver` implements everything except waiting for the sockets. `IoThread` waits in a thread of its own, for blocking
+clients. `zmqraft.asyncio.loop_driver.LoopDriver` waits in an event loop. "The driver's thread" means the I/O thread or
+the thread of the event loop.
 """
 
 from __future__ import annotations
@@ -34,7 +40,8 @@ _ITERATION_MESSAGES_MAX = 500
 _PUBLISHED_MAX = 1000
 #: Minimum interval between queries of the kernel's transfer counters, in seconds.
 _PROGRESS_INTERVAL_S = 0.02
-#: Capacity of the receive queue, in addition to two replies per update in flight.
+#: Base capacity of the DEALER's receive queue, in messages. Each update that may be in flight adds room for two
+#: replies: "accepted" and "committed".
 _RECEIVE_QUEUE_MIN = 1000
 
 #: A function that runs in the driver's thread and receives the current time.
@@ -52,7 +59,7 @@ class Signal(Protocol):
 
 
 class Driver(ABC):
-    """Owns the sockets of a session. Clients use only the methods in the first section."""
+    """Owns the sockets of a session. Clients use only the methods in the section "for clients"."""
 
     def __init__(self, session: ClientSession, options: ClientOptions) -> None:
         #: The connection for requests.
@@ -67,21 +74,26 @@ class Driver(ABC):
         self._feed: Feed | None = None
         self._options = options
         self._keys: Keys | None = cast("Keys | None", options.keys)
+        # When `_advance` must next process connection events, such as reconnects. -inf means at the next step.
         self._next_advance_at = math.inf
         self._next_progress_check_at = -math.inf
-        # The latest result of `step`. Until then, no timeout can fire.
+        # The time that `step` has last returned. No timeout can fire before it.
         self._due_at = -math.inf
         # Arrival times of the last complete reply and broadcast.
         self._replied_at = -math.inf
         self._published_at = -math.inf
         self._context = options.context or zmq.Context.instance()
+        # The values of ``session.link``, ``session.poll_urls`` and ``feed.generation`` for which the current
+        # connections were opened. When one of these values changes, the corresponding connections are replaced.
         self._link = 0
         self._poll_urls: tuple[str, ...] = ()
         self._generation = 0
+        # The URLs and failures about which a warning has been logged.
         self._reported: set[tuple[str, Failure]] = set()
         session.diagnose = self._diagnose
         if options.socket_options:
-            with self._context.socket(zmq.DEALER) as test_socket:  # report invalid options in the constructor
+            # Try the options on a throwaway socket, so that invalid options raise in the client's constructor.
+            with self._context.socket(zmq.DEALER) as test_socket:
                 set_options(test_socket, options.socket_options)
 
     # --- for clients ------------------------------------------------------------------------------------------------
@@ -92,12 +104,15 @@ class Driver(ABC):
 
     def boot_time(self) -> float:
         """Return a monotonic time in seconds that also advances while the machine is suspended."""
-        # On macOS, CLOCK_MONOTONIC does that, although `time.monotonic` does not.
-        clock = getattr(time, "CLOCK_MONOTONIC" if sys.platform == "darwin" else "CLOCK_BOOTTIME", None)
-        return time.monotonic() if clock is None else time.clock_gettime(clock)
+        # On macOS, CLOCK_MONOTONIC includes the time in suspend, although `time.monotonic` does not.
+        clock_name = "CLOCK_MONOTONIC" if sys.platform == "darwin" else "CLOCK_BOOTTIME"
+        clock = getattr(time, clock_name, None)
+        if clock is None:
+            return time.monotonic()
+        return time.clock_gettime(clock)
 
     def check(self) -> None:
-        """Raise an error that names the cause if the driver cannot serve the caller, who would otherwise hang."""
+        """Raise an error if a call from this thread would hang, as it would from another event loop."""
 
     @abstractmethod
     def call(self, command: Command) -> None:
@@ -116,7 +131,7 @@ class Driver(ABC):
             self.call(command)
 
     def post(self, command: Command) -> None:
-        """Like `call_if_open`, but from any thread, and never immediately."""
+        """Like `call_if_open`, but safe to call from any thread. The command never runs within this call."""
         self.call_if_open(command)
 
     def call_from_finalizer(self, command: Command) -> None:
@@ -144,12 +159,20 @@ class Driver(ABC):
             feed.close(error)
 
     def take_dealer(self, watcher: SocketPoller) -> ZmqSocketBase | None:
-        """Give away the connection to the leader if it is idle, and open another. Call this in the driver's thread."""
+        """Hand over the connection to the leader, and let the session open another. Call this in the driver's thread.
+
+        Args:
+            watcher: Takes over the polling of the socket.
+
+        Returns:
+            The connection, or None if it is not established or still has requests in flight.
+        """
         session = self._session
         dealer = self.dealer
-        if dealer is None or not (dealer.connected and session.ready and self._link == session.link):
+        if dealer is None or not dealer.connected:
             return None
-        if session.request_count:
+        is_current = session.ready and self._link == session.link
+        if not is_current or session.request_count:
             return None
         dealer.set_watcher(watcher)
         self.dealer = None
@@ -157,7 +180,7 @@ class Driver(ABC):
         return dealer
 
     def can_wait(self) -> bool:
-        """Return whether the caller may block. Future callbacks in the I/O thread may not."""
+        """Return whether the caller may block. The I/O thread, which runs the callbacks of futures, may not."""
         return True
 
     @abstractmethod
@@ -183,6 +206,7 @@ class Driver(ABC):
         """Stop polling a socket that is about to be closed."""
 
     def _on_connection_event(self) -> None:
+        """Make the next `step` process the state of the connections."""
         self._next_advance_at = -math.inf
 
     @property
@@ -198,10 +222,13 @@ class Driver(ABC):
         """
         if now >= self._next_advance_at:
             self._advance(now)
+        # Before a timeout can fire, check whether a slow transfer is still making progress.
         if now >= self._due_at and now >= self._next_progress_check_at:
             self._check_progress(now)
         due_at = self._session.next_time()
-        if self._feed is not None or (due_at is not None and due_at <= now):
+        is_session_due = due_at is not None and due_at <= now
+        # A feed needs a tick in every step, because it processes new messages and finished requests there.
+        if is_session_due or self._feed is not None:
             due_at = self._tick(now)
         self._sync_connections()
         self._flush()
@@ -246,7 +273,9 @@ class Driver(ABC):
     def receive_poll_replies(self, now: float) -> int:
         """Handle the replies to leader polls, and return their number."""
         session = self._session
-        messages = [frames for peer in self.poll_connections for frames in peer.receive_many(_ITERATION_MESSAGES_MAX)]
+        messages: list[list[bytes]] = []
+        for connection in self.poll_connections:
+            messages += connection.receive_many(_ITERATION_MESSAGES_MAX)
         for frames in messages:
             if self._poll_urls != session.poll_urls:
                 break  # the session has found the leader, and later replies may be stale
@@ -269,7 +298,10 @@ class Driver(ABC):
         return count
 
     def _report_failure(self, cause: BaseException) -> ClosedError:
-        """Return the error for all pending requests. Log the cause, unless the application terminated the context."""
+        """Return the error with which pending requests fail after the driver has crashed with ``cause``.
+
+        The cause is logged, unless the application has terminated the ZeroMQ context.
+        """
         if isinstance(cause, zmq.ContextTerminated):
             return ClosedError("the client's ZeroMQ context was terminated")
         _log.error("the client failed", exc_info=cause)
@@ -303,18 +335,20 @@ class Driver(ABC):
         if self._poll_urls != session.poll_urls:
             self._poll_urls = session.poll_urls
             self._abandon(*self.poll_connections)
-            self.poll_connections = [*filter(None, map(self._connect, session.poll_urls))]
+            connections = [self._connect(url) for url in session.poll_urls]
+            self.poll_connections = [connection for connection in connections if connection is not None]
         if feed is not None and self._generation != feed.generation:
             self._generation = feed.generation
             self._abandon(self.subscriber)
             self.subscriber = self._connect(feed.url, feed.topic)
 
     def _abandon(self, *connections: ZmqSocketBase | None) -> None:
-        for connection in filter(None, connections):
-            connection.abandon(self.now())
+        for connection in connections:
+            if connection is not None:
+                connection.abandon(self.now())
 
     def _connect(self, url: str | None, topic: bytes | None = None) -> ZmqSocketBase | None:
-        """Return a new DEALER connection, or a SUB connection if there is a topic."""
+        """Return a new DEALER connection, or a SUB connection if there is a topic. Return None without a usable URL."""
         if url is None:
             return None
         _log.debug("connecting to %s", url)
@@ -324,7 +358,7 @@ class Driver(ABC):
         else:
             options.update({zmq.RCVHWM: _PUBLISHED_MAX, zmq.SUBSCRIBE: topic})
         options.update(self._options.socket_options or {})
-        self._on_connection_event()
+        self._on_connection_event()  # The new socket connects only in `_advance`.
         socket_type = zmq.DEALER if topic is None else zmq.SUB
         try:
             return ZmqSocketBase(socket_type, self._context, url, keys=self._keys, options=options, watcher=self)
@@ -334,37 +368,49 @@ class Driver(ABC):
             return None
 
     def _advance(self, now: float) -> None:
-        """Process connection events, and report those of the DEALER to the session."""
+        """Let each connection connect or reconnect as needed, and report its events to the session or the feed."""
         self._sync_connections()
-        session = self._session
-        dealer = self.dealer
-        active = [*filter(None, (self.subscriber, *self.poll_connections))]
-        for connection in active:
-            established = connection.established
+        # The connections whose timers the driver must wake up for.
+        active = list(self.poll_connections)
+        subscriber = self.subscriber
+        has_subscribed = False
+        if subscriber is not None:
+            active.append(subscriber)
+            handshakes_before = subscriber.established
+            subscriber.advance(now)
+            has_subscribed = handshakes_before == 0 and subscriber.established > 0
+        for connection in self.poll_connections:
             connection.advance(now)
-            if connection is self.subscriber and self._feed is not None and connection.established and not established:
-                # The subscription still has to reach the publisher.
-                self._feed.on_progress(now + connection.setup_s)
-        publisher = self.subscriber
-        if self._feed is not None and publisher is not None and publisher.established and not publisher.connected:
-            self._feed.on_disconnect()
+        if subscriber is not None and self._feed is not None:
+            if has_subscribed:
+                # Nothing arrives until the subscription has reached the publisher, so delay the idle timeout.
+                self._feed.on_progress(now + subscriber.setup_s)
+            if subscriber.established and not subscriber.connected:
+                self._feed.on_disconnect()
+        dealer = self.dealer
         if dealer is not None:
-            established = dealer.established
-            dealer.advance(now)
-            if dealer.established > established:
-                session.on_connect(dealer.setup_s, now, is_reconnect=established > 0)
-                self._link = session.link
-            if dealer.failure is not None:
-                self.receive_replies(now)
-                if self._link == session.link:
-                    session.on_connection_failure(now, is_refused=dealer.failure is Failure.REFUSED)
-            # An idle client does not reconnect until it has a message to send; see `_flush`.
-            if dealer.failure is None or session.request_count:
+            self._advance_dealer(dealer, now)
+            # After a failure, an idle client does not reconnect until it has a message to send; see `_flush`.
+            if dealer.failure is None or self._session.request_count:
                 active.append(dealer)
         self._next_advance_at = min((connection.deadline for connection in active), default=math.inf)
 
+    def _advance_dealer(self, dealer: ZmqSocketBase, now: float) -> None:
+        session = self._session
+        handshakes_before = dealer.established
+        dealer.advance(now)
+        if dealer.established > handshakes_before:
+            session.on_connect(dealer.setup_s, now, is_reconnect=handshakes_before > 0)
+            # A reconnect increments ``session.link``, but this connection must not be replaced because of that.
+            self._link = session.link
+        if dealer.failure is not None:
+            # Handle the replies that arrived before the failure. They may already lead the session to another peer.
+            self.receive_replies(now)
+            if self._link == session.link:
+                session.on_connection_failure(now, is_refused=dealer.failure is Failure.REFUSED)
+
     def _check_progress(self, now: float) -> None:
-        """Keep timeouts from firing while a handshake or a large message is crossing the link."""
+        """Keep timeouts from firing while a handshake or a large message is still being transferred."""
         self._next_progress_check_at = now + _PROGRESS_INTERVAL_S
         if self.dealer is not None and self._link == self._session.link:
             self._session.on_progress(self.dealer.progress_at(self._replied_at, now))
@@ -372,7 +418,7 @@ class Driver(ABC):
             self._feed.on_progress(self.subscriber.progress_at(self._published_at, now))
 
     def _diagnose(self) -> str | None:
-        """Return the diagnosis of the session's connection. Log it once if the problem looks permanent."""
+        """Return why the session's connection gets no response, if known. Log a permanent-looking problem once."""
         dealer = self.dealer
         if dealer is None or self._link != self._session.link:
             return None
@@ -380,8 +426,10 @@ class Driver(ABC):
         if failure is Failure.NO_RESPONSE and self._session.has_response:
             return None
         problem = dealer.explain(failure)
-        never_responded = self._replied_at == -math.inf and failure in (Failure.NO_RESPONSE, Failure.UNRESOLVED)
-        if (failure.is_key_error or never_responded) and (dealer.url, failure) not in self._reported:
+        has_never_had_reply = self._replied_at == -math.inf
+        looks_misconfigured = has_never_had_reply and failure in (Failure.NO_RESPONSE, Failure.UNRESOLVED)
+        looks_permanent = failure.is_key_error or looks_misconfigured
+        if looks_permanent and (dealer.url, failure) not in self._reported:
             self._reported.add((dealer.url, failure))
             _log.warning("%s", problem)
         return problem
@@ -398,6 +446,7 @@ class Driver(ABC):
             self.poll_connections.append(target)
 
     def _flush(self) -> None:
+        """Send the session's messages until there are none left, or the DEALER accepts no more."""
         dealer = self.dealer
         session = self._session
         if self.poll_connections:
@@ -406,6 +455,7 @@ class Driver(ABC):
             return
         while (frames := session.next_frames()) is not None:
             if not dealer.try_send(frames):
+                # Either the send queue is full, or the connection is down and must be scheduled to reconnect.
                 self.blocked = dealer.connected
                 self._next_advance_at = min(self._next_advance_at, dealer.deadline)
                 return

@@ -1,7 +1,10 @@
 """The I/O thread of a blocking client.
 
-Only this thread may access the session. Other threads submit functions with `IoThread.call`, and wait on signals and
-futures.
+Only this thread may access the *session*, which holds the client's requests. Other threads submit functions with
+`IoThread.call`, and wait for a future or a `ThreadSignal`.
+
+Much of this module guards against POSIX signals. Python runs a signal handler in the main thread, between any two
+bytecodes. The handler may raise KeyboardInterrupt there, or use the client while the interrupted code holds a lock.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError
+from types import FrameType
 from typing import Any, TypeVar
 
 import zmq
@@ -34,11 +38,12 @@ _log = get_logger("zmqraft.client")
 
 #: Maximum poll timeout, in seconds. ZeroMQ accepts at most 31 bits of milliseconds.
 _POLL_MAX_S = 3600.0
-#: The longest wait for threads that have received their results, in seconds.
+#: How long the I/O thread waits at most for woken callers to resume, in seconds. See `IoThread._await_released`.
 _RESUME_TIMEOUT_S = 0.005
 #: The longest time for which a signal handler waits for another thread, in seconds.
 _HANDLER_WAIT_S = 3.0
-#: Seconds after which a blocked thread wakes up, because only then does it handle a signal from just before it blocked.
+#: Maximum duration of one blocking wait, in seconds. If a POSIX signal arrives just before a thread blocks, Python runs
+#: its handler only once the thread wakes up.
 SIGNAL_CHECK_INTERVAL_S = 0.5
 
 _T = TypeVar("_T")
@@ -66,7 +71,8 @@ def check_interpreter() -> None:
 def join(thread: threading.Thread) -> None:
     """Wait for a thread that was told to stop, unless that could take forever.
 
-    The thread may need a lock that a signal handler's own thread holds. It then stops once the handler has returned.
+    If the caller is a signal handler, the interrupted code may hold a lock that the thread needs in order to stop. So a
+    signal handler waits only for a limited time, and the thread stops after the handler has returned.
     """
     if sys.is_finalizing() or not thread.is_alive():
         return
@@ -78,23 +84,34 @@ def join(thread: threading.Thread) -> None:
 
 
 def _in_signal_handler() -> bool:
-    """Return whether a function on the stack has received the frame that it interrupted, as signal handlers do."""
+    """Return whether the caller runs inside a signal handler.
+
+    Python has no API for this. But a signal handler receives the frame that it has interrupted as an argument, and that
+    frame is also the handler's parent on the stack. So this looks for a function that was passed its own parent frame.
+    """
     frame = inspect.currentframe()
-    while frame is not None and (interrupted := frame.f_back) is not None:
-        names, rest, _, values = inspect.getargvalues(frame)
-        arguments = [values.get(name) for name in names]
-        if rest is not None:
-            more = values.get(rest)
-            if isinstance(more, tuple):
-                arguments += more
-        if any(argument is interrupted for argument in arguments):
+    while frame is not None and frame.f_back is not None:
+        parent = frame.f_back
+        if any(argument is parent for argument in _arguments_of(frame)):
             return True
-        frame = interrupted
+        frame = parent
     return False
+
+
+def _arguments_of(frame: FrameType) -> list[object]:
+    """Return the values of a running function's named parameters and of its ``*args``."""
+    names, varargs_name, _, values = inspect.getargvalues(frame)
+    arguments = [values.get(name) for name in names]
+    if varargs_name is not None:
+        varargs = values.get(varargs_name)
+        if isinstance(varargs, tuple):  # The function may have reassigned the name.
+            arguments += varargs
+    return arguments
 
 
 def complete(future: Future[Any], result: Any = None, error: BaseException | None = None) -> None:
     """Give a future its outcome, unless it is done or cancelled."""
+    # This calls the methods of `Future` itself, because `RequestFuture` overrides them to call this function.
     with contextlib.suppress(InvalidStateError):
         if error is None:
             Future.set_result(future, result)
@@ -103,7 +120,7 @@ def complete(future: Future[Any], result: Any = None, error: BaseException | Non
 
 
 def check_native_threads() -> None:
-    """Raise ConfigurationError if threads are green threads, all of which a ZeroMQ poll would block forever."""
+    """Raise ConfigurationError under gevent or eventlet, where one ZeroMQ poll would block all green threads."""
     gevent = sys.modules.get("gevent.monkey")
     eventlet = sys.modules.get("eventlet.patcher")
     if gevent is not None and gevent.is_module_patched("threading"):
@@ -121,19 +138,20 @@ def check_native_threads() -> None:
 class RequestFuture(RequestFutureBase, Future[_T]):
     """The outcome of a request. The I/O thread completes it, unless the caller has cancelled it."""
 
-    #: Raises in a thread that would wait for this future forever.
+    #: An optional check before each wait. It raises if the calling thread would deadlock by waiting for this future.
     guard: Callable[[], None] | None = None
 
     def __init__(self) -> None:
         super().__init__()
         self._is_done = False
+        # Held until the future is done. `result` waits by acquiring it.
         self._pending = threading.Lock()
         self._pending.acquire()
         self.add_done_callback(RequestFuture._on_done)
 
     def _on_done(self: Any) -> None:
         if self.cancelled():
-            self.set_running_or_notify_cancel()  # `concurrent.futures.wait` needs this
+            self.set_running_or_notify_cancel()  # Only this call wakes `concurrent.futures.wait`.
             self.cancel_request()
         self._is_done = True
         self._pending.release()
@@ -143,24 +161,33 @@ class RequestFuture(RequestFutureBase, Future[_T]):
         return super().exception(timeout)
 
     def _check_guard(self, timeout: float | None) -> None:
-        if self.guard is not None and timeout != 0 and not self.done():
+        if self.guard is None:
+            return
+        would_block = timeout != 0 and not self.done()
+        if would_block:
             self.guard()
 
     def result(self, timeout: float | None = None) -> _T:
         if self.guard is not None and not self._is_done:
             self._check_guard(timeout)
-        # Wait on a plain lock. KeyboardInterrupt can leave a future's own lock held, which would block the I/O thread.
+        # Wait on a plain lock, and not in `Future.result`. A KeyboardInterrupt in that method can leave the future's
+        # internal lock held, and the I/O thread would then block when it sets the result.
         started_at = time.monotonic()
         limit = math.inf if timeout is None else timeout
-        while not self._is_done and (waited := time.monotonic() - started_at) < limit:
+        while not self._is_done:
+            waited = time.monotonic() - started_at
+            has_time_left = waited < limit
+            if not has_time_left:
+                break
             if waited > _HANDLER_WAIT_S and _in_signal_handler():
                 raise RuntimeError(
                     f"a signal handler cannot wait for more than {_HANDLER_WAIT_S:g} s, and the request may still take "
                     "effect; make this call after the handler returns"
                 )
             if self._pending.acquire(timeout=min(limit - waited, SIGNAL_CHECK_INTERVAL_S)):
-                self._pending.release()
-        return super().result(0)
+                self._pending.release()  # Other threads may be waiting, too.
+        # This returns the result, or raises the request's error or TimeoutError, without waiting.
+        return super().result(timeout=0)
 
     def set_result(self, result: Any) -> None:
         """Finish the request and set its result. Called by the session."""
@@ -177,11 +204,15 @@ class RequestFuture(RequestFutureBase, Future[_T]):
 
 
 class ThreadSignal:
-    """A `Signal` that blocks the waiting thread. ``check_can_wait`` raises in threads that must not block."""
+    """A `Signal`, which is a wakeup and not a POSIX signal, whose `wait` blocks the thread instead of suspending.
+
+    ``check_can_wait`` is called before each wait, and raises in threads that must not block.
+    """
 
     def __init__(self, check_can_wait: Callable[[], None]) -> None:
         self._check_can_wait = check_can_wait
-        # Held while the signal is not set. KeyboardInterrupt cannot leave a plain lock in an inconsistent state.
+        # Held while the signal is not set. Unlike a `threading.Event`, a plain lock cannot be left in an inconsistent
+        # state by KeyboardInterrupt.
         self._lock = threading.Lock()
         self._lock.acquire()
 
@@ -193,18 +224,26 @@ class ThreadSignal:
     async def wait(self, deadline: float = math.inf) -> bool:
         check_interpreter()
         self._check_can_wait()
-        return self._lock.acquire(timeout=min(max(deadline - time.monotonic(), 0), threading.TIMEOUT_MAX))
+        remaining_s = max(deadline - time.monotonic(), 0)
+        return self._lock.acquire(timeout=min(remaining_s, threading.TIMEOUT_MAX))
 
 
 class _PollInterrupt:
-    """Interrupts the I/O thread's poll. The sockets close with the last reference, so never during a `set`."""
+    """A socket pair with which other threads interrupt the I/O thread's poll.
+
+    There is no ``close`` method. The sockets are closed when the last reference is dropped, so they cannot be closed
+    while another thread is inside `set`.
+    """
 
     def __init__(self) -> None:
         self.reader, self.writer = socket.socketpair()
         self.reader.setblocking(False)
         self.writer.setblocking(False)
-        # `set` sends at most one byte between two calls of `clear`, and these counts are equal once it has. A plain
-        # flag would lose wakeups, because a slow `set` could raise it just after `clear` has drained the byte.
+        # One byte between two calls of `clear` is enough. `set` copies `_clear_count` to `_set_at_count` after it has
+        # sent that byte, and sends nothing while the two are equal.
+        #
+        # A boolean flag would lose wakeups. A slow `set` could raise the flag just after `clear` has drained the byte,
+        # and later calls of `set` would then send nothing.
         self._clear_count = 0
         self._set_at_count = -1
 
@@ -212,7 +251,8 @@ class _PollInterrupt:
         """Make `reader` readable. Thread-safe."""
         count = self._clear_count
         if self._set_at_count != count:
-            # Send first, because KeyboardInterrupt can occur in between. An extra byte is harmless.
+            # Send before updating the count. If KeyboardInterrupt occurs between the two steps, the next call sends an
+            # extra byte, which is harmless.
             with contextlib.suppress(BlockingIOError):
                 self.writer.send(b"\0")
             self._set_at_count = count
@@ -229,9 +269,10 @@ class _PollInterrupt:
 
 
 class IoThread(Driver):
-    """Runs a session, and optionally a feed, until `close` is called.
+    """The `Driver` of a blocking client. Its thread runs the session, and any subscription, until `close` is called.
 
-    Callers take no lock, because a signal handler can interrupt them anywhere, and then wait for this thread.
+    Callers share no lock with this thread. A signal handler could interrupt a caller that holds such a lock, and then
+    wait for a result from this thread, which would deadlock.
     """
 
     def __init__(self, session: ClientSession, options: ClientOptions) -> None:
@@ -243,10 +284,10 @@ class IoThread(Driver):
         self._wakeup: _PollInterrupt | None = _PollInterrupt()
         self._wakeup_fd = self._wakeup.reader.fileno()
         self._closing = False
-        # The blocked calls that have a result, but whose threads have not run yet.
+        # The *released* waiters: blocked calls that have received their result, but whose threads have not run yet.
         self._released: set[object] = set()
         # Set when `_released` becomes empty.
-        self._all_resumed = ThreadSignal(lambda: None)
+        self._all_resumed = ThreadSignal(check_can_wait=lambda: None)  # The I/O thread itself waits for it.
         # The events that each socket is polled for.
         self._polled: dict[zmq.Socket[bytes], int] = {}
         self._poller = zmq.Poller()
@@ -283,10 +324,11 @@ class IoThread(Driver):
             self._commands.append(command)
             if self._wake():
                 return
+            # The thread has stopped meanwhile, so take the command back.
             try:
                 self._commands.remove(command)
             except ValueError:
-                return  # `_finish` has taken it
+                return  # `_finish` has already taken the command, and will run it.
         raise ClosedError("the client is closed")
 
     call_soon = call
@@ -296,7 +338,7 @@ class IoThread(Driver):
         self._released.add(waiter)
 
     def on_resume(self, waiter: object) -> None:
-        """Record that this thread is running again."""
+        """Record that the thread of a waiter is running again. Call this in that thread."""
         self._released.discard(waiter)
         if not self._released:
             self._all_resumed.set()
@@ -307,8 +349,9 @@ class IoThread(Driver):
         self._closing = True
         self._wake()
         if self.can_wait():
-            # With a limit, because the thread may need the lock of a future that a signal has left held.
-            self._thread.join(0 if sys.is_finalizing() else _HANDLER_WAIT_S)
+            # The wait has a limit, because the thread may need the lock of a future that a KeyboardInterrupt has left
+            # held. At the end of the interpreter's exit, the thread no longer runs at all.
+            self._thread.join(timeout=0 if sys.is_finalizing() else _HANDLER_WAIT_S)
             if self._thread.is_alive() and not sys.is_finalizing():
                 _log.warning("close() returns early, because a callback or a signal has blocked the I/O thread")
             LOG_QUEUE.flush()
@@ -329,7 +372,8 @@ class IoThread(Driver):
         self._poller.register(monitor_fd, zmq.POLLIN)
 
     def unwatch(self, zmq_socket: zmq.Socket[bytes], monitor_fd: int) -> None:
-        if self._polled.pop(zmq_socket):
+        events = self._polled.pop(zmq_socket)
+        if events:  # The poller has already dropped a socket that is polled for no events.
             self._poller.unregister(zmq_socket)
         self._poller.unregister(monitor_fd)
 
@@ -344,22 +388,25 @@ class IoThread(Driver):
             self._finish(error)
 
     def _finish(self, error: ClosedError) -> None:
+        """Fail all pending requests with ``error``, and close the sockets."""
         self._closing = True
         commands = []
         self._wakeup = None
-        # From now on, a caller may take its command back at any time.
+        # From now on, `call` may take its command back at any time, so a check for an empty queue would be racy.
         with contextlib.suppress(IndexError):
             while True:
                 commands.append(self._commands.popleft())
         self._end(error)
+        # Run the remaining commands against the closed session, which fails their requests and so wakes the callers.
         for command in commands:
             command(time.monotonic())
         self._close_sockets()
 
     def _await_released(self) -> None:
-        """Let the threads that one reply has woken run first, so that their next calls share a batch.
+        """Pause until the callers that have just received their results are running again.
 
-        Otherwise, this thread would compete with them for the GIL, and send their calls a few at a time.
+        One reply can wake many threads, and their next calls should share one batch. If the I/O thread kept running, it
+        would compete with those threads for the GIL, and send their calls a few at a time.
         """
         deadline = time.monotonic() + _RESUME_TIMEOUT_S
         while self._released:
@@ -368,27 +415,37 @@ class IoThread(Driver):
         self._released.clear()
 
     def _iterate(self) -> bool:
+        """Run the queued commands and the timers, and poll once. Return False if the thread must stop."""
         if len(self._released) > 1:
             self._await_released()
         if self._closing:
             return False
         now = time.monotonic()
         commands = self._commands
+        # Commands that are added during this loop wait for the next iteration.
         for _ in range(len(commands)):
-            commands.popleft()(now)
+            command = commands.popleft()
+            command(now)
         deadline = self.step(now)
-        self._set_poll_events(self.dealer, zmq.POLLIN | zmq.POLLOUT if self.blocked else zmq.POLLIN)
-        self._set_poll_events(self.subscriber, 0 if self.paused else zmq.POLLIN)
+        dealer_events = zmq.POLLIN
+        if self.blocked:
+            dealer_events |= zmq.POLLOUT
+        self._set_poll_events(self.dealer, dealer_events)
+        self._set_poll_events(self.subscriber, events=0 if self.paused else zmq.POLLIN)
         self._poll(deadline - now)
         return True
 
-    def _set_poll_events(self, polled: ZmqSocketBase | None, events: int) -> None:
-        if polled is not None and polled.socket is not None and self._polled[polled.socket] != events:
-            self._polled[polled.socket] = events
-            self._poller.modify(polled.socket, events)
+    def _set_poll_events(self, connection: ZmqSocketBase | None, events: int) -> None:
+        if connection is None or connection.socket is None:
+            return
+        if self._polled[connection.socket] != events:
+            self._polled[connection.socket] = events
+            self._poller.modify(connection.socket, events)
 
     def _poll(self, timeout_s: float) -> None:
-        timeout_ms = math.ceil(min(max(timeout_s, 0.0), _POLL_MAX_S) * 1000)
+        timeout_s = min(max(timeout_s, 0.0), _POLL_MAX_S)
+        timeout_ms = math.ceil(timeout_s * 1000)
+        # The poller returns ZeroMQ sockets, and file descriptors: that of the wakeup, and those of connection monitors.
         for polled, _ in self._poller.poll(timeout_ms):
             if not isinstance(polled, int):
                 self.receive(time.monotonic())

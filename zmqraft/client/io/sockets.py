@@ -69,7 +69,7 @@ class ZmqSocketBase(OutgoingConnection):
         return receive_messages(self.socket, count_max)
 
     def events(self) -> int:
-        """Return the ``ZMQ_EVENTS`` flags. Reading them re-arms the edge-triggered ``ZMQ_FD``."""
+        """Return the ``ZMQ_EVENTS`` flags. ``ZMQ_FD`` is edge-triggered, and reading the flags re-arms it."""
         self._check_open()
         return 0 if self.socket is None else int(self.socket.getsockopt(zmq.EVENTS))
 

@@ -1,6 +1,9 @@
 """Async iterators over log entries and over the indexes of pipelined updates.
 
 `zmqraft.asyncio` exports `EntriesStream` and `UpdatesStream`. The blocking streams in `zmqraft.client` wrap them.
+
+The application that reads a stream is its *consumer*. The stream's requests run in the thread of the client's `Driver`,
+and each request reports its outcome to a *sink*, a future-like object.
 """
 
 from __future__ import annotations
@@ -23,6 +26,9 @@ from zmqraft.protocol.entries_flow import EntriesItem, SnapshotChunk
 
 #: Approximate number of batches that an update stream keeps in flight.
 _PIPELINE_DEPTH = 4
+
+#: Stands for the index of an update that has not finished yet. Log indexes start at 1.
+_NO_INDEX = 0
 
 _T = TypeVar("_T")
 
@@ -62,12 +68,13 @@ class Stream(ABC, Generic[_T]):
 
 
 class EntryReader:
-    """Reads a queue as single entries, as batches, or as a mix of both."""
+    """Reads a queue of entry batches and snapshot chunks. Entries can be read singly, in batches, or in both ways."""
 
     def __init__(self, queue: ItemQueue[EntriesItem], last_index: int) -> None:
         #: The index of the last entry returned, or of the snapshot once its last chunk has been returned.
         self.last_index = last_index
         self._queue = queue
+        # The current batch, and the position of its first unread entry.
         self._batch = EntryBatch.empty(1)
         self._position = 0
 
@@ -124,7 +131,9 @@ class EntriesStream(Stream["LogEntry | SnapshotChunk"]):
         self._cancel = lambda _now: session.cancel(request)
         self._queue = ItemQueue[EntriesItem](driver)
         request.sink = self._queue
-        self._queue.on_consume = lambda _: driver.call_if_open(partial(request.consumed, session))
+        # The peer sends more only when the request acknowledges an item that the consumer has read.
+        acknowledge = partial(request.consumed, session)
+        self._queue.on_consume = lambda _: driver.call_if_open(acknowledge)
         self._reader = EntryReader(self._queue, request.flow.previous_index)
         #: Returns the next entry of the current batch without waiting, or None.
         self.next_entry = self._reader.next_entry
@@ -152,7 +161,8 @@ class EntriesStream(Stream["LogEntry | SnapshotChunk"]):
         self._driver.call_if_open(self._cancel)
 
     def __del__(self) -> None:
-        if hasattr(self, "next_entry") and not self._queue.ended:
+        is_initialized = hasattr(self, "next_entry")  # The constructor may have failed.
+        if is_initialized and not self._queue.ended:
             self._driver.call_from_finalizer(self._cancel)
 
 
@@ -160,21 +170,26 @@ class EntriesStream(Stream["LogEntry | SnapshotChunk"]):
 
 
 class _Batch:
-    """One batch of an update stream, and the sink of its request. ``size`` is in bytes."""
+    """One batch of an update stream, and the sink of its request. ``size`` is in bytes.
+
+    The session may *split* the batch into one request per update; see `BatchUpdateRequest`. Each of those requests then
+    reports to `on_part_done`.
+    """
 
     __slots__ = ("_pending_count", "_pipeline", "_requests", "count", "error", "indexes", "is_done", "size")
 
     def __init__(self, pipeline: _Pipeline, count: int, size: int) -> None:
         self.count = count
         self.size = size
-        #: Whether every update before the first failure has finished. ``indexes`` holds their results.
+        #: Whether all updates have finished, or, after a failure, all updates before the failed one.
         self.is_done = False
+        #: The log indexes of those updates, in order.
         self.indexes: Any = ()
         #: The error of the first update that failed.
         self.error: BaseException | None = None
         self._pipeline = pipeline
         self._requests: Sequence[Request] = ()
-        # Number of updates without an index yet.
+        # After a split: the number of items in `indexes` that are still `_NO_INDEX`.
         self._pending_count = 0
 
     def begin(self, request: Request, /) -> None:
@@ -183,13 +198,15 @@ class _Batch:
     def split(self, requests: Sequence[Request], /) -> Sequence[Request]:
         self._requests = requests
         self._pending_count = len(requests)
-        self.indexes = [0] * len(requests)
+        self.indexes = [_NO_INDEX] * len(requests)
         for position, request in enumerate(requests):
             request.sink = _SplitSink(self, position)
         return requests
 
     def set_result(self, result: int, /) -> None:
-        self.indexes = range(result - self.count + 1, result + 1)
+        # The result is the index of the last update, and the indexes of a batch are consecutive.
+        first_index = result - self.count + 1
+        self.indexes = range(first_index, result + 1)
         self._pipeline.on_batch_outcome(self)
 
     def set_exception(self, exception: BaseException, /) -> None:
@@ -204,12 +221,16 @@ class _Batch:
             self.indexes[position] = outcome
             self._pending_count -= 1
         else:
+            # The stream ends at this update. Cancel the later updates, and wait only for the earlier ones.
             self.error = outcome
             self.cancel(position + 1)
             del self.indexes[position:]
-            self._pending_count = self.indexes.count(0)
-        if self.error is outcome or not self._pending_count:
-            self._pipeline.on_batch_outcome(self, is_done=not self._pending_count)
+            self._pending_count = self.indexes.count(_NO_INDEX)
+        # A failure is reported at once, even if the batch is not done, so that the pipeline stops sending.
+        has_just_failed = self.error is outcome
+        is_done = self._pending_count == 0
+        if has_just_failed or is_done:
+            self._pipeline.on_batch_outcome(self, is_done=is_done)
 
     def cancel(self, position: int = 0) -> None:
         """Cancel the requests from ``position`` on."""
@@ -236,13 +257,13 @@ class _SplitSink:
 class _Pipeline(UpdateQueue):
     """The in-flight updates of a stream. Once an update fails, no later update is sent.
 
-    Runs in the driver's thread. Requests refer to this object rather than to the stream, so that an abandoned stream is
-    garbage collected and closed.
+    The pipeline runs in the driver's thread. It is separate from `UpdatesStream`, so that pending requests hold no
+    reference to the stream. A stream that the consumer drops can then be garbage-collected, which closes it.
     """
 
     def __init__(self, driver: Driver, session: ClientSession, limit: InFlightLimit, in_flight: int) -> None:
         # Keep several batches in flight, so that the client and the leader work in parallel.
-        super().__init__(driver, session, max(1, in_flight // _PIPELINE_DEPTH))
+        super().__init__(driver, session, count_max=max(1, in_flight // _PIPELINE_DEPTH))
         self.session = session
         #: Wakes the consumer when a batch is done.
         self.signal = driver.new_signal()
@@ -272,11 +293,12 @@ class _Pipeline(UpdateQueue):
 
     def finish(self, _now: float) -> None:
         """Cancel all in-flight updates, and stop sending."""
-        self._cancel_after(None)
+        self._cancel_after(batch=None)
 
     def _cancel_after(self, batch: _Batch | None) -> None:
+        """Stop sending, and cancel the batches after ``batch``. With None, cancel all batches."""
         self.is_stopped = True
-        batches = list(self.batches)
+        batches = list(self.batches)  # a copy, because the consumer may remove finished batches meanwhile
         start = batches.index(batch) + 1 if batch in batches else 0
         for later_batch in batches[start:]:
             if not later_batch.is_done:
@@ -285,16 +307,17 @@ class _Pipeline(UpdateQueue):
                 self._limit.release(later_batch.size, later_batch.count)
 
 
-#: Returned by `UpdateInput.next` if the next item is not available yet.
+#: Returned by `UpdateInput.next` if the next item is not available yet. Only an async iterable can cause this.
 NOT_READY = object()
 
 
 class UpdateInput:
-    """The iterable that a caller passes to ``request_updates``."""
+    """Wraps the iterable that a caller passes to ``request_updates``. A subclass handles async iterables."""
 
     def __init__(self, items: Iterator[object]) -> None:
         self.ended = False
         self._items = items
+        # The items from `put_back`.
         self._unused: list[object] = []
 
     def next(self, wake: Callable[[], None]) -> object:
@@ -347,11 +370,14 @@ class UpdatesStream(Stream[int]):
         self._count = 0
         # The indexes that are ready to be returned.
         self._indexes: Iterator[int] = iter(())
-        # The error of a failed update, raised after the ready indexes.
+        # The error of a failed update. It is raised after the ready indexes have been returned.
         self._error: BaseException | None = None
-        # The error from the source, raised after all pending updates have finished.
+        # An error from the caller's iterable, or about one of its items. It is raised after all earlier updates have
+        # finished.
         self._source_error: BaseException | None = None
+        # Whether the iteration has reached its end or an error.
         self._ended = False
+        # Whether `close` has been called.
         self._closed = False
 
     def next_index(self) -> int | None:
@@ -360,26 +386,31 @@ class UpdatesStream(Stream[int]):
 
     async def __anext__(self) -> int:
         batches = self._pipeline.batches
-        while (index := next(self._indexes, None)) is None and not self._ended:
+        while True:
+            index = next(self._indexes, None)
+            if index is not None:
+                return index
+            if self._ended:
+                raise StopAsyncIteration
             if self._error is None:
                 await self._fill()
             if self._closed:
                 raise ClosedError("the stream is closed")
-            if self._error is None and batches and batches[0].is_done:
+            if self._error is not None:
+                await self._finish()
+                raise self._error
+            if batches and batches[0].is_done:
                 batch = batches.popleft()
                 self._count -= batch.count
                 self._indexes = iter(batch.indexes)
                 self._error = batch.error
-            elif self._error is None and (self._count or not self._source.ended):
+            elif self._count or not self._source.ended:
+                # Wait for a batch to finish, or for the source to produce an item.
                 await self._pipeline.signal.wait()
             else:
                 await self._finish()
-                error = self._error or self._source_error
-                if error is not None:
-                    raise error
-        if index is None:
-            raise StopAsyncIteration
-        return index
+                if self._source_error is not None:
+                    raise self._source_error
 
     async def close(self) -> None:
         """Close the stream and cancel the updates in flight, which may still be committed. Idempotent."""
@@ -407,18 +438,19 @@ class UpdatesStream(Stream[int]):
             except StopIteration:
                 return
             except Exception as error:
-                # Return the indexes of earlier updates first.
+                # Keep the error for later, because the indexes of the earlier updates must be returned first.
                 source.ended = True
                 self._source_error = error
                 return
             self._count += 1
 
     async def _acquire_capacity(self, update: Update, item: object) -> None:
+        """Wait for capacity for an update. ``item`` is the source's item from which the update was made."""
         _, data, deadline, _ = update
         try:
             await self._limit.acquire(len(data), deadline)
         except BaseException as error:
-            if not isinstance(error, Exception):  # the read was cancelled
+            if not isinstance(error, Exception):  # The read was cancelled, so keep the item for the next read.
                 self._source.put_back(item)
             raise
 
@@ -429,5 +461,6 @@ class UpdatesStream(Stream[int]):
             await self._source.close()
 
     def __del__(self) -> None:
-        if not getattr(self, "_ended", True) and not self._closed:
+        is_initialized = hasattr(self, "_closed")  # The constructor may have failed.
+        if is_initialized and not (self._ended or self._closed):
             self._driver.call_from_finalizer(self._pipeline.finish)

@@ -1,4 +1,8 @@
-"""Batches concurrent updates into one message. See docs/protocol.md, "Batched updates"."""
+"""Batches concurrent updates into one message. See docs/protocol.md, "Batched updates".
+
+Callers queue their updates from any thread. The `Driver`, which runs the client's sockets, turns them into requests.
+Each request has a *sink*, a future-like object that passes the outcome on to the callers.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,8 @@ _SIZE_MAX = 256 * 1024
 #: Maximum spread of the deadlines within a batch, in seconds. The batch uses the last update's deadline.
 _DEADLINE_SPREAD_S = 0.01
 
-#: Request id (or None), data, deadline, and a context for `UpdateQueue.sink_for`. Tuples are cheaper than objects.
+#: A queued update: (request id or None, data, deadline, the caller's future or None). It is a plain tuple, because
+#: creating an object for each update would be slower.
 Update: TypeAlias = "tuple[bytes | None, bytes, float, Any]"
 
 
@@ -35,8 +40,11 @@ class UpdateQueue(ABC):
         self._session = session
         self._count_max = min(count_max, UPDATES_MAX)
         self._updates: deque[Update] = deque()
-        # One `_send` is scheduled while these are equal. A flag would have to be set before scheduling, and a signal
-        # handler that ran in between would wait for an update that nobody sends.
+        # `_send_count` counts the runs of `_send`. `put` copies that count to `_scheduled_at_count` after it has
+        # scheduled a run, so a run is pending while the two are equal.
+        #
+        # A boolean flag would not work, because it would have to be set before the run is scheduled. A signal handler
+        # could interrupt `put` between these two steps, see the flag, and wait forever for its own update.
         self._send_count = 0
         self._scheduled_at_count = -1
 
@@ -46,18 +54,19 @@ class UpdateQueue(ABC):
 
     def put(self, update: Update) -> None:
         """Queue an update. Thread-safe. Raises ClosedError."""
-        # The driver counts and then drains the queue. Appending before reading the count ensures that no update is
-        # missed.
+        # Append before reading the count. `_send` increments the count before it drains the queue, so either a pending
+        # run finds this update, or this call sees the new count and schedules another run.
         self._updates.append(update)
         count = self._send_count
         if self._scheduled_at_count == count:
+            # A run is already pending. If a batch is full, there is no reason to wait for it.
             if len(self._updates) == self._count_max:
                 self._driver.flush_early()
             return
         try:
             self._driver.call_soon(self._send)
         except ClosedError:
-            with contextlib.suppress(ValueError):
+            with contextlib.suppress(ValueError):  # The driver may have taken the update already.
                 self._updates.remove(update)
             raise
         self._scheduled_at_count = count
@@ -65,6 +74,7 @@ class UpdateQueue(ABC):
     # --- in the driver's thread -------------------------------------------------------------------------------------
 
     def _send(self, now: float) -> None:
+        """Send all queued updates."""
         self._send_count += 1
         while self._updates:
             updates = self._take()
@@ -78,29 +88,34 @@ class UpdateQueue(ABC):
         """Remove and return the next batch."""
         waiting = self._updates
         batch = []
-        with contextlib.suppress(IndexError):  # once the client is closed, `put` removes updates as well
+        # The queue can become empty at any time, because `put` takes its update back if the client is closed.
+        with contextlib.suppress(IndexError):
             batch.append(waiting.popleft())
             _, data, deadline, _ = batch[0]
             size = len(data)
             while waiting and len(batch) < self._count_max:
                 _, data, next_deadline, _ = waiting[0]
                 size += len(data)
-                if size > _SIZE_MAX or not deadline <= next_deadline <= deadline + _DEADLINE_SPREAD_S:
+                has_similar_deadline = deadline <= next_deadline <= deadline + _DEADLINE_SPREAD_S
+                if size > _SIZE_MAX or not has_similar_deadline:
                     break
                 batch.append(waiting.popleft())
         return batch
 
     def _start(self, updates: Sequence[Update], sink: BatchSink, now: float) -> None:
+        """Start the request for a batch. A batch of one update is sent as a plain request."""
         _, _, deadline, _ = updates[-1]
         if len(updates) > 1:
-            ids = new_request_ids(len(updates))
-            pairs = [(own_id or new_id, data) for new_id, (own_id, data, _, _) in zip(ids, updates, strict=True)]
+            # Generate ids for the whole batch at once. An update that has its own id keeps that id.
+            new_ids = new_request_ids(len(updates))
+            pairs = [(own_id or new_id, data) for new_id, (own_id, data, _, _) in zip(new_ids, updates, strict=True)]
             request = self.batch_type(self._session.secret, pairs, sink, deadline)
             sink.begin(request)
             self._session.start(request, now)
             return
-        ((request_id, data, _, _),) = updates
+        request_id, data, _, _ = updates[0]
         request_id = request_id or new_request_id()
         single = self.batch_type.single_type(self._session.secret, request_id, data, deadline=deadline)
+        # `split` gives the request its sink, and returns nothing if the caller has cancelled.
         for pending in sink.split([single]):
             self._session.start(pending, now)

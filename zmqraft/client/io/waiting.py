@@ -1,7 +1,9 @@
 """Waiting primitives shared by the blocking and asyncio clients.
 
-Code that waits is written once, as coroutines that wait on a `Signal`. Asyncio clients await them. The signals of a
-blocking client block the thread instead of suspending the coroutine, so `run` can call it like a function.
+Code that waits is written once, as coroutines. They wait on a `Signal`, a wakeup that the client's `Driver` creates.
+The driver runs the client's sockets, in an I/O thread or in an event loop. An asyncio client awaits these coroutines.
+In a blocking client, a signal blocks the thread instead of suspending the coroutine, so `run` can call the coroutine
+like a plain function.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ def run(coroutine: Coroutine[Any, Any, _T]) -> _T:
 
 
 def next_item(coroutine: Coroutine[Any, Any, _T]) -> _T:
-    """Return the next item of an iteration, or raise StopIteration."""
+    """Run an ``__anext__`` coroutine for a blocking iterator, and turn StopAsyncIteration into StopIteration."""
     try:
         return run(coroutine)
     except StopAsyncIteration:
@@ -57,10 +59,11 @@ class _BlockedUpdate:
 class InFlightLimit:
     """Limits the number and total bytes of updates in flight. Waiters are admitted in FIFO order. Thread-safe.
 
-    An oversized update is admitted when nothing else is in flight. Otherwise it would wait forever.
+    An update that exceeds the byte limit on its own is admitted when nothing else is in flight.
 
-    Callers and the driver keep separate totals, so that the driver needs no lock. A signal handler can interrupt a
-    caller that holds one, and then wait for the driver.
+    The driver must never need a lock, because a POSIX signal handler could interrupt a caller that holds the lock, and
+    then wait for the driver. So there are two sets of totals. Only callers change what was *taken*, under their own
+    lock. Only the driver changes what was *released*. The difference is in flight.
     """
 
     def __init__(self, driver: Driver, count_max: int, size_max: int) -> None:
@@ -68,9 +71,10 @@ class InFlightLimit:
         self._count_max = count_max
         self._size_max = size_max
         self._closed = False
-        #: Returns whether the calling thread may exceed the limit, because it would wait for itself.
+        #: Returns whether the calling thread may exceed the limit. A peer exempts its own threads, because the updates
+        #: in flight cannot finish while those threads wait.
         self.is_exempt: Callable[[], bool] = lambda: False
-        # Callers append to it, and the driver removes from it.
+        # The updates that wait for capacity. Only callers append to this queue, and only the driver removes from it.
         self._waiting: deque[_BlockedUpdate] = deque()
         self._callers_lock = threading.RLock()
         self._taken_count = 0
@@ -92,10 +96,12 @@ class InFlightLimit:
         """Try to reserve capacity for an update of ``size`` bytes, and return whether it worked. Raises ClosedError."""
         self._check_open()
         if not self._driver.can_wait():
+            # The caller is the I/O thread, which can neither wait nor take the lock, so it may exceed the limit.
             self._reserve(size)
             return True
         with self._callers_lock:
-            if (self._waiting or not self._has_capacity(size)) and not self.is_exempt():
+            must_wait = self._waiting or not self._has_capacity(size)
+            if must_wait and not self.is_exempt():
                 return False
             self._taken_count += 1
             self._taken_size += size
@@ -113,10 +119,12 @@ class InFlightLimit:
         waiter = _BlockedUpdate(self._driver, size)
         try:
             self._waiting.append(waiter)
+            # Capacity may have been released since `take` failed, in which case nothing else would admit this waiter.
             self._driver.call(lambda _: self._admit())
             while not waiter.is_admitted:
                 self._check_open()
-                if not await waiter.signal.wait(deadline) and not waiter.is_admitted:
+                was_woken = await waiter.signal.wait(deadline)
+                if not was_woken and not waiter.is_admitted:
                     raise RequestTimeoutError(
                         f"the update was not sent: timed out with {self.count} updates ({self.size} bytes) in flight"
                     )
@@ -138,7 +146,8 @@ class InFlightLimit:
         count = self._taken_count - self._released_count
         if count == 0:
             return True
-        return count < self._count_max and self._taken_size - self._released_size + size <= self._size_max
+        size_in_flight = self._taken_size - self._released_size
+        return count < self._count_max and size_in_flight + size <= self._size_max
 
     # --- in the driver's thread -------------------------------------------------------------------------------------
 
@@ -154,13 +163,19 @@ class InFlightLimit:
         self._released_size -= size
 
     def _admit(self) -> None:
-        while self._waiting and not self._closed and self._has_capacity(self._waiting[0].size):
-            self._reserve(self._waiting[0].size)
-            waiter = self._waiting.popleft()
+        """Reserve capacity for as many waiters as fit, in FIFO order, and wake them."""
+        while self._waiting and not self._closed:
+            waiter = self._waiting[0]
+            if not self._has_capacity(waiter.size):
+                break
+            # Reserve before removing the waiter, so that no caller of `take` sees an empty queue and free capacity.
+            self._reserve(waiter.size)
+            self._waiting.popleft()
             waiter.is_admitted = True
             waiter.signal.set()
 
     def _abandon(self, waiter: _BlockedUpdate) -> None:
+        """Remove a waiter that has given up. If it was admitted meanwhile, release its capacity."""
         if waiter.is_admitted:
             self.release(waiter.size)
             return
@@ -172,7 +187,7 @@ class InFlightLimit:
 
 
 class ItemQueue(Generic[_T]):
-    """A single-consumer queue that serves as the sink of a stream.
+    """A single-consumer queue between a request or subscription that produces items, and the application.
 
     An item is removed only when it is returned, so a cancelled read loses nothing.
     """
@@ -194,21 +209,24 @@ class ItemQueue(Generic[_T]):
             self._signal.set()
 
     def set_result(self, result: None, /) -> None:
-        """End the queue."""
-        self.ended = True
-        self._signal.set()
+        """End the queue without an error."""
+        self._end()
 
     def set_exception(self, exception: BaseException, /) -> None:
         """End the queue with an error."""
         if not self.ended:
             self._error = exception
-            self.set_result(None)
+            self._end()
 
     def close(self) -> None:
         """Discard unread items. Subsequent reads raise ClosedError."""
         self._error = ClosedError("the stream is closed")
-        self.set_result(None)
+        self._end()
         self._items.clear()
+
+    def _end(self) -> None:
+        self.ended = True
+        self._signal.set()
 
     async def get(self, timeout: float | None = None) -> _T:
         """Return the next item. Once the queue is drained, raise the error that ended it, if any.
@@ -219,12 +237,15 @@ class ItemQueue(Generic[_T]):
         """
         deadline = math.inf if timeout is None else self._driver.now() + timeout
         while True:
-            ended = self.ended  # read this first, because the last item may arrive between the two checks
+            # Read the flag before checking for items. In the other order, the producer could add its last item and end
+            # the queue between the two checks, and that item would be lost.
+            ended = self.ended
             if self._items:
                 item = self._items.popleft()
                 self.on_consume(item)
                 return item
             if ended:
                 raise self._error or StopAsyncIteration
-            if not await self._signal.wait(deadline) and not self._items:
+            was_woken = await self._signal.wait(deadline)
+            if not was_woken and not self._items:
                 raise RequestTimeoutError(f"nothing arrived within {timeout} s")

@@ -1,4 +1,9 @@
-"""The requests that return results of the state machine. See docs/protocol.md, "Results and queries"."""
+"""The requests that return results of the state machine. See docs/protocol.md, "Results and queries".
+
+An *outcome* is what one caller receives: a value to return, or an exception to raise. A *sink* is the future-like
+object to which a request passes its outcome. The leader limits the size of a reply, so the reply to a batch may have
+outcomes for only its first items. The client then sends the remaining items again.
+"""
 
 from __future__ import annotations
 
@@ -22,10 +27,10 @@ from zmqraft.protocol.results import Outcome
 
 
 class OutcomesSink(BatchSink, Protocol):
-    """Receives the outcomes of a batch, as a sequence."""
+    """A `BatchSink` whose result is a sequence with one outcome per item of the batch."""
 
     def deliver(self, outcomes: Sequence[Outcome], /) -> None:
-        """Pass the first outcomes to their callers. `split` omits those from then on."""
+        """Complete the first items of the batch with these outcomes. A later `split` omits the completed items."""
 
     def skip(self, count: int, /) -> OutcomesSink:
         """Return a sink for the outcomes after the first ``count``."""
@@ -36,6 +41,7 @@ def _unsupported(method: str) -> NotSupportedError:
 
 
 def _finish_one(request: Request, outcome: Outcome, session: RequestContext) -> None:
+    """End a request that has a single caller, with a result or an error."""
     if isinstance(outcome, Exception):
         session.fail(request, outcome)
     else:
@@ -48,6 +54,7 @@ class ApplyRequest(UpdateRequest):
     __slots__ = ("_data",)
 
     def __init__(self, secret: bytes, request_id: bytes, data: bytes, *, deadline: float = math.inf) -> None:
+        # This skips the encoding in `UpdateRequest`. The frames depend on the leader, so `prepare` builds them.
         Request.__init__(self, [request_id], deadline=deadline)
         self._data = data
 
@@ -55,7 +62,8 @@ class ApplyRequest(UpdateRequest):
         if session.is_zmqraft:
             self.frames = [self.id, APPLY, session.secret, *pack_updates([(self.id, self._data)])]
         elif self.sent_at:
-            # An earlier leader may have appended it, so the only certain outcome is to commit it.
+            # The leader runs zmq-raft, but the update was already sent to an earlier leader, which may have appended
+            # it. Failing would leave its fate unknown, so commit it as a plain update, which has no result.
             self.frames = [self.id, REQUEST_UPDATE, session.secret, self._data]
         else:
             session.fail(self, _unsupported("apply"))
@@ -63,8 +71,9 @@ class ApplyRequest(UpdateRequest):
         return True
 
     def on_commit(self, index: int, rest: Sequence[bytes], session: RequestContext, now: float) -> None:
+        # The reply to a plain update has no frame with results.
         decoded = results.decode(rest[0]) if rest else [results.FORGOTTEN]
-        (outcome,) = results.to_outcomes(decoded, 1, index)
+        (outcome,) = results.to_outcomes(decoded, count_max=1, first_index=index)
         session.record_commit(self, index, now)
         _finish_one(self, outcome, session)
 
@@ -79,11 +88,14 @@ class BatchApplyRequest(BatchUpdateRequest):
     sink: OutcomesSink
 
     def on_commit(self, index: int, rest: Sequence[bytes], session: RequestContext, now: float) -> None:
-        outcomes = results.to_outcomes(results.decode(b"".join(rest)), self.count, index - self.count + 1)
+        first_index = index - self.count + 1  # The reply has the index of the batch's last entry.
+        decoded = results.decode(b"".join(rest))
+        outcomes = results.to_outcomes(decoded, self.count, first_index)
         session.record_commit(self, index, now)
         if len(outcomes) == self.count:
             session.finish(self, outcomes)
         else:
+            # The reply is partial. Each remaining update is sent again on its own, to fetch its result.
             self.sink.deliver(outcomes)
             session.replace(self, self.unbatch(), now)
 
@@ -106,6 +118,7 @@ class QueryRequest(Request):
         if len(frames) != 1:
             raise RemoteProtocolError(f"Query reply: expected 1 frame, not {len(frames)}")
         value = results.decode(frames[0])
+        # The leader replies with an array of results. Any other peer replies with the leader's id, or nil.
         if isinstance(value, tuple):
             self._finish(results.to_outcomes(value, self.count), session, now)
         else:
@@ -125,6 +138,7 @@ class BatchQueryRequest(QueryRequest):
     def __init__(self, secret: bytes, queries: Sequence[bytes], sink: OutcomesSink, deadline: float = math.inf) -> None:
         super().__init__(secret, queries, deadline)
         self.sink = sink
+        # The number of callers that have cancelled. The batch is cancelled once all of them have.
         self._abandoned_count = 0
 
     def _finish(self, outcomes: Sequence[Outcome], session: RequestContext, now: float) -> None:
@@ -132,7 +146,8 @@ class BatchQueryRequest(QueryRequest):
             session.finish(self, outcomes)
             return
         self.sink.deliver(outcomes)
-        # The rest stays one batch. A message for each query could overflow the leader's queue.
+        # The reply is partial. The remaining queries are sent again as one batch, because a message for each query
+        # could overflow the leader's queue.
         _, _, secret, table, data = self.frames
         queries = results.unpack_queries(table, data)[len(outcomes) :]
         rest = BatchQueryRequest(secret, queries, self.sink.skip(len(outcomes)), self.deadline)

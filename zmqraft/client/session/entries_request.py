@@ -1,4 +1,8 @@
-"""Requests that read the log: entry streams that survive failover, and linearizable reads."""
+"""Requests that read the log: entry streams that survive failover, and linearizable reads.
+
+The *items* of a stream are entry batches and snapshot chunks. The peer sends only a few replies ahead, and then one
+more for each acknowledgement from the client. `EntriesFlow` checks the order of the items and tracks the position.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,7 @@ from zmqraft.errors import NotSupportedError, OutOfOrderError, RemoteProtocolErr
 from zmqraft.protocol.entries_flow import EntriesFlow, EntriesItem, Position, Received, SnapshotChunk, encode_position
 from zmqraft.protocol.schema import Protocols
 
-#: Idle time after which the client restarts a stream, in seconds. Peers drop it after REQUEST_ENTRIES_TTL.
+#: The client restarts a stream that has been idle for this many seconds, because the peer is about to drop the stream.
 _IDLE_S = 0.8 * REQUEST_ENTRIES_TTL
 #: Maximum buffered bytes, in case a peer ignores flow control. Large enough for five replies of maximum size.
 _BUFFER_SIZE_MAX = 64 * 1024 * 1024
@@ -41,7 +45,7 @@ class StreamSink(ResultSink, Protocol):
     """Receives the items of an `EntriesRequest` or a `Feed`, followed by ``set_result(None)`` or ``set_exception``."""
 
     def put(self, item: Any, /) -> None:
-        """Receive an item. The sink must report it to the producer's ``consumed`` later, and must not raise."""
+        """Receive an item, without raising. Once the item has been read, call the producer's ``consumed`` method."""
 
 
 class EntriesRequest(Request):
@@ -62,19 +66,22 @@ class EntriesRequest(Request):
         self.flow = flow
         #: Whether a stream is open under the current message id.
         self._streaming = False
+        #: The session's connection number (`ClientSession.link`) and URL when the stream was last opened.
         self._link = 0
         self._url: str | None = None
+        #: When the stream was last opened, received a reply or sent an acknowledgement.
         self._active_at = -math.inf
         #: Size and acknowledgement of each unconsumed item. The final item of a stream needs no acknowledgement.
         self._buffered: deque[tuple[int, Position | None]] = deque()
         self._buffered_size = 0
 
     def prepare(self, session: RequestContext, now: float) -> bool:
+        # A stream that is still open on this connection must be stopped before it is opened again.
         if session.link == self._link:
             self._stop(session)
         self._streaming = False
         if self._buffered:
-            return False
+            return False  # `consumed` restarts the stream once the buffer has drained.
         self.flow.restart(same_peer=session.url == self._url)
         self._streaming = True
         self._link = session.link
@@ -113,6 +120,7 @@ class EntriesRequest(Request):
             session.send([self.id, *self._encode(acknowledgement, session)], self)
         elif not self._streaming and not self._buffered:
             session.resend(self, now)
+        # The RPC timeout runs only while the buffer is empty, because a slow consumer is what holds the peer back.
         if self._streaming and not self._buffered:
             session.await_reply(self, now)
 
@@ -137,11 +145,12 @@ class EntriesRequest(Request):
             session.stop_waiting(self)
             self.sink.put(received.item)
         if received.finished:
+            # Unless the peer has ended the stream itself, the stream stays open, so that `on_remove` stops it.
             self._streaming = status != ENTRIES_LAST
             session.finish(self, None)
         elif received.repeated:
-            # Acknowledging a duplicate could start yet another stream. If the expected reply never arrives, the session
-            # retransmits the request.
+            # The reply is a duplicate, and acknowledging it could make the peer start yet another stream. So stop the
+            # stream. The request still awaits a reply, so the session will retransmit it.
             self._stop(session)
         elif received.restart or self._buffered_size > _BUFFER_SIZE_MAX:
             self._stop(session)
@@ -149,10 +158,12 @@ class EntriesRequest(Request):
                 session.resend(self, now)
 
     def _stop(self, session: RequestContext) -> None:
-        """Send a stop message. Replies that are still in flight are dropped."""
+        """Tell the peer to stop the stream, if it is open. Replies that are still in flight will be dropped."""
         if self._streaming:
             self._streaming = False
-            session.send([self.id, *self._encode((self.flow.previous_index, 0, None), session)])
+            # A stop message is a position with a count of 0, and no snapshot offset.
+            stop_position = (self.flow.previous_index, 0, None)
+            session.send([self.id, *self._encode(stop_position, session)])
 
     def _encode(self, position: Position, session: RequestContext) -> list[bytes]:
         return encode_position(self._secret, position, is_zmqraft=session.is_zmqraft)
@@ -187,7 +198,10 @@ class ReadIndexRequest(Request):
 
 
 class LinearizableEntriesRequest(EntriesRequest):
-    """Obtains a read index, then streams entries at least up to that index."""
+    """An entry stream that first obtains a read index, and then continues at least up to that index.
+
+    The read index is stored in ``flow.least_index``, which is 0 until the index is known.
+    """
 
     __slots__ = ()
 
@@ -209,10 +223,10 @@ class LinearizableEntriesRequest(EntriesRequest):
 def _prepare_read(request: Request, session: RequestContext, now: float) -> bool:
     """Implement `Request.prepare` for requests that need a read index.
 
-    zmq-raft peers pass unknown messages to their state machine, which may never reply. So on each new connection, the
-    client sends Capabilities followed by RequestConfig. All peers reply to RequestConfig, and replies are ordered.
-    If the configuration arrives first, the peer does not support ReadIndex, and the request fails. It never falls back
-    to a potentially stale read.
+    ReadIndex is an extension, and a zmq-raft peer passes unknown messages to its state machine, which may never reply.
+    So on each new connection, the client first checks for support: it sends Capabilities, followed by RequestConfig.
+    Every peer replies to RequestConfig, and replies arrive in order. If the configuration arrives first, the peer has
+    ignored Capabilities, and the request fails. The request never falls back to a read that could be stale.
     """
     if session.read_index_link == session.link:
         session.change_id(request, Protocols.READ_INDEX.encode_request(READ_INDEX, session.secret))
@@ -221,12 +235,13 @@ def _prepare_read(request: Request, session: RequestContext, now: float) -> bool
     session.send(request.frames, request)
     session.send([request.id, *Protocols.REQUEST_CONFIG.encode_request(REQUEST_CONFIG, session.secret)], request)
     session.await_reply(request, now)
-    return False
+    return False  # Both messages are already queued, in this order.
 
 
 def _receive_read_index(request: Request, frames: Sequence[bytes], session: RequestContext, now: float) -> int | None:
     """Handle a reply to a message from `_prepare_read`. Return the read index, or None if it is not known yet."""
-    if request.frames[1] == READ_INDEX:
+    sent_type = request.frames[1]
+    if sent_type == READ_INDEX:
         index, leader_id = Protocols.READ_INDEX.decode_response(frames)
         if index is None:
             session.on_not_leader(request, decode_leader_id(leader_id), now)
@@ -237,10 +252,12 @@ def _receive_read_index(request: Request, frames: Sequence[bytes], session: Requ
         if not info.is_leader:
             session.on_not_leader(request, info.leader_id, now)
             return None
-    elif Protocols.CAPABILITIES.decode_response(frames)[1]:
-        session.read_index_link = session.link
-        session.resend(request, now)
-        return None
+    else:
+        _, supports_read_index, _ = Protocols.CAPABILITIES.decode_response(frames)
+        if supports_read_index:
+            session.read_index_link = session.link
+            session.resend(request, now)
+            return None
     error = "linearizable reads are not available: the leader runs zmq-raft or an earlier version of zmqraft"
     session.fail(request, NotSupportedError(error))
     return None

@@ -1,16 +1,22 @@
 """The client's failure detector: decides when a peer that owes a reply has failed.
 
-A cluster elects a new leader in about half the RPC timeout, so a client must react before that timeout expires. If the
-leader is slower than usual, the client first probes it. A healthy leader replies at once, even while an update is slow.
-Without a reply, the client polls the other peers until one reports a new leader. It gives up the connection only after
-the timeout, because the old leader may just be slow. If the leader refuses connections, its followers elect a successor
-within milliseconds, so the client polls at once, and more often.
+A cluster elects a new leader in about half the RPC timeout, so the client reacts in steps before that timeout expires:
 
-An overdue reply does not always mean that the peer has failed; `Liveness` defines what else proves it alive.
+1. If a reply is slower than usual, the client *probes* the leader: it sends a RequestConfig, which a healthy leader
+   answers at once, even while an update is slow.
+2. If the probe gets no reply either, the client *polls* the other peers: it asks them who the leader is, until one of
+   them reports a new leader.
+3. Only after the RPC timeout does the client give up the connection, because the old leader may just be slow.
 
-The timeout adapts to the link. It grows by the duration of the handshake, and does not run while a partial message is
-being transferred. It also allows for the size of the requests, and backs off if the same peer has timed out before.
-Polling continues meanwhile, so failover is not delayed.
+If the leader refuses connections, its followers elect a successor within milliseconds. The client then polls at once,
+and more often.
+
+An overdue reply does not always mean that the peer has failed. The `Liveness` of each request says which other
+evidence proves that the peer is alive.
+
+The timeout adapts to the network. It is extended by the duration of the handshake and for large requests, and it does
+not run while part of a message is being transferred. It backs off if the same peer has timed out before. Polling
+continues during all these extensions, so they do not delay a failover.
 """
 
 from __future__ import annotations
@@ -24,16 +30,16 @@ from zmqraft.client.session.requests import UNSENT, Liveness, Request
 
 #: Poll interval while the leader is unresponsive, as a fraction of the RPC timeout.
 _POLL_INTERVAL_RATIO: Final = 0.1
-#: Maximum delay before a probe, as a fraction of the RPC timeout. A slow leader needs the rest to respond.
+#: Maximum delay before a probe, as a fraction of the RPC timeout. The remainder gives a slow leader time to respond.
 _POLL_DELAY_RATIO_MAX: Final = 0.8
-#: Minimum delay between a poll's reply and the next poll after the leader has refused a connection, in seconds. Waiting
-#: for the reply keeps many clients from delaying the election.
+#: After the leader has refused a connection, the next poll follows at least this many seconds after the reply to the
+#: previous poll. Clients wait for that reply, so that the polls of many clients do not delay the election.
 _REPOLL_DELAY_MIN_S: Final = 0.005
-#: That delay as a fraction of the time since the refusal.
+#: The delay between those polls grows: it is this fraction of the time since the refusal.
 _REPOLL_DELAY_RATIO: Final = 0.25
 #: Minimum size of a request that is allowed extra transfer time, in bytes.
 _LARGE_SIZE: Final = 64 * 1024
-#: The transfer rate that is assumed for such a request, in bytes per second.
+#: The transfer rate that is assumed for a large request, in bytes per second.
 _TRANSFER_RATE_MIN: Final = 500_000
 #: Maximum backoff, as a multiple of the RPC timeout.
 _BACKOFF_MAX: Final = 16
@@ -66,7 +72,7 @@ class FailureDetector:
 
     Args:
         timeout_s: The RPC timeout, before any allowance.
-        probe_interval_s: The interval of probes that need no reason.
+        probe_interval_s: The interval of routine probes, which are sent even if no reply is outstanding.
         can_poll: Whether there are other peers to fail over to.
     """
 
@@ -74,15 +80,18 @@ class FailureDetector:
         self.base_timeout_s = timeout_s
         self._probe_interval_s = probe_interval_s
         self._poll_interval_s = timeout_s * _POLL_INTERVAL_RATIO if can_poll else math.inf
-        #: What the timeout allows for the queue of a busy leader.
+        #: The time that is added to the timeout, because requests wait in the queue of a busy leader.
         self._queue_delay_s = 0.0
         #: The peer that was last watched.
         self._url: str | None = None
-        #: The factor of that peer's timeout.
+        #: The multiplier of the timeout for ``_url``. It doubles each time that this peer times out.
         self._backoff = 1
+        #: Time of the last valid reply.
         self._responded_at = -math.inf
+        #: Time of the last reply that reported a commit.
         self._committed_at = -math.inf
-        #: Time of the last partial transfer or first handshake. A hung peer also completes later handshakes.
+        #: Time of the last partial transfer, or of the client's first handshake. The session's idle timeout counts from
+        #: here. Later handshakes are no sign of progress, because a hung peer completes them, too.
         self.transfer_at = 0.0
         #: Time of the next probe or poll, if a reply is still outstanding by then.
         self._poll_at = math.inf
@@ -92,19 +101,20 @@ class FailureDetector:
         """Forget the current connection and its requests."""
         #: Requests that await a reply, ordered by ``touched_at``.
         self._waiting: OrderedDict[bytes, Request] = OrderedDict()
-        #: The highest `Request.sequence` that was committed. An update before it is lost, and not merely queued.
+        #: The highest `Request.sequence` that was committed. The leader commits updates in the order of their arrival,
+        #: so an unanswered update with a lower sequence number is lost, and not merely queued.
         self._committed_sequence = 0
         #: Duration of the handshake, or 0 until it is complete.
         self._setup_s = 0.0
         #: Time of the last partial transfer or handshake.
         self._progress_at = -math.inf
-        #: Extended deadline for overdue requests.
+        #: Until this time, overdue requests are left alone, because their timeout has been extended.
         self._extended_until = -math.inf
         #: Time of the next probe, whether or not a reply is outstanding.
         self._probe_at = math.inf
-        #: How long a reply may take before the peer is probed.
+        #: How long a reply may take before the peer is probed, in seconds.
         self._poll_delay_s = self._poll_interval_s
-        #: When the peer first refused to restore the connection.
+        #: When the peer first refused a reconnect, or None if it has not done so since its last reply.
         self._refused_at: float | None = None
 
     def start(self, url: str | None, now: float) -> None:
@@ -130,7 +140,9 @@ class FailureDetector:
         request.touched_at = now
         waiting[request.id] = request
         waiting.move_to_end(request.id)
-        if len(waiting) == 1 and request.liveness is Liveness.LONG_POLL and self._refused_at is None:
+        # The leader delays the reply to a long poll on purpose. If no other request waits, probe as late as possible.
+        is_lone_long_poll = len(waiting) == 1 and request.liveness is Liveness.LONG_POLL
+        if is_lone_long_poll and self._refused_at is None:
             self._poll_at = max(self._poll_at, now + self.base_timeout_s * _POLL_DELAY_RATIO_MAX)
 
     def stop_waiting(self, request: Request) -> None:
@@ -144,7 +156,11 @@ class FailureDetector:
             self._waiting[request.id] = successor
 
     def on_abandon(self, request: Request) -> None:
-        """Record that the caller gives up. If all did so before the RPC timeout, a dead peer would go unnoticed."""
+        """Record that a request was cancelled or has timed out, and probe the peer at once if it has been silent.
+
+        The probe takes the place of the request. If every caller gave up before the RPC timeout and no probe were
+        sent, a dead peer would never be noticed.
+        """
         if self._waiting.get(request.id) is request and self._responded_at < request.touched_at:
             self._probe_at = -math.inf
 
@@ -157,7 +173,9 @@ class FailureDetector:
 
     def on_progress(self, progress_at: float, *, is_first_connection: bool) -> None:
         """Record that part of a handshake or message was transferred, which restarts the timeouts."""
-        if is_first_connection or (self._setup_s and progress_at > self._progress_at):
+        is_past_handshake = self._setup_s != 0
+        is_new_transfer = is_past_handshake and progress_at > self._progress_at
+        if is_first_connection or is_new_transfer:
             self.transfer_at = max(self.transfer_at, progress_at)
         self._progress_at = max(self._progress_at, progress_at)
 
@@ -169,16 +187,23 @@ class FailureDetector:
             self._poll_delay_s = 0.0
 
     def on_message(self, latency_s: float, now: float) -> None:
-        """Record a reply before it is decoded. Allow twice its latency, so that probes do not load a busy leader."""
+        """Record that a reply has arrived, before it is decoded.
+
+        The next reply may take twice as long before the peer is probed, so that probes add no load to a busy leader.
+        """
         delay_s = min(2 * latency_s, self.timeout_s * _POLL_DELAY_RATIO_MAX)
         self._poll_delay_s = max(delay_s, self._poll_interval_s, self._queue_delay_s)
         self._poll_at = now + self._poll_delay_s
         self._refused_at = None
 
     def on_reply(self, request: Request | None, latency_s: float, now: float) -> None:
-        """Record that this reply was valid. ``request`` is None for a probe, which says nothing about real work."""
+        """Record that the reply from `on_message` was valid. ``request`` is None if the reply is to a probe."""
         self._responded_at = now
-        if self._backoff > 1 and request is not None and request.id not in self._waiting and latency_s < self.timeout_s:
+        # The backoff ends once a request completes within the normal timeout. A probe does not count, because it is
+        # answered at once even if real requests are slow.
+        if self._backoff == 1 or request is None:
+            return
+        if request.id not in self._waiting and latency_s < self.timeout_s:
             self._backoff = 1
 
     def on_commit(self, request: Request, now: float) -> None:
@@ -198,7 +223,7 @@ class FailureDetector:
             self._poll_at = min(self._poll_at, now + delay_s)
 
     def allow_latency(self, latency_s: float) -> None:
-        """Allow twice this latency from now on. Otherwise, the clients of an overloaded leader would add retries."""
+        """Add twice this latency to the timeout, so that clients do not burden an overloaded leader with retries."""
         self._queue_delay_s = min(2 * latency_s, _QUEUE_DELAY_RATIO_MAX * self.base_timeout_s)
         self._poll_delay_s = max(self._poll_interval_s, self._queue_delay_s)
 
@@ -215,8 +240,10 @@ class FailureDetector:
         return next(iter(self._waiting.values()))
 
     def is_receiving(self, now: float) -> bool:
-        """Return whether a large reply is arriving."""
-        return bool(self._waiting) and self._progress_at > max(self._responded_at, now - self.timeout_s)
+        """Return whether a large reply is arriving: there was recent progress, and no complete reply since."""
+        is_recent = self._progress_at > now - self.timeout_s
+        is_incomplete = self._progress_at > self._responded_at
+        return bool(self._waiting) and is_recent and is_incomplete
 
     def next_time(self) -> float:
         """Return when `next_action` must be called, or infinity."""
@@ -227,6 +254,7 @@ class FailureDetector:
 
     def next_action(self, now: float, *, is_probing: bool) -> Action | None:
         """Return what to do next, if anything. ``is_probing`` is whether a probe is outstanding."""
+        # Overdue requests come first, oldest first.
         while self._waiting:
             request = self.oldest
             if request.touched_at + self.timeout_s > now:
@@ -242,30 +270,39 @@ class FailureDetector:
             return Action.PROBE
         if now < self._poll_at or not self._waiting:
             return None
-        if is_probing or now < self._extended_until or self._refused_at is not None:
+        # A reply is slower than usual. Probe the peer first, unless there is already a reason to suspect it.
+        is_extended = now < self._extended_until
+        is_refused = self._refused_at is not None
+        if is_probing or is_extended or is_refused:
             self._poll_at = now + self._poll_interval_s
             return Action.POLL
-        # The probe waits in the same queue as the requests.
+        # On a busy leader, the probe waits in the same queue as the requests, so give it time before polling.
         self._poll_at = now + max(self._poll_interval_s, self._poll_delay_s / 2)
         return Action.PROBE
 
     def _judge_overdue(self, request: Request, now: float, is_probing: bool) -> Action | None:
+        """Return what to do about an overdue request, or None after restarting or extending its timeout."""
         if request.liveness is Liveness.COMMITS:
             alive_at = self._committed_at
             is_lost = request.sequence < self._committed_sequence
         else:
-            # The leader may be sending a large request on to its followers. A copy would compete for the link.
             alive_at = self._responded_at
+            # A large request is not retransmitted during its transfer time. The leader may still be replicating it,
+            # and a second copy would compete for the bandwidth.
             is_lost = request.liveness is Liveness.REPLIES and now >= request.sent_at + _transfer_time_s(request)
-        if alive_at + self.timeout_s > now:
+        is_alive = alive_at + self.timeout_s > now
+        if is_alive:
             if is_lost:
                 return Action.RETRANSMIT
             self.await_reply(request, now)
             return None
+        # A healthy peer may leave these requests unanswered for a long time, so only a failed probe is evidence.
         if request.liveness in (Liveness.REPLIES_ONCE, Liveness.LONG_POLL) and not is_probing:
             self.await_reply(request, now)
             return Action.PROBE
-        allowed_s = self.timeout_s * self._backoff + max(map(_transfer_time_s, self._waiting.values()))
+        # The peer is silent. Give it up once the allowances for backoff and for large requests have expired, too.
+        longest_transfer_s = max(map(_transfer_time_s, self._waiting.values()))
+        allowed_s = self.timeout_s * self._backoff + longest_transfer_s
         deadline = max(request.touched_at, self._progress_at) + allowed_s
         if deadline > now:
             self._extended_until = min(deadline, now + self.timeout_s)

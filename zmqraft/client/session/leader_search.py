@@ -1,10 +1,13 @@
 """Leader discovery: chooses the next peer to probe. See docs/protocol.md, "Clients".
 
-A search consists of passes, with a delay between them. A pass probes each peer at most once. Otherwise, two peers that
-each report the other as leader would redirect the client forever.
+To *probe* a peer is to ask it who the leader is. The *seeds* are the peers that the application has given to the
+client. The *members* are the peers that the cluster has reported.
 
-If a peer responds at an address that no member has, the client is probably behind a tunnel or a proxy. The members'
-addresses may then lead nowhere, or to someone else, so the seeds come first.
+A search consists of passes, with a delay between them. A pass probes each peer at most once, so that two peers that
+report each other as the leader cannot redirect the client forever.
+
+If a peer responds at an address that no member has, the client probably connects *indirectly*, through a tunnel or a
+proxy. The members' own addresses may then be unreachable, or lead to another cluster, so the seeds are probed first.
 """
 
 from __future__ import annotations
@@ -19,28 +22,33 @@ from zmqraft.protocol.url import parse_url, split_key
 PEERS_MAX = 1000
 #: Maximum number of peers described in an error message.
 _PROBLEMS_MAX = 5
-#: Maximum factor of the probe timeout.
+#: Maximum multiplier of the probe timeout.
 _BACKOFF_MAX = 4
 
 
 class LeaderSearch:
-    """The known peers, in probe order.
+    """The known peers in probe order, and the progress of the current search for the leader.
 
-    The list contains the seeds, which are permanent, and the members of the last configuration received.
+    The known peers are the seeds, which are permanent, and the members of the last configuration received. Seeds are
+    given as pairs of id (or None) and URL.
     """
 
     def __init__(self, seeds: Sequence[tuple[str | None, str]]) -> None:
         self._seeds = list(seeds)
-        #: A client with keys uses only URLs with a public key, and a client without keys only those without.
-        self.has_keys = any(split_key(url)[1] for _, url in seeds)
-        #: The factor of the probe timeout.
+        #: Whether the seed URLs include public keys. Only members whose URLs agree with the seeds in this are used.
+        self.has_keys = any(_has_key(url) for _, url in seeds)
+        #: The multiplier of the probe timeout.
         self.backoff = 1
         #: Whether a probe of this pass has timed out.
         self._has_timed_out = False
         self._url_by_id: dict[str, str] = {}
+        #: The URLs of all known peers. A probed peer moves to the end.
         self._order: list[str] = []
+        #: The peers that this pass has probed.
         self._probed: set[str] = set()
+        #: The peers that this pass probes only if another peer reports them as the leader.
         self._skipped: set[str] = set()
+        #: The peers that the next pass will skip.
         self._unresponsive: set[str] = set()
         #: Whether each peer responded to its latest probe in this search.
         self._responded: dict[str, bool] = {}
@@ -48,15 +56,15 @@ class LeaderSearch:
         self._foreign: set[str] = set()
         #: The connection diagnosis for each peer that did not respond.
         self._problems: dict[str, str] = {}
-        #: The members that `learn` has last parsed.
+        #: The members that `learn` has last parsed, as pairs of id and URL. None makes `learn` parse them again.
         self._reported: list[tuple[str, str]] | None = None
         #: Whether the last peer that responded did so at an address that no member has.
         self.is_indirect = False
         #: The leader according to the last response in this search.
         self._leader_id: str | None = None
-        #: The reported leader that waits until the seeds have been probed.
+        #: For an indirect client: the URL of the reported leader, which is probed only after the seeds.
         self._deferred_url: str | None = None
-        self.learn(())
+        self.learn(peers=())  # There are no members yet, so this fills the tables with the seeds.
 
     @property
     def urls(self) -> tuple[str, ...]:
@@ -76,31 +84,37 @@ class LeaderSearch:
         self._seeds += seeds
         self._reported = None
         self._url_by_id.update((seed_id, url) for seed_id, url in seeds if seed_id is not None)
-        self._order[:0] = dict.fromkeys(url for _, url in seeds if url not in self._order)
+        new_urls = _unique(url for _, url in seeds if url not in self._order)
+        self._order = new_urls + self._order
 
     def learn(self, peers: Iterable[tuple[str, str]]) -> None:
         """Replace the known members with the members that a peer has reported, ignoring unusable URLs."""
         reported = list(peers)[:PEERS_MAX]
-        # Every probe repeats the members, and parsing their URLs would cost more than several calls.
+        # The reply to every probe lists the members again. Parsing their URLs is slow, so skip it if nothing changed.
         if reported == self._reported:
             return
         self._reported = reported
-        current = {}
+        member_urls = {}
         for peer_id, text in reported:
             with contextlib.suppress(ConfigurationError):
                 url = parse_url(text)
-                if bool(split_key(url)[1]) == self.has_keys:
-                    current[peer_id] = url
-        self._url_by_id = {seed_id: url for seed_id, url in self._seeds if seed_id is not None} | current
-        usable = dict.fromkeys([*(url for _, url in self._seeds), *current.values()])
+                if _has_key(url) == self.has_keys:
+                    member_urls[peer_id] = url
+        named_seed_urls = {seed_id: url for seed_id, url in self._seeds if seed_id is not None}
+        self._url_by_id = named_seed_urls | member_urls
+        seed_urls = [url for _, url in self._seeds]
+        usable_urls = _unique([*seed_urls, *member_urls.values()])
+        # New peers are probed first. Peers that were already known keep their order.
         known_before = set(self._order)
-        kept = [url for url in self._order if url in usable]
-        self._order = [url for url in usable if url not in known_before] + kept
+        known_now = set(usable_urls)
+        added = [url for url in usable_urls if url not in known_before]
+        kept = [url for url in self._order if url in known_now]
+        self._order = added + kept
 
     def begin(self, suspect: str | None) -> None:
         """Start a search. ``suspect`` is the former leader, which has timed out or stepped down.
 
-        The first two passes probe it only if another peer still reports it as the leader.
+        The first two passes skip the suspect, unless another peer still reports it as the leader.
         """
         self._probed = set()
         self._leader_id = None
@@ -112,12 +126,17 @@ class LeaderSearch:
         self._skipped = self._skippable(self._unresponsive)
 
     def next(self, leader_id: str | None = None) -> str | None:
-        """Return the URL to probe next, or None at the end of the pass. ``leader_id`` is the last peer's hint."""
+        """Return the URL to probe next, or None at the end of the pass.
+
+        ``leader_id`` is the leader according to the peer that was probed last, if it has named one.
+        """
         hinted_url = self._url_by_id.get(leader_id) if leader_id is not None else None
         if self.is_indirect and not self.is_seed(hinted_url):
             self._deferred_url = hinted_url or self._deferred_url
-            named = [url for seed_id, url in self._seeds if leader_id is not None and seed_id == leader_id]
-            for url in [*named, *(url for _, url in self._seeds if url not in self._skipped)]:
+            # Try the seed that has the leader's id, if there is one, and then the other seeds.
+            leader_seeds = [url for seed_id, url in self._seeds if leader_id is not None and seed_id == leader_id]
+            unskipped_seeds = [url for _, url in self._seeds if url not in self._skipped]
+            for url in leader_seeds + unskipped_seeds:
                 if url not in self._probed:
                     return self._take(url)
         if hinted_url is not None and hinted_url not in self._probed:
@@ -125,32 +144,37 @@ class LeaderSearch:
         for url in self._order:
             if url not in self._probed and url not in self._skipped:
                 return self._take(url)
-        # A seed with an outdated configuration may have replaced the members since.
+        # The loop above has normally covered the deferred leader. But a seed with an outdated configuration may have
+        # replaced the members in the meantime, so that the leader is no longer among the known peers.
         deferred = self._deferred_url
         self._deferred_url = None
         if deferred is not None and deferred not in self._probed and deferred not in self._order:
             self._probed.add(deferred)
             return deferred
-        # If every peer times out, the link may just be slow. If one responds, the rest are probably down.
+        # If no peer has responded, the network may just be slow, so the next pass waits longer. If any peer has
+        # responded, the timeout is long enough, and the silent peers are probably down.
         if self._has_timed_out and not self._has_responses:
             self.backoff = min(2 * self.backoff, _BACKOFF_MAX)
         self._has_timed_out = False
         return None
 
     def on_response(self, url: str, leader_id: str | None, *, is_prompt: bool) -> None:
-        """Record a peer's response, after `learn`. ``is_prompt`` is whether it has needed no backoff."""
+        """Record a peer's response. Call `learn` with its members first.
+
+        ``is_prompt`` is whether the response arrived within the plain probe timeout, which ends the backoff.
+        """
         self._responded[url] = True
         self._leader_id = leader_id
-        addresses = {split_key(member_url)[0] for _, member_url in self._reported or ()}
-        self.is_indirect = bool(addresses) and split_key(url)[0] not in addresses
+        member_addresses = {_address(member_url) for _, member_url in self._reported or ()}
+        self.is_indirect = bool(member_addresses) and _address(url) not in member_addresses
         if is_prompt:
             self.backoff = 1
 
     def on_failure(self, url: str, problem: str | None, *, is_timeout: bool) -> None:
         """Record that a peer did not respond.
 
-        The next pass probes it only if another peer reports it as the leader, so that the client does not wait for a
-        dead peer during an election. The pass after that includes it again.
+        The next pass skips this peer, unless another peer reports it as the leader. That keeps the client from waiting
+        for a dead peer during an election. The pass after that probes the peer again.
         """
         self._unresponsive.add(url)
         self._has_timed_out |= is_timeout
@@ -160,14 +184,16 @@ class LeaderSearch:
             self._problems[url] = problem
 
     def on_other_cluster(self, url: str) -> None:
-        """Record that another cluster has responded at a URL. It counts as a peer that is down."""
-        self.on_failure(url, None, is_timeout=False)
+        """Record that another cluster has responded at a URL. The peer is treated as if it were down."""
+        self.on_failure(url, problem=None, is_timeout=False)
         self._foreign.add(url)
 
     @property
     def has_only_other_clusters(self) -> bool:
         """Whether this search has probed every peer, and all that responded belong to other clusters."""
-        return bool(self._foreign) and not self._has_responses and all(url in self._responded for url in self._order)
+        if not self._foreign or self._has_responses:
+            return False
+        return all(url in self._responded for url in self._order)
 
     def next_pass(self) -> None:
         """Start the next pass, which skips the peers that timed out in the current pass."""
@@ -177,23 +203,24 @@ class LeaderSearch:
 
     @property
     def _has_responses(self) -> bool:
-        """Whether any peer responded to its latest probe in this search."""
+        """Whether any peer of the client's cluster responded to its latest probe in this search."""
         return any(self._responded.values())
 
     def explain(self) -> str | None:
         """Describe why the search has not succeeded: no leader, or the connection problems, if known."""
         if not self._has_responses:
             problems = [*self._problems.values()][:_PROBLEMS_MAX]
-            # Joining would turn a `Problem` into a plain string, without its kind of failure.
+            # A diagnosis is a `Problem`, a string that also has the kind of failure. Joining would lose the kind.
             if len(problems) == 1:
                 return problems[0]
             return "; ".join(problems) or None
-        leader_url = self._url_by_id.get(self._leader_id or "", "")
-        if self._responded.get(leader_url) is False:
+        leader_url = self._url_by_id.get(self._leader_id or "")
+        silent_urls = [url for url, responded in self._responded.items() if not responded]
+        if leader_url is not None and leader_url in silent_urls:
             advice = "; if you connect through a tunnel, forward the port of every member" if self.is_indirect else ""
-            return f"the leader, {self._leader_id}, cannot be reached at {split_key(leader_url)[0]}{advice}"
+            return f"the leader, {self._leader_id}, cannot be reached at {_address(leader_url)}{advice}"
         ids = {url: peer_id for peer_id, url in self._url_by_id.items()}
-        missing = [ids.get(url, split_key(url)[0]) for url, responded in self._responded.items() if not responded]
+        missing = [ids.get(url, _address(url)) for url in silent_urls]
         if missing:
             return f"the cluster has no leader; no response from {', '.join(sorted(missing))}"
         return "the cluster has no leader"
@@ -205,7 +232,25 @@ class LeaderSearch:
         return set(urls)
 
     def _take(self, url: str) -> str:
+        """Mark a peer as probed, move it to the end of the probe order, and return its URL."""
         self._probed.add(url)
         self._order.remove(url)
         self._order.append(url)
         return url
+
+
+def _address(url: str) -> str:
+    """Return a URL without its public key."""
+    address, _ = split_key(url)
+    return address
+
+
+def _has_key(url: str) -> bool:
+    """Return whether a URL includes a public key, or the placeholder ``key=none``."""
+    _, key = split_key(url)
+    return bool(key)
+
+
+def _unique(urls: Iterable[str]) -> list[str]:
+    """Return the URLs in their order, without duplicates."""
+    return list(dict.fromkeys(urls))

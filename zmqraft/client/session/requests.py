@@ -1,5 +1,9 @@
 """Client requests: how each is encoded, and how its replies are handled. See docs/protocol.md, "Messages".
 
+A `ClientSession` sends each request, and retries it until it ends. The outcome then goes to the request's *sink*, a
+future-like object (see `ResultSink`). A message is called an *extension* if only zmqraft peers support it, and not
+those of the Node.js package zmq-raft.
+
 `Request.receive` handles a reply by calling the session through `RequestContext`. For a malformed reply, it raises
 RemoteProtocolError before it changes any state.
 """
@@ -45,7 +49,8 @@ from zmqraft.protocol.request_id import new_request_id, request_id_age_s
 from zmqraft.protocol.schema import FramesProtocol, Protocols
 from zmqraft.protocol.url import NO_KEY, with_key
 
-#: The `Request.sequence` until it is sent on the current connection, so that nothing can have overtaken it.
+#: The `Request.sequence` of a request that is queued, but not sent yet. It is higher than any real sequence number, so
+#: the failure detector never concludes that a later request has overtaken this request.
 UNSENT: Final = sys.maxsize
 #: Maximum age of a fresh request id, in seconds. If the leader rejects a fresh id as expired, the clocks are skewed.
 _FRESH_ID_AGE_S: Final = 60.0
@@ -86,8 +91,8 @@ class LogInfo:
         commit_index: The index of the last entry known to be committed.
         last_index: The index of the last entry in the log.
         snapshot_size: The size of the snapshot, in bytes.
-        prune_index: The index up to which request ids have expired. Compacting up to the smaller of this and
-            ``commit_index`` loses no request id that is still needed for deduplication.
+        prune_index: The index up to which request ids have expired. A compaction up to
+            ``min(prune_index, commit_index)`` loses no request id that is still needed for deduplication.
         compaction_waits_for: What blocks log compaction, as human-readable text. None if nothing does, or if the peer
             runs zmq-raft.
     """
@@ -152,9 +157,10 @@ NO_SINK: Final[ResultSink] = _NoSink()
 
 
 class Liveness(enum.Enum):
-    """The evidence that the leader is alive while a reply is overdue."""
+    """What counts as evidence that the leader is alive, while the reply to a request is overdue."""
 
-    #: A recent commit. "Accepted" is not enough: a leader that is partitioned from its followers sends that too.
+    #: A recent commit of any request. The reply "accepted" is not enough, because a leader that is partitioned from its
+    #: followers still accepts updates.
     COMMITS = enum.auto()
     #: Any recent reply. The overdue request is then retransmitted.
     REPLIES = enum.auto()
@@ -195,13 +201,13 @@ class Request:
 
     Attributes:
         frames: The message, starting with its id.
-        id: The message id. If it is empty, the session assigns one.
+        id: The message id. A request that passes ``b""`` as its first frame gets an id from the session.
         sink: Receives the outcome.
         deadline: The time at which the request times out, on the session's clock.
         live: Whether the request is pending. The session maintains this and the following attributes.
-        sent_at: The time at which the request was last sent.
+        sent_at: The time at which the request was last sent, or 0 if it has never been sent.
         touched_at: The time at which its RPC timeout was last restarted.
-        number: The request's position among all requests of the session.
+        number: The request's position among all requests of the session, or 0 until the request is started.
         sequence: The request's position among all messages sent on the current connection.
         duplicates: Other requests with the same id, which share its outcome.
     """
@@ -220,7 +226,7 @@ class Request:
     )
 
     liveness: Liveness = Liveness.REPLIES
-    #: The start of the id that the session assigns.
+    #: The prefix of the message id, if the session assigns that id.
     id_prefix = b""
 
     def __init__(self, frames: list[bytes], sink: ResultSink = NO_SINK, deadline: float = math.inf) -> None:
@@ -251,7 +257,7 @@ class Request:
         return (self,)
 
     def abandon(self, session: RequestContext) -> None:
-        """Handle cancellation by a caller."""
+        """Handle cancellation by one caller. A batch continues until all of its callers have cancelled."""
         session.cancel(self)
 
     def timeout_message(self) -> str:
@@ -276,15 +282,18 @@ class UpdateRequest(Request):
         super().__init__([encode_request_id(request_id), *frames], sink, deadline)
 
     def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
-        # In a positive reply, the frames after the index are left to `on_commit`.
-        fields = frames[:2] if frames and frames[0] else frames
+        # The first frame is a bool, which is empty if it is false. A positive reply may have more frames after the
+        # index. They are not part of this schema, and go to `on_commit`.
+        is_positive = frames and frames[0]
+        fields = frames[:2] if is_positive else frames
+        # The value is the index in a positive reply, and the leader's id in a negative reply.
         ok, value, reason = Protocols.REQUEST_UPDATE.decode_response(fields)
         if not ok:
             if reason is not None:
                 session.fail(self, DiskFullError(f"the leader refused the update: {reason}"))
             elif refusal := _decode_refusal(frames):
                 session.fail(self, NotSupportedError(f"the peer refused the update: {refusal}"))
-            elif value is ABSENT:
+            elif value is ABSENT:  # a permanent rejection, which means that the request id is out of range
                 session.fail(self, _expired_error(self))
             else:
                 session.on_not_leader(self, decode_leader_id(value), now)
@@ -312,19 +321,24 @@ class BatchSink(ResultSink, Protocol):
         """Record the request that carries the batch."""
 
     def split(self, requests: Sequence[Request], /) -> Sequence[Request]:
-        """Assign a sink to each update of a batch that is being split. Return the uncancelled requests."""
+        """Give a sink to each of the requests into which the batch is split, one per update.
+
+        Returns:
+            The requests whose callers have not cancelled.
+        """
 
 
 class BatchUpdateRequest(UpdateRequest):
     """Updates (an extension): a batch of updates in one message.
 
-    If the leader does not support batches or rejects the batch, it is split into one request per update.
+    The batch is split into one request per update if the leader does not support batches or rejects this batch. It is
+    also split before a retry if some of its callers have cancelled, so that their updates are not sent again.
     """
 
     __slots__ = ("_abandoned_count", "count")
 
     message_type: ClassVar[bytes] = UPDATES
-    #: The request for one update.
+    #: The class of the requests into which the batch is split.
     single_type: ClassVar[Callable[..., UpdateRequest]] = UpdateRequest
     sink: BatchSink
 
@@ -333,8 +347,10 @@ class BatchUpdateRequest(UpdateRequest):
     ) -> None:
         """Encode ``updates``, which are pairs of request id and data. Raises LocalProtocolError if one is invalid."""
         frames = [self.message_type, secret, *pack_updates(updates)]
+        # This skips `UpdateRequest.__init__`, which encodes a single update.
         Request.__init__(self, [new_request_id(), *frames], sink, deadline)
         self.count = len(updates)
+        # The number of callers that have cancelled.
         self._abandoned_count = 0
 
     def prepare(self, session: RequestContext, now: float) -> bool:
@@ -345,7 +361,9 @@ class BatchUpdateRequest(UpdateRequest):
 
     def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
         ok, value = Protocols.UPDATES.decode_response(frames[:2])
-        if not ok and value is ABSENT and not _decode_refusal(frames):
+        is_rejected = not ok and value is ABSENT
+        if is_rejected and not _decode_refusal(frames):
+            # Some updates were duplicates or were rejected. Retry each on its own, to get its index or its error.
             session.replace(self, self.unbatch(), now)
         else:
             super().receive(frames, session, now)
@@ -353,8 +371,10 @@ class BatchUpdateRequest(UpdateRequest):
     def unbatch(self) -> Sequence[Request]:
         _, _, secret, table, data = self.frames
         singles = []
-        for update in unpack(0, table, data):
-            single = type(self).single_type(secret, update.request_id, update.data, deadline=self.deadline)
+        single_type = type(self).single_type
+        first_index = 0  # The updates are packed like log entries, but have no indexes yet.
+        for update in unpack(first_index, table, data):
+            single = single_type(secret, update.request_id, update.data, deadline=self.deadline)
             single.sent_at = self.sent_at
             singles.append(single)
         return self.sink.split(singles)
@@ -382,7 +402,8 @@ class ConfigUpdateRequest(Request):
     ) -> None:
         """Encode the request. Raises LocalProtocolError if the id is not 12 bytes or a peer is not a string pair.
 
-        With ``expected``, a zmqraft leader that has other members replies as if another change were in progress.
+        ``expected`` makes the change conditional. If the current members differ from ``expected``, a zmqraft leader
+        changes nothing, and replies as if another change were in progress.
         """
         values = [[list(peer) for peer in peers]]
         if expected is not None:
@@ -426,12 +447,15 @@ class TransferRequest(Request):
     liveness = Liveness.REPLIES_ONCE
 
     def __init__(self, secret: bytes, target_id: str | None) -> None:
-        super().__init__([b"", *Protocols.REQUEST_TRANSFER.encode_request(REQUEST_TRANSFER, secret, target_id or "")])
+        # An empty target id lets the leader choose its successor.
+        frames = Protocols.REQUEST_TRANSFER.encode_request(REQUEST_TRANSFER, secret, target_id or "")
+        super().__init__([b"", *frames])
         self._is_sent = False
 
     def prepare(self, session: RequestContext, now: float) -> bool:
         if self._is_sent:
-            # The reply was lost. A retry could reach the new leader, and make it hand leadership back.
+            # The reply was lost. The request is never sent twice, because a retry could reach the new leader and make
+            # it hand leadership back. Finish with no time left to wait, and let the caller check who leads.
             session.finish(self, 0.0)
             return False
         if not session.is_zmqraft:
@@ -472,7 +496,7 @@ class ClusterInfoRequest(_ReadRequest):
     __slots__ = ()
 
     protocol = Protocols.REQUEST_CONFIGURATION
-    arguments = (False,)
+    arguments = (False,)  # ``is_peer``. Sending this field at all makes a zmqraft peer include the cluster id.
 
     def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
         info = decode_cluster_info(frames)
@@ -481,9 +505,7 @@ class ClusterInfoRequest(_ReadRequest):
         else:
             session.learn(info.peers)
             if session.has_keys:
-                # A member that is advertised without a key accepts unencrypted connections.
-                peers = tuple((peer_id, url if "?" in url else with_key(url, NO_KEY)) for peer_id, url in info.peers)
-                info = replace(info, peers=peers)
+                info = replace(info, peers=_mark_keyless(info.peers))
             session.finish(self, info)
 
 
@@ -493,7 +515,7 @@ class LogInfoRequest(_ReadRequest):
     __slots__ = ()
 
     protocol = Protocols.REQUEST_LOG_STATUS
-    arguments = ("",)
+    arguments = ("",)  # ``peer_id``. An empty id identifies a zmqraft client, which also gets ``compaction_waits_for``.
 
     def receive(self, frames: Sequence[bytes], session: RequestContext, now: float) -> None:
         is_leader, leader_id, *values = Protocols.REQUEST_LOG_STATUS.decode_response(frames)
@@ -563,6 +585,7 @@ class ProtocolRequest(Request):
             raise LocalProtocolError(f"{protocol.name} is not a request that clients can send")
         frames = protocol.encode_request(protocol.message_type, secret, *values)
         if request_id is None:
+            # An empty id lets the session assign a short message id.
             request_id = new_request_id() if protocol.message_type in _WITH_REQUEST_ID else b""
         super().__init__([request_id, *frames])
         self._protocol = protocol
@@ -596,6 +619,21 @@ def decode_leader_id(value: object) -> str | None:
     return value or None
 
 
+def _mark_keyless(peers: Sequence[tuple[str, str]]) -> tuple[tuple[str, str], ...]:
+    """Return the members, with `NO_KEY` added to each URL that has no public key.
+
+    A client with keys refuses URLs without a key. But a member that is advertised without a key accepts unencrypted
+    connections, and `NO_KEY` says so explicitly.
+    """
+    marked = []
+    for peer_id, url in peers:
+        if "?" in url:
+            marked.append((peer_id, url))
+        else:
+            marked.append((peer_id, with_key(url, NO_KEY)))
+    return tuple(marked)
+
+
 def _is_peer(value: object) -> bool:
     return isinstance(value, list) and len(value) == 2 and all(isinstance(item, str) for item in value)
 
@@ -607,8 +645,13 @@ def _decode_index(value: object) -> int:
 
 
 def _decode_refusal(frames: Sequence[bytes]) -> str:
-    """Return why a negative reply refuses all raw updates, or "" if it does not."""
-    return b"".join(frames[:1]).removeprefix(UPDATE_REFUSED).decode(errors="replace")
+    """Return the reason in a negative reply from a peer that takes no raw updates, or "" for any other negative reply.
+
+    A peer that serves replicated objects puts `UPDATE_REFUSED` and the reason into the first frame. In other negative
+    replies, that frame is empty.
+    """
+    first_frame = frames[0] if frames else b""
+    return first_frame.removeprefix(UPDATE_REFUSED).decode(errors="replace")
 
 
 def _expired_error(request: Request) -> RequestExpiredError:

@@ -1,23 +1,28 @@
 """The sans-I/O client protocol: pending requests, leader discovery and retransmission.
 
-The blocking and asyncio clients drive the same `ClientSession`. The driver must:
+The blocking and asyncio clients use the same `ClientSession`. A *driver* owns the sockets and the clock, and must:
 
 1. Keep one connection to ``session.url`` (none while that is None), and open a new one whenever ``session.link``
-   changes. It must not reconnect silently: the session resends all requests, in their original order, after a timeout
-   or when `on_connect` reports a new connection.
+   changes. The driver must report any reconnect of its own to `on_connect`. On each new connection, the session
+   resends all requests in their original order.
 2. Send what `next_frames` returns, then call `mark_sent`. If the socket would block, try again later.
 3. Pass every message from the current connection to `receive`, and call `tick` no later than `next_time`.
 4. Keep a connection to each URL in ``session.poll_urls``. Send what `take_poll` returns over these connections in
    round-robin order, and pass the replies to `receive_poll_reply`.
 
-It may also report connection events with `on_connect`, `on_connection_failure` and `on_progress`. Times are in seconds
-on any monotonic clock. Sinks are called from within these methods.
+The driver may also report connection events with `on_connect`, `on_connection_failure` and `on_progress`. Times are in
+seconds on any monotonic clock. The *sink* of a request, a future-like object that receives its outcome, is called from
+within these methods.
+
+A *probe* is a RequestConfig on the main connection, which checks whether that peer is the leader. A *poll* is the same
+message to another peer, which looks for a new leader while the current leader is silent. A *seed* is a peer that the
+application has given to the client.
 
 Leader discovery: the session is IDLE until it has a request. It then probes one peer at a time (PROBING). If no peer
 is the leader, it waits for the grace delay and starts over (PAUSED). Once it has found the leader, it sends all
 requests there (READY), until the leader times out or rejects them. A single-peer session is READY from its first
-request on, and reconnects to the same peer instead of searching. `FailureDetector` decides on probes, polls,
-retransmissions and timeouts.
+request on, and reconnects to the same peer instead of searching. While the session is READY, `FailureDetector` decides
+on probes, polls, retransmissions and timeouts.
 """
 
 from __future__ import annotations
@@ -58,7 +63,7 @@ from zmqraft.protocol.schema import Protocols
 
 _log = get_logger("zmqraft.client")
 
-#: Minimum size of the deadline heap at which finished requests are swept.
+#: Finished requests are swept from the deadline heap only once it has at least this many items.
 _SWEEP_MIN = 64
 #: Maximum number of other clusters to log a warning about.
 _REPORTED_MAX = 16
@@ -66,13 +71,15 @@ _REPORTED_MAX = 16
 _POLLED_PEERS_MAX = 5
 #: Message id of polls. They use separate connections, so replies need no matching.
 _POLL_ID = b"\x01"
-#: Frames in an "access denied" reply: id, marker, reason.
-_DENIED_FRAMES = 3
-#: The errors for the replies that any request can get instead of its own.
+#: The number of frames in a refusal: message id, marker and reason. A peer can refuse a request of any type.
+_REFUSAL_FRAMES = 3
+#: The error to raise for each marker of a refusal.
 _REFUSALS = {DENIED: AccessDeniedError, UNSUPPORTED: NotSupportedError}
 
 
 class _LinkPhase(enum.Enum):
+    """The state of leader discovery. The module docstring describes the phases."""
+
     IDLE = enum.auto()
     PROBING = enum.auto()
     PAUSED = enum.auto()
@@ -82,10 +89,12 @@ class _LinkPhase(enum.Enum):
 class _Deadlines:
     """A heap of requests, ordered by deadline.
 
-    Most requests finish long before their deadline. To bound memory, they are swept whenever the heap has doubled.
+    Most requests finish long before their deadline. To bound memory, finished requests are removed whenever the heap
+    has doubled in size.
     """
 
     def __init__(self) -> None:
+        # Items are (deadline, serial number, request). The number breaks ties, because requests cannot be compared.
         self._heap: list[tuple[float, int, Request]] = []
         self._added_count = 0
         self._sweep_size = _SWEEP_MIN
@@ -95,6 +104,7 @@ class _Deadlines:
         self._added_count += 1
         heapq.heappush(self._heap, (deadline, self._added_count, request))
         if len(self._heap) >= self._sweep_size:
+            # A sorted list is a valid heap.
             self._heap = sorted((at, number, each) for at, number, each in self._heap if each.live)
             self._sweep_size = max(2 * len(self._heap), _SWEEP_MIN)
 
@@ -125,7 +135,8 @@ class ClientSession:
         idle_timeout_s: A time limit for every request, which is extended while the link makes progress.
         grace_delay_s: Delay between discovery passes while there is no leader.
         heartbeat_s: Interval of configuration requests, which keep an idle session connected. 0 disables them.
-        members_interval_s: Interval of configuration requests without heartbeats, and only while connected.
+        members_interval_s: Interval of configuration requests if heartbeats are disabled. Unlike heartbeats, these
+            requests never make an idle session connect.
         follows_leader: Whether to find the leader. If False, the session uses only its one seed peer.
     """
 
@@ -143,6 +154,7 @@ class ClientSession:
     ) -> None:
         #: Connection generation. Incremented whenever the driver must open a new connection to ``url``.
         self.link = 0
+        #: The peer to which the driver must be connected, if any.
         self.url: str | None = None
         self.secret = secret
         self.follows_leader = follows_leader
@@ -166,20 +178,23 @@ class ClientSession:
         self._leader_id: str | None = None
         #: URLs by peer id that override the advertised URLs.
         self.local_urls: dict[str, str] = {}
+        #: The members of each foreign cluster about which a warning has been logged.
         self._reported_clusters: set[tuple[tuple[str, str], ...]] = set()
         self.closed = False
         #: Why the peer does not respond, if known. Included in timeout errors.
         self.problem: str | None = None
-        #: Returns the driver's diagnosis of the current connection, if it explains a missing response.
+        #: A function that returns why the current connection gets no response, or None. The driver sets it.
         self.diagnose: Callable[[], str | None] = lambda: None
         #: Whether the peer has responded on the current connection.
         self.has_response = False
-        self.detector = FailureDetector(timeout, heartbeat_s or members_interval_s, can_poll=follows_leader)
+        probe_interval_s = heartbeat_s or members_interval_s
+        self.detector = FailureDetector(timeout, probe_interval_s, can_poll=follows_leader)
         self._grace_delay_s = grace_delay_s
         self._idle_timeout_s = idle_timeout_s
         self._has_heartbeats = heartbeat_s > 0
         self._peers = LeaderSearch(peers)
         self._phase = _LinkPhase.IDLE
+        #: When the current probe times out (PROBING), or the pause ends (PAUSED).
         self._phase_deadline = math.inf
         self._next_id = 0
         self._started_count = 0
@@ -188,9 +203,11 @@ class ClientSession:
         #: The probe that awaits a reply, if any.
         self._probe: Request | None = None
         self._deadlines = _Deadlines()
-        #: Messages to send. A message is skipped if its request has finished.
+        #: Messages to send, each with its request, if any. A message is skipped if its request has finished.
         self._outbox: deque[tuple[Request | None, list[bytes]]] = deque()
+        #: The `Request.sequence` of the last message that was sent on the current connection.
         self._sequence = 0
+        #: The poll that the driver has not taken yet.
         self._poll: list[bytes] | None = None
 
     # --- driver interface -------------------------------------------------------------------------------------------
@@ -212,7 +229,7 @@ class ClientSession:
 
     @property
     def is_cluster_gone(self) -> bool:
-        """Whether the search for the leader finds only peers of other clusters than ``cluster_id``."""
+        """Whether the session has known a cluster, but its search for the leader now finds only other clusters."""
         return self.cluster_id is not None and self._peers.has_only_other_clusters
 
     def start(self, request: Request, now: float) -> None:
@@ -221,7 +238,7 @@ class ClientSession:
             request.sink.set_exception(ClosedError("the client is closed"))
             return
         request.live = True
-        if not request.number:
+        if not request.number:  # A request from `replace` already has the number of the request that it replaces.
             self._started_count += 1
             request.number = self._started_count
         if request.deadline < math.inf or self._idle_timeout_s < math.inf:
@@ -236,7 +253,7 @@ class ClientSession:
         if self._phase is _LinkPhase.READY:
             self._send_request(request, now)
         elif self._phase is _LinkPhase.IDLE:
-            self._search(None, None, now)
+            self._search(now)
 
     def cancel(self, request: Request) -> bool:
         """Cancel a request without calling its sink. Return False if it has already finished.
@@ -251,17 +268,17 @@ class ClientSession:
 
     def check_seeds(self, peers: Sequence[tuple[str | None, str]]) -> None:
         """Raise ConfigurationError if the number of seed peers is invalid. Thread-safe."""
-        if not peers or (not self.follows_leader and len(peers) > 1):
-            raise ConfigurationError(
-                f"a client needs {'at least' if self.follows_leader else 'exactly'} one URL, not {len(peers)}"
-            )
+        has_too_many = not self.follows_leader and len(peers) > 1
+        if not peers or has_too_many:
+            quantity = "at least" if self.follows_leader else "exactly"
+            raise ConfigurationError(f"a client needs {quantity} one URL, not {len(peers)}")
 
     def set_seeds(self, peers: Sequence[tuple[str | None, str]], now: float) -> None:
         """Replace all known peers, and disconnect from the current peer if it is not among the new seeds."""
         self._peers = LeaderSearch(peers)
         self._seed_cluster_id = None
         if self._phase is not _LinkPhase.IDLE and self.url not in self._peers.urls:
-            self._search(None, None, now)
+            self._search(now)
 
     def add_seeds(self, peers: Sequence[tuple[str | None, str]]) -> None:
         """Add seed peers for leader discovery."""
@@ -273,13 +290,17 @@ class ClientSession:
             self._rediscover(now)
 
     def follow(self, leader_id: str | None, peers: Sequence[tuple[str, str]], now: float) -> None:
-        """Record the members that a peer reports, and switch to its leader if the leader has changed."""
+        """Record the members and the leader that a peer reports. If the leader has changed, switch to the new one."""
         self.learn(peers)
+        if self._phase is _LinkPhase.IDLE or leader_id is None:
+            return
+        # Through a tunnel or a proxy, ``url`` differs from the leader's advertised URL, so only the ids can be
+        # compared.
         if self.ready and self._peers.is_indirect and leader_id == self._leader_id:
             return
-        url = None if leader_id is None else self._peers.url_of(leader_id)
-        if self._phase is not _LinkPhase.IDLE and url is not None and url != self.url:
-            self._search(self.url, leader_id, now)
+        leader_url = self._peers.url_of(leader_id)
+        if leader_url is not None and leader_url != self.url:
+            self._search(now, suspect=self.url, leader_id=leader_id)
 
     def receive(self, frames: Sequence[bytes], now: float) -> None:
         """Handle a message from the current connection. Malformed and unknown replies are dropped and counted."""
@@ -289,13 +310,15 @@ class ClientSession:
         if request is None:
             self.counters.unknown_replies += 1
             return
-        if len(frames) == _DENIED_FRAMES and frames[1] in _REFUSALS:
+        if len(frames) == _REFUSAL_FRAMES and frames[1] in _REFUSALS:
             reason = frames[2].decode(errors="replace")
             if is_probe:
                 self.problem = reason
             else:
-                self.fail(request, _REFUSALS[frames[1]](reason))
+                error_type = _REFUSALS[frames[1]]
+                self.fail(request, error_type(reason))
             return
+        # The peer responds, so any earlier problem is over, and polling for another leader stops.
         self.problem = None
         self.has_response = True
         self.poll_urls = ()
@@ -314,7 +337,8 @@ class ClientSession:
         Args:
             setup_s: Duration of the TCP and ZeroMQ handshakes, in seconds.
             now: The current time.
-            is_reconnect: Whether this is a reconnect. If so, ``link`` is incremented and refers to this connection.
+            is_reconnect: Whether the driver has re-established a lost connection. The session then increments ``link``,
+                and the driver must keep this connection instead of opening another.
         """
         if is_reconnect:
             self.reconnect(now)
@@ -325,7 +349,7 @@ class ClientSession:
         """Continue with a new connection to ``url``."""
         self._connect(self.url)
         if self.follows_leader:
-            self._peers.begin(None)
+            self._peers.begin(suspect=None)
             self._begin_probing(now)
         else:
             self._become_ready(now)
@@ -339,7 +363,7 @@ class ClientSession:
     def on_connection_failure(self, now: float, *, is_refused: bool = False) -> None:
         """Record that the current connection has failed. During discovery, move on to the next peer.
 
-        If it was the connection to the leader, polling finds a successor faster than a new search would.
+        A failed connection to the leader starts no search, because polling finds a successor faster.
         ``is_refused`` is whether the peer refuses connections, which usually means that its process has ended.
         """
         if self._phase is _LinkPhase.PROBING:
@@ -386,7 +410,7 @@ class ClientSession:
         if self._phase is _LinkPhase.READY:
             earliest = self.detector.next_time()
         elif self._phase is _LinkPhase.IDLE and self._needs_leader:
-            earliest = -math.inf
+            earliest = -math.inf  # `tick` must start a search at once.
         else:
             earliest = self._phase_deadline
         earliest = min(earliest, self._deadlines.next_time())
@@ -395,6 +419,7 @@ class ClientSession:
     def tick(self, now: float) -> None:
         """Process all timers that have expired at ``now``."""
         while (request := self._deadlines.pop_due(now)) is not None:
+            # The idle timeout restarts whenever a transfer makes progress, so the request may have more time.
             deadline = min(request.deadline, self.detector.transfer_at + self._idle_timeout_s)
             if deadline > now:
                 self._deadlines.add(request, deadline)
@@ -405,7 +430,7 @@ class ClientSession:
                 self._act(action, now)
         elif self._phase is _LinkPhase.IDLE:
             if self._needs_leader and not self.closed:
-                self._search(None, None, now)
+                self._search(now)
         elif now >= self._phase_deadline:
             self._end_phase(now, is_timeout=True)
 
@@ -435,7 +460,8 @@ class ClientSession:
         self.closed = True
         self._disconnect()
         for request in list(self._requests.values()):
-            for item in [request, *(request.duplicates or ())]:
+            duplicates = request.duplicates or []
+            for item in [request, *duplicates]:
                 self._fail_one(item, error or ClosedError("the client was closed while the request was pending"))
 
     # --- reply handling, called by requests -------------------------------------------------------------------------
@@ -465,7 +491,7 @@ class ClientSession:
         if not self.follows_leader:
             self.fail(request, NotLeaderError(leader_id))
         elif self._phase is _LinkPhase.READY:
-            self._search(self.url, leader_id, now)
+            self._search(now, suspect=self.url, leader_id=leader_id)
 
     # --- sending, called by requests --------------------------------------------------------------------------------
 
@@ -491,7 +517,7 @@ class ClientSession:
             self._outbox.append((request, frames))
 
     def replace(self, request: Request, replacements: Sequence[Request], now: float) -> None:
-        """Remove a request without calling its sink, and start ``replacements`` in its position."""
+        """Remove a request without calling its sink, and start ``replacements`` in its place in the resend order."""
         self.remove(request)
         for replacement in replacements:
             replacement.number = request.number
@@ -513,11 +539,13 @@ class ClientSession:
     # --- request table ----------------------------------------------------------------------------------------------
 
     def _add_duplicate(self, request: Request, duplicate: Request) -> None:
+        """Let a request with the id of a pending request share that request's outcome, instead of sending it."""
         if type(duplicate) is not type(request):
             error = LocalProtocolError(f"request id {duplicate.id.hex()} is in use by another type of request")
             self._fail_one(duplicate, error)
         else:
-            request.duplicates = [*(request.duplicates or ()), duplicate]
+            earlier_duplicates = request.duplicates or []
+            request.duplicates = [*earlier_duplicates, duplicate]
 
     def _send_request(self, request: Request, now: float) -> None:
         if request.prepare(self, now):
@@ -527,6 +555,7 @@ class ClientSession:
             self.detector.await_reply(request, now)
 
     def _fail_one(self, request: Request, error: Exception) -> None:
+        """Fail a request, but not its duplicates."""
         self.remove(request)
         request.sink.set_exception(error)
 
@@ -546,8 +575,10 @@ class ClientSession:
         request.live = False
         original = self._requests.get(request.id)
         if original is not request:
-            if original is not None and original.duplicates is not None and request in original.duplicates:
-                original.duplicates.remove(request)
+            # The request is a duplicate, so it is only listed in the original request, if at all.
+            duplicates = None if original is None else original.duplicates
+            if duplicates and request in duplicates:
+                duplicates.remove(request)
             return
         if request.duplicates:
             self._promote_duplicate(request, request.duplicates)
@@ -557,6 +588,7 @@ class ClientSession:
         request.on_remove(self)
 
     def _promote_duplicate(self, request: Request, duplicates: list[Request]) -> None:
+        """Let the first duplicate take over from a removed request, including its timeout and queued messages."""
         successor = duplicates[0]
         request.duplicates = None
         successor.duplicates = duplicates[1:]
@@ -564,16 +596,21 @@ class ClientSession:
         successor.sent_at = request.sent_at
         self._requests[request.id] = successor
         self.detector.replace(request, successor)
-        self._outbox = deque((successor if item is request else item, frames) for item, frames in self._outbox)
+        outbox: deque[tuple[Request | None, list[bytes]]] = deque()
+        for owner, frames in self._outbox:
+            outbox.append((successor if owner is request else owner, frames))
+        self._outbox = outbox
 
     # --- leader discovery -------------------------------------------------------------------------------------------
 
     @property
     def _needs_leader(self) -> bool:
-        return bool(self._requests) or (self._has_heartbeats and not self.closed)
+        """Whether there is anything to send to a leader: a request, or heartbeats."""
+        sends_heartbeats = self._has_heartbeats and not self.closed
+        return bool(self._requests) or sends_heartbeats
 
     def _connect(self, url: str | None) -> None:
-        """Request a new connection, and reset all per-connection state."""
+        """Make the driver open a new connection, or only close the old one if ``url`` is None. Reset its state."""
         self.link += 1
         self.url = url
         self.is_zmqraft = False
@@ -593,17 +630,25 @@ class ClientSession:
     def _rediscover(self, now: float) -> None:
         """Search for the leader again after a timeout."""
         self.counters.searches += 1
-        self._search(self.url, None, now)
+        self._search(now, suspect=self.url)
 
-    def _search(self, suspect: str | None, leader_id: str | None, now: float) -> None:
+    def _search(self, now: float, *, suspect: str | None = None, leader_id: str | None = None) -> None:
+        """Start a search for the leader. A single-peer session reconnects to its peer instead.
+
+        Args:
+            now: The current time.
+            suspect: The URL of the former leader, which the search skips at first.
+            leader_id: The peer that is reported to be the leader, which the search probes first.
+        """
         self._peers.begin(suspect)
         if self.follows_leader:
-            self._probe_next(leader_id, now)
+            self._probe_next(now, leader_id)
         else:
             self._connect(self._peers.urls[0])
             self._become_ready(now)
 
-    def _probe_next(self, leader_id: str | None, now: float) -> None:
+    def _probe_next(self, now: float, leader_id: str | None = None) -> None:
+        """Probe the next peer, preferably the reported leader. Pause if this pass has probed all peers."""
         url = self._peers.next(leader_id)
         self._connect(url)
         if url is None:
@@ -629,14 +674,15 @@ class ClientSession:
         return probe
 
     def _end_phase(self, now: float, *, is_timeout: bool = False) -> None:
+        """Continue the search after a pause has ended or a probe has failed, unless no leader is needed anymore."""
         if not self._needs_leader:
             self._disconnect()
         elif self._phase is _LinkPhase.PAUSED:
             self._peers.next_pass()
-            self._probe_next(None, now)
+            self._probe_next(now)
         elif self.url is not None:
             self._peers.on_failure(self.url, self.diagnose(), is_timeout=is_timeout)
-            self._probe_next(None, now)
+            self._probe_next(now)
 
     def on_probe_reply(self, probe: Request, frames: Sequence[bytes], now: float) -> None:
         """Handle the reply to a probe. Raises RemoteProtocolError if it is malformed."""
@@ -644,15 +690,18 @@ class ClientSession:
         info = cluster_info(fields)
         self._probe = None
         self.stop_waiting(probe)
+        # During a search, skip a peer of another cluster before anything is learned from it.
         if self._phase is _LinkPhase.PROBING and (self._is_misdirected(info) or self.is_other_cluster(info)):
             assert self.url is not None
             self._peers.on_other_cluster(self.url)
-            self._probe_next(None, now)
+            self._probe_next(now)
             return
         self.learn(info.peers)
         self.link_cluster_id = info.cluster_id
-        # Only zmqraft peers send the cluster id frame. It is empty until the first commit.
-        self.is_zmqraft = fields[3] is not None
+        # Only zmqraft peers send the cluster id field. Until the first commit, the field is present but empty, which
+        # ``info`` does not distinguish from a missing field.
+        _, _, _, cluster_id_field, *_ = fields
+        self.is_zmqraft = cluster_id_field is not None
         if info.is_leader:
             self.cluster_id = self.cluster_id or info.cluster_id
             self._leader_id = info.leader_id
@@ -665,21 +714,28 @@ class ClientSession:
             if info.is_leader:
                 self._become_ready(now)
             else:
-                self._probe_next(info.leader_id, now)
+                self._probe_next(now, info.leader_id)
         elif not info.is_leader and self.follows_leader:
-            self._search(self.url, info.leader_id, now)
+            self._search(now, suspect=self.url, leader_id=info.leader_id)
         else:
             self.detector.on_healthy(now)
 
     def _is_misdirected(self, info: ClusterInfo) -> bool:
-        """Return whether a member's address has led to another cluster, as it can outside its own network."""
+        """Return whether a member's address has led to a different cluster than the seed that reported it.
+
+        That can happen if the client is outside the members' network. This check is needed only until the first leader
+        has responded. After that, `is_other_cluster` compares each peer with the leader's cluster id.
+        """
         if self.cluster_id is not None or self._peers.is_seed(self.url):
             return False
-        return self._seed_cluster_id is not None and info.cluster_id not in (None, self._seed_cluster_id)
+        if self._seed_cluster_id is None or info.cluster_id is None:
+            return False
+        return info.cluster_id != self._seed_cluster_id
 
     def is_other_cluster(self, info: ClusterInfo) -> bool:
-        """Return whether the peer belongs to a different cluster than this client, and log that once."""
-        if None in (info.cluster_id, self.cluster_id) or info.cluster_id == self.cluster_id:
+        """Return whether the peer belongs to a different cluster than this client. Logs one warning per cluster."""
+        are_both_known = info.cluster_id is not None and self.cluster_id is not None
+        if not are_both_known or info.cluster_id == self.cluster_id:
             return False
         self.problem = "a peer belongs to another cluster; if that has replaced the old one, restart this process"
         if info.peers not in self._reported_clusters and len(self._reported_clusters) < _REPORTED_MAX:
@@ -694,6 +750,7 @@ class ClientSession:
         return True
 
     def _become_ready(self, now: float) -> None:
+        """Start to use the current peer, and send it all pending requests in the order in which they were started."""
         self._phase = _LinkPhase.READY
         self._phase_deadline = math.inf
         self.detector.start(self.url, now)
@@ -703,16 +760,21 @@ class ClientSession:
             self._send_request(request, now)
 
     def _act(self, action: Action, now: float) -> None:
+        """Carry out a decision of the failure detector."""
         if action is Action.PROBE:
             if self._probe is None:
-                self.detector.await_reply(self._send_probe(now), now)
+                probe = self._send_probe(now)
+                self.detector.await_reply(probe, now)
         elif action is Action.POLL:
-            self.poll_urls = tuple(url for url in self._peers.urls if url != self.url)[:_POLLED_PEERS_MAX]
-            self._poll = [_POLL_ID, *_Probe(self.secret).frames[1:]]
+            other_urls = tuple(url for url in self._peers.urls if url != self.url)
+            self.poll_urls = other_urls[:_POLLED_PEERS_MAX]
+            # A poll is the same message as a probe, but has a fixed id.
+            _, *frames = _Probe(self.secret).frames
+            self._poll = [_POLL_ID, *frames]
         elif action is Action.RETRANSMIT:
             self.counters.retransmits += 1
             self._send_request(self.detector.oldest, now)
-        else:
+        else:  # Action.DISCONNECT
             if not self.follows_leader:
                 self.problem = self.diagnose()
             self._rediscover(now)

@@ -1,4 +1,8 @@
-"""Merges published and fetched entries into one sequence without gaps or duplicates."""
+"""Merges a subscriber's two sources of entries into one sequence without gaps or duplicates.
+
+*Published* entries come from the leader's broadcast, which can lose messages. *Fetched* entries come from the
+RequestEntries streams with which the subscriber fills the gaps.
+"""
 
 from __future__ import annotations
 
@@ -11,8 +15,9 @@ from zmqraft.protocol.entries_flow import EntriesItem, SnapshotChunk
 class Splicer:
     """A reorder buffer for entries. ``position`` is the index of the last entry or complete snapshot returned.
 
-    Published entries beyond a gap are buffered, up to ``buffer_size_max`` bytes or one larger message. Further
-    entries are dropped, because they can be fetched later.
+    Published entries are buffered until the entries before them have been returned. The buffer holds at most
+    ``buffer_size_max`` bytes, or a single batch of any size. Entries that do not fit are dropped, because they can be
+    fetched later.
     """
 
     def __init__(self, position: int, buffer_size_max: int, term: int | None = None) -> None:
@@ -34,7 +39,9 @@ class Splicer:
     @property
     def gap(self) -> bool:
         """Whether entries must be fetched before any more can be returned."""
-        return self.behind and not (self._buffered and self._buffered[0].first_index <= self.position + 1)
+        if self._buffered and self._buffered[0].first_index <= self.position + 1:
+            return False
+        return self.behind
 
     @property
     def gap_end(self) -> int | None:
@@ -48,10 +55,16 @@ class Splicer:
     def add_published(self, batch: EntryBatch) -> None:
         """Buffer published entries until `take` returns them."""
         self.observe_index(batch.last_index)
-        # The last index that is already buffered or returned, or the one before the batch if there is a gap.
-        end = self._buffered[-1].last_index if self._buffered else max(batch.first_index - 1, self.position)
-        unseen = batch.slice(end + 1, batch.last_index)
-        if unseen and (not self._buffered or self._buffered_size + unseen.size <= self._buffer_size_max):
+        # Skip the entries that are already buffered or returned.
+        if self._buffered:
+            first_unseen = self._buffered[-1].last_index + 1
+        else:
+            first_unseen = max(batch.first_index, self.position + 1)
+        unseen = batch.slice(first_unseen, batch.last_index)
+        if not unseen:
+            return
+        fits = self._buffered_size + unseen.size <= self._buffer_size_max
+        if fits or not self._buffered:
             self._buffered.append(unseen)
             self._buffered_size += unseen.size
 
@@ -67,7 +80,7 @@ class Splicer:
         return None
 
     def add_fetched(self, item: EntriesItem) -> EntriesItem | None:
-        """Return the new part of a fetched item, or None. Fetched items come in order, starting at the position."""
+        """Return the part of a fetched item that follows ``position``, or None. Items must be added in log order."""
         if isinstance(item, SnapshotChunk):
             if item.index <= self.position:
                 return None

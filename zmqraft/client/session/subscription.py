@@ -1,7 +1,11 @@
 """Sans-I/O subscribers: `Subscription` follows a cluster's log, and `PeerBroadcast` one peer's raw broadcast.
 
-See docs/protocol.md, "Broadcast". The driver passes each message from the SUB socket to `receive`, then calls `tick`,
-which also processes the results of the session's requests.
+The leader *publishes* the entries that it applies on a PUB socket; see docs/protocol.md, "Broadcast". Published
+messages can be lost, so a subscription also *fetches* entries, with RequestEntries. The entries go to a *sink*, the
+queue from which the application reads.
+
+The driver, which owns the sockets, passes each message from the SUB socket to `receive`, and then calls `tick`. `tick`
+also processes the results of the requests that the subscriber has made through the client's session.
 """
 
 from __future__ import annotations
@@ -31,10 +35,12 @@ from zmqraft.protocol.url import parse_url, split_key
 
 _log = get_logger("zmqraft.client")
 
-#: Timeout of the publisher URL query, as a multiple of the idle timeout. It expires without a leader, or if the
-#: state machine does not publish. The subscriber then fetches entries once, and retries after one idle timeout.
+#: Timeout of the request for the publisher's URL, as a multiple of the idle timeout. The request times out if there is
+#: no leader, or if the state machine does not publish. The subscriber then fetches entries once, and repeats the
+#: request after one idle timeout.
 _QUERY_TIMEOUT_FACTOR = 5
 
+#: The remedy in the messages of HistoryLostError.
 _START_OVER = "discard what you have derived from the log, and read it from the start"
 
 #: Term, last applied index, and the entries up to it. A heartbeat has no entries.
@@ -42,7 +48,7 @@ Broadcast: TypeAlias = "tuple[int, int, EntryBatch]"
 
 
 class Feed(Emitter, ABC):
-    """A feed: the sans-I/O part of a subscriber. Selects the publisher, handles its messages, and emits events."""
+    """The sans-I/O part of a subscriber. A feed selects the publisher, handles its messages, and emits events."""
 
     def __init__(
         self, session: ClientSession, sink: StreamSink, *, idle_timeout_s: float, buffer_size_max: int
@@ -58,8 +64,11 @@ class Feed(Emitter, ABC):
         self._sink = sink
         self._idle_timeout_s = idle_timeout_s
         self._buffer_size_max = buffer_size_max
+        # The size of the items that the sink has received, but the application has not read, in bytes.
         self._unconsumed_size = 0
+        # The start of the idle timeout: when the last message arrived or the last URL request ended. None before that.
         self._received_at: float | None = None
+        # The outcome of the pending request for the publisher's URL, if there is such a request.
         self._url_query: _StoringSink | None = None
 
     def receive(self, frames: list[bytes], now: float) -> None:
@@ -126,8 +135,8 @@ class Feed(Emitter, ABC):
 class PeerBroadcast(Feed):
     """The raw broadcast of one peer. With a slow consumer, messages queue up in the socket, which drops the excess.
 
-    After the idle timeout, the publisher URL is requested again, in case it has changed. If ``pulse`` has callbacks,
-    they receive the messages instead of the sink.
+    After the idle timeout, the publisher URL is requested again, in case it has changed. While the event ``pulse``
+    has callbacks, messages go to these callbacks, and not to the sink.
     """
 
     @property
@@ -135,23 +144,29 @@ class PeerBroadcast(Feed):
         return not self._has_capacity
 
     def _on_broadcast(self, message: Broadcast) -> None:
-        if not self._emit_pulse(message):
+        has_callbacks = self._emit_pulse(message)
+        if not has_callbacks:
             self._deliver(message, broadcast_size(message))
 
     def tick(self, now: float) -> None:
         if self._session.closed:
             return
-        if self._url_query is not None and self._url_query.done:
-            url = _valid_url(self._url_query.result)
-            self._url_query = None
-            self._received_at = now
-            if url is not None and url != self.url:
-                self.generation += 1
-                self.url = url
-        elif self._url_query is None and (self._received_at is None or now >= self._received_at + self._idle_timeout_s):
-            if self._received_at is not None:
-                self.emit("timeout")
+        if self._url_query is not None:
+            if self._url_query.done:
+                self._handle_url(self._url_query, now)
+        elif self._received_at is None:
             self._request_url(now)
+        elif now >= self._received_at + self._idle_timeout_s:
+            self.emit("timeout")
+            self._request_url(now)
+
+    def _handle_url(self, query: _StoringSink, now: float) -> None:
+        url = _valid_url(query.result)
+        self._url_query = None
+        self._received_at = now
+        if url is not None and url != self.url:
+            self.generation += 1
+            self.url = url
 
     def next_time(self) -> float | None:
         if self._url_query is not None or self._received_at is None:
@@ -163,8 +178,8 @@ class Subscription(Feed):
     """An endless, ordered feed of the entries after ``last_index``.
 
     The session requests the publisher URL from the leader, and a SUB socket connects to it. At startup, and whenever
-    there is a gap, a RequestEntries stream runs until it reaches the published entries. This covers lost messages,
-    leader changes, and entries dropped because of a slow consumer.
+    there is a gap, a RequestEntries stream runs until it reaches the published entries. Gaps come from lost messages,
+    from leader changes, and from entries that were dropped because of a slow consumer.
 
     The feed ends with HistoryLostError if the cluster has been replaced, or if a leader lacks the last entry delivered.
 
@@ -175,7 +190,8 @@ class Subscription(Feed):
         last_term: The term of the entry at that index, if known.
         idle_timeout_s: Time without a message after which the session searches for the leader again.
         retry_delay_s: Delay before a failed request is retried.
-        buffer_size_max: Approximate limit on unconsumed bytes. The same amount may be buffered beyond a gap.
+        buffer_size_max: Approximate limit on unconsumed bytes. Published entries that wait for a gap to be filled have
+            a second buffer of the same size.
     """
 
     def __init__(
@@ -192,15 +208,19 @@ class Subscription(Feed):
         super().__init__(session, sink, idle_timeout_s=idle_timeout_s, buffer_size_max=buffer_size_max)
         self._retry_delay_s = retry_delay_s
         self._query_timeout_s = _QUERY_TIMEOUT_FACTOR * idle_timeout_s
-        self._splicer = Splicer(last_index, buffer_size_max, last_term if last_index else None)
+        known_term = last_term if last_index else None  # Index 0 has no entry, so there is no term to verify.
+        self._splicer = Splicer(last_index, buffer_size_max, known_term)
         self._history = _HistoryCheck(session, self._splicer, retry_delay_s)
         self._has_failed = False
+        # The connection (`ClientSession.link`) on which the URL request was last answered, or 0 before any answer.
         self._url_link = 0
-        # Whether the last leader has named a publisher, even if that connection was dropped since.
+        # Whether the last leader has named a publisher, even if the subscriber has since disconnected from it.
         self._has_publisher = False
-        self._length_check = _LengthCheck(0)
+        self._length_check = _LengthCheck(position=0)
         self._fetch: _Fetch | None = None
+        # Whether to fetch entries even though no gap is known.
         self._fetch_requested = True
+        # The earliest time of the next fetch, or None if it may start at once. Any progress lifts the delay.
         self._fetch_at: float | None = None
         # Whether the cluster's last applied index is known.
         self._has_last_index = False
@@ -234,10 +254,14 @@ class Subscription(Feed):
             self._fail(error)
             return
         if self._history.is_pending:
+            # Nothing is delivered until the current leader has passed the history check.
             self._tick_publisher(now)
             return
         self._tick_fetch(now)
-        while self._has_capacity and (batch := self._splicer.take()) is not None:
+        while self._has_capacity:
+            batch = self._splicer.take()
+            if batch is None:
+                break
             self._deliver(batch, item_size(batch))
         self._tick_publisher(now)
         self._maybe_fetch(now)
@@ -260,7 +284,7 @@ class Subscription(Feed):
             times = []
         if self._url_query is None and self._received_at is not None:
             times.append(self._received_at + self._idle_timeout_s)
-        return min((t for t in times if t is not None), default=None)
+        return min((at for at in times if at is not None), default=None)
 
     def _fail(self, error: HistoryLostError) -> None:
         self._has_failed = True
@@ -274,15 +298,17 @@ class Subscription(Feed):
     # --- publisher --------------------------------------------------------------------------------------------------
 
     def _drop_publisher(self) -> None:
-        """Disconnect until the leader names its publisher again.
+        """Disconnect from the publisher until the leader names it again.
 
-        A broadcast has no cluster id, and the next process at this address may belong to another cluster.
+        An automatic reconnect would be unsafe. The next process at this address may belong to another cluster, and a
+        broadcast has no cluster id that would reveal this.
         """
         if self.url is not None:
             self.generation += 1
             self.url = None
 
     def _tick_publisher(self, now: float) -> None:
+        """Request the publisher's URL at startup, after the idle timeout, and on each new connection to a leader."""
         if self._url_query is not None:
             if self._url_query.done:
                 self._handle_url(self._url_query, now)
@@ -303,30 +329,36 @@ class Subscription(Feed):
     def _handle_url(self, query: _StoringSink, now: float) -> None:
         self._url_query = None
         self._received_at = now
-        # The first response needs no fetch, because the initial fetch is still running.
-        if query.error is not None or self._url_link > 0:
+        # Entries may have been missed without a publisher, so fetch them. The first response is an exception, because
+        # the fetch from startup is still running.
+        is_first_response = query.error is None and self._url_link == 0
+        if not is_first_response:
             self._fetch_requested = True
         self._fetch_at = None
         if query.error is not None:
             return
-        # The history check needs a term, and ReadIndex to prove that a log is too short.
-        is_covered = self._splicer.term is not None and self._session.is_zmqraft
-        if (
-            self._session.link != self._url_link
-            and self.position
-            and not (is_covered or self._length_check.is_reported)
-        ):
-            self._length_check = _LengthCheck(self.position)
-            request = LogInfoRequest(self._session.secret, self._length_check, now + self._query_timeout_s)
-            self._session.start(request, now)
+        if self._session.link != self._url_link:
+            self._maybe_check_length(now)
         self._url_link = self._session.link
         url = _valid_url(query.result)
-        if url is not None and self._session.has_keys and not split_key(url)[1]:
-            url = None  # This publisher is unencrypted, so fetch the entries instead.
+        if url is not None and self._session.has_keys:
+            _, public_key = split_key(url)
+            if not public_key:
+                url = None  # This publisher is unencrypted, so fetch the entries instead.
         self._has_publisher = url is not None
         if url != self.url:
             self.generation += 1
             self.url = url
+
+    def _maybe_check_length(self, now: float) -> None:
+        """Ask a new leader for the length of its log, unless `_HistoryCheck` would detect a log that is too short."""
+        # The history check needs the term of the last entry, and a leader that supports ReadIndex.
+        has_history_check = self._splicer.term is not None and self._session.is_zmqraft
+        if has_history_check or self.position == 0 or self._length_check.is_reported:
+            return
+        self._length_check = _LengthCheck(self.position)
+        request = LogInfoRequest(self._session.secret, self._length_check, now + self._query_timeout_s)
+        self._session.start(request, now)
 
     # --- catching up ------------------------------------------------------------------------------------------------
 
@@ -335,7 +367,9 @@ class Subscription(Feed):
         return self._has_capacity and (self._fetch_requested or self._splicer.gap)
 
     def _maybe_fetch(self, now: float) -> None:
-        if self._fetch is not None or not self._fetch_needed or (self._fetch_at is not None and now < self._fetch_at):
+        if self._fetch is not None or not self._fetch_needed:
+            return
+        if self._fetch_at is not None and now < self._fetch_at:
             return
         self._fetch_requested = False
         self._fetch_at = now + self._retry_delay_s
@@ -343,6 +377,7 @@ class Subscription(Feed):
         self._session.start(self._fetch.request, now)
 
     def _tick_fetch(self, now: float) -> None:
+        """Deliver the fetched items. End the fetch once it is complete, or has reached the published entries."""
         fetch = self._fetch
         if fetch is None:
             return
@@ -408,16 +443,17 @@ class _HistoryCheck:
     """
 
     def __init__(self, session: ClientSession, splicer: Splicer, retry_delay_s: float) -> None:
-        #: Whether the current leader has yet to pass. Nothing may be delivered meanwhile.
+        #: Whether the current leader has not passed the check yet. Until it has, no entry may be delivered.
         self.is_pending = splicer.term is not None
         #: When to repeat a check that was inconclusive.
         self.retry_at: float | None = None
         self._session = session
         self._splicer = splicer
         self._retry_delay_s = retry_delay_s
-        # The connection to which `is_pending` refers.
+        # The connection (`ClientSession.link`) to which `is_pending` refers.
         self._link = 0
         self._verified_cluster_id: str | None = None
+        # The two requests of a check: for the last entry delivered, and, if that entry does not arrive, a ReadIndex.
         self._entry: _Fetch | None = None
         self._read_index: _ReadIndex | None = None
 
@@ -439,10 +475,11 @@ class _HistoryCheck:
             if not session.ready:
                 return
             self._link = session.link
-            is_known = session.link_cluster_id is not None and session.link_cluster_id == self._verified_cluster_id
-            self.is_pending = self._splicer.term is not None and not is_known
+            cluster_id = session.link_cluster_id
+            is_verified = cluster_id is not None and cluster_id == self._verified_cluster_id
+            self.is_pending = self._splicer.term is not None and not is_verified
             if not self.is_pending:
-                self._verified_cluster_id = session.link_cluster_id
+                self._verified_cluster_id = cluster_id
         if self.is_pending:
             self._advance(now)
 
@@ -456,6 +493,7 @@ class _HistoryCheck:
         self.retry_at = None
 
     def _advance(self, now: float) -> None:
+        """Take the next step: fetch the entry, compare it, or find out with ReadIndex whether it is lost."""
         if self._entry is None:
             if self.retry_at is None or now >= self.retry_at:
                 self.retry_at = None
@@ -466,7 +504,8 @@ class _HistoryCheck:
             self.cancel()
             self.is_pending = False
         elif self._entry.done and self._read_index is None:
-            # The leader has not applied the entry. It may be new or deposed, so only a quorum can prove a loss.
+            # The leader has not applied the entry. That proves no loss, because a new or deposed leader can lag behind.
+            # A read index does prove it, because a quorum confirms that the index covers every committed entry.
             self._read_index = _ReadIndex()
             self._session.start(self._read_index.request, now)
         elif self._read_index is not None and self._read_index.done:
@@ -476,14 +515,16 @@ class _HistoryCheck:
             self.retry_at = now + self._retry_delay_s
 
     def _compare(self, item: EntriesItem) -> None:
+        """Raise HistoryLostError if the leader's entry or snapshot contradicts the last entry delivered."""
         term = self._splicer.term
         assert term is not None
         if isinstance(item, SnapshotChunk) and item.index > self._splicer.position:
             if item.term < term:
                 raise self._error(f"the later entry {item.index} has term {item.term}")
-            # The entry is gone, but the snapshot replaces all that the consumer has. That holds only for this leader:
-            # the next one may still have the entries.
+            # The entry is compacted, so it cannot be compared. That is safe with this leader, whose snapshot replaces
+            # all that the consumer has. But the cluster stays unverified, because the next leader may send entries.
             return
+        # The item is a snapshot that ends with the entry, or a batch that starts with it.
         found = item.term if isinstance(item, SnapshotChunk) else item.term(0)
         if found != term:
             raise self._error(f"that entry has term {found}")
@@ -538,7 +579,7 @@ def _decode_broadcast(frames: list[bytes], secret: bytes) -> Broadcast:
             also receive messages from a cluster with a longer secret.
     """
     topic, term, last_applied, entry_frames = Protocols.STATE_BROADCAST.decode_request(frames)
-    entries = EntryBatch.from_frames(0, entry_frames)
+    entries = EntryBatch.from_frames(0, entry_frames)  # The first index is a placeholder until the end.
     if topic != secret:
         raise RemoteProtocolError("the broadcast belongs to another cluster")
     if last_applied < len(entries):
