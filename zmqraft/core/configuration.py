@@ -13,6 +13,7 @@ from typing import Any, TypeAlias
 
 from zmqraft.errors import shown
 
+#: The (id, URL) of each peer.
 PeerList = tuple[tuple[str, str], ...]
 #: A serialized configuration: ``[(id, url), ...]``, or ``{"old": [...], "new": [...]}`` during a membership change.
 PeersValue: TypeAlias = "Sequence[tuple[str, str]] | dict[str, Any]"
@@ -23,8 +24,8 @@ NAME_SIZE_MAX = 1 << 20
 def check_name(value: object) -> str:
     """Return an id or URL, or raise ValueError if a state file could not hold it.
 
-    Messages and files share this check, so that a peer never accepts what it cannot store. In a file, a null character
-    marks a torn record.
+    Messages and files share this check, so that a peer never accepts what it cannot store. Null characters are refused,
+    because in a state file they indicate a torn write.
     """
     if not isinstance(value, str) or not 0 < len(value.encode()) <= NAME_SIZE_MAX or "\0" in value:
         raise ValueError(f"{shown(value)} is not a valid peer id or URL")
@@ -38,12 +39,15 @@ def _check_peers(value: object) -> PeerList:
     for pair in value:
         if not (isinstance(pair, (list, tuple)) and len(pair) == 2):
             raise ValueError(f"a peer must be a pair of strings [id, url], not {shown(pair)}")
-        peers.append((check_name(pair[0]), check_name(pair[1])))
+        peer_id, url = pair
+        peers.append((check_name(peer_id), check_name(url)))
     if not peers:
         raise ValueError("a cluster needs at least one peer")
-    for position, field in enumerate(("id", "url")):
-        if len({peer[position] for peer in peers}) != len(peers):
-            raise ValueError(f"duplicate peer {field}: {shown([peer[position] for peer in peers])}")
+    ids = [peer_id for peer_id, _ in peers]
+    urls = [url for _, url in peers]
+    for field, values in (("id", ids), ("url", urls)):
+        if len(set(values)) != len(values):
+            raise ValueError(f"duplicate peer {field}: {shown(values)}")
     return tuple(peers)
 
 
@@ -75,7 +79,8 @@ class ClusterConfiguration:
         if isinstance(value, dict):
             if set(value) != {"old", "new"}:
                 raise ValueError(f"a joint configuration must have the keys old and new, not {sorted(map(str, value))}")
-            return cls(_check_peers(value["old"])).joint_with(value["new"])
+            old = cls(_check_peers(value["old"]))
+            return old.joint_with(value["new"])
         return cls(_check_peers(value))
 
     def to_value(self) -> PeersValue:
@@ -89,8 +94,9 @@ class ClusterConfiguration:
         joint = ClusterConfiguration(_check_peers(peers), self.peers)
         old = dict(self.peers)
         for peer_id, url in joint.peers:
-            # A URL may change only to add or rotate a key, which is part of it ("?key=...").
-            if old.get(peer_id, url) != url and "?" not in url:
+            # A URL may change only to add or rotate the peer's public key, which is part of the URL ("?key=...").
+            has_new_url = peer_id in old and old[peer_id] != url
+            if has_new_url and "?" not in url:
                 raise ValueError(f"peer {peer_id!r} has two URLs: {old[peer_id]} and {url}")
         return joint
 
@@ -116,16 +122,22 @@ class ClusterConfiguration:
 
     @cached_property
     def voters(self) -> tuple[frozenset[str], ...]:
-        """The sets of voter ids. A quorum requires a majority of each."""
-        lists = (self.peers,) if self.old is None else (self.old, self.peers)
-        return tuple(frozenset(peer_id for peer_id, _ in peers) for peers in lists)
+        """The ids of the voters: one set, or during a change (old, new). A quorum requires a majority of each set."""
+        new_ids = frozenset(peer_id for peer_id, _ in self.peers)
+        if self.old is None:
+            return (new_ids,)
+        old_ids = frozenset(peer_id for peer_id, _ in self.old)
+        return old_ids, new_ids
 
     def __contains__(self, peer_id: object) -> bool:
         return peer_id in self.urls
 
 
 class ConfigurationHistory:
-    """The configurations in the log, in index order, starting with a base that is never truncated."""
+    """The configurations in the log, each with its index, in log order.
+
+    The first one is the *base*. It is committed, so truncating the log never removes it.
+    """
 
     def __init__(
         self, base: ClusterConfiguration, base_index: int = 0, entries: Sequence[tuple[int, ClusterConfiguration]] = ()
@@ -173,7 +185,8 @@ class ConfigurationHistory:
 
     def truncate_after(self, index: int) -> bool:
         """Remove the configurations after ``index``. Return whether there were any."""
-        kept = max(1, sum(1 for entry_index, _ in self._stack if entry_index <= index))
+        kept = sum(1 for entry_index, _ in self._stack if entry_index <= index)
+        kept = max(kept, 1)  # The base always stays.
         if kept == len(self._stack):
             return False
         del self._stack[kept:]

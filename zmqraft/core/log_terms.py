@@ -31,7 +31,8 @@ class LogTerms:
         self.snapshot_index = snapshot_index
         self.snapshot_term = snapshot_term
         self.last_index = snapshot_index
-        # The first index of each term that starts after the snapshot. Earlier entries have the snapshot's term.
+        # A *run* is a range of entries with the same term. These parallel lists hold the first index and the term of
+        # each run that starts after the snapshot. Entries before the first run have the snapshot's term.
         self._run_starts: list[int] = []
         self._terms: list[int] = []
 
@@ -58,7 +59,7 @@ class LogTerms:
         return self._run_starts[run] if run >= 0 else self.snapshot_index
 
     def append(self, last_index: int, runs: Iterable[tuple[int, int]]) -> None:
-        """Append entries up to ``last_index``. ``runs`` gives their terms, as in `EntryBatch.term_runs`."""
+        """Append entries up to ``last_index``. ``runs`` has the (first index, term) of each of their terms."""
         for position, (index, term) in enumerate(runs):
             if position == 0 and index != self.last_index + 1:
                 raise InvariantError(f"an entry at index {index} cannot follow the last index {self.last_index}")
@@ -107,5 +108,7 @@ class LogTerms:
                     return index
                 # The rest of this local run has the same term, so skip to the next run.
                 run = bisect_right(self._run_starts, index)
-                index = self._run_starts[run] if run < len(self._run_starts) else self.last_index + 1
+                if run == len(self._run_starts):
+                    break
+                index = self._run_starts[run]
         return None

@@ -1,4 +1,4 @@
-"""Decoded peer messages, and the core's instructions to its host.
+"""Decoded peer messages, and the instructions that the core (`Raft`) gives to its host, which performs the I/O.
 
 `zmqraft.protocol` implements the wire format. The core never sees the payload of log entries: it handles batches
 through the `Entries` interface.
@@ -25,7 +25,8 @@ class Entries(Protocol):
     @property
     def last_index(self) -> int: ...
 
-    def term_runs(self) -> list[tuple[int, int]]: ...
+    def term_runs(self) -> list[tuple[int, int]]:
+        """Return the (first index, term) of each run of consecutive entries that have the same term."""
 
     def slice(self, first: int, last: int) -> Entries: ...
 
@@ -50,7 +51,8 @@ class RequestVote:
 class VoteReply:
     """The response to `RequestVote`.
 
-    A rejection with a term below the candidate's means that the voter is in a leader lease.
+    A rejection with a term below the candidate's means that the voter has recently heard from a leader, and ignores
+    candidates for now (the leader lease).
     """
 
     term: int
@@ -130,7 +132,8 @@ class SendSnapshot:
     term: int
 
 
-#: A vote request may be sent once the term and the vote are durable. A notice may be lost.
+#: A result of `Raft.message_to`. Send a vote request only once the term and the vote are durable. A notice needs no
+#: retransmission.
 ToPeer: TypeAlias = "RequestVote | SendAppend | CommitNotice | SendSnapshot"
 
 

@@ -1,6 +1,9 @@
 """The leader's replication state for each follower: nextIndex and matchIndex in figure 2 of the Raft paper.
 
 The states PROBE, REPLICATE and SNAPSHOT follow etcd's tracker package.
+
+A *commit notice* is a message that carries only the commit index; see `CommitNotice`. *Read sequence numbers* tell
+which linearizable reads a follower's reply confirms; see `Raft.begin_read`.
 """
 
 from __future__ import annotations
@@ -43,15 +46,18 @@ class Progress:
 
     def __init__(self, url: str, next_index: int, now: float) -> None:
         self.url = url
+        #: The highest index up to which the follower's log is known to match the leader's.
         self.match = 0
+        #: The index of the next entry to send.
         self.next = next_index
         self.state = ProgressState.PROBE
         #: The requests in flight, oldest first. `next` is the index after the newest request.
         self.pending: deque[PendingAppend] = deque()
         #: The highest commit index sent to the follower in an acknowledged request or in a notice.
         self.commit_sent = 0
+        #: When the next heartbeat is due.
         self.heartbeat_at = now
-        #: The deadline for sending a commit notice, unless a request carries the commit index first.
+        #: When to send a commit notice, unless a request carries the commit index first. Infinity if none is planned.
         self.notice_at = math.inf
         #: The highest index that the follower's application is waiting for. Commit notices up to it are not delayed.
         self.awaited_index = 0
@@ -75,6 +81,7 @@ class Progress:
         self.read_sent = read
 
     def _pop_pending(self, count: int) -> PendingAppend:
+        """Remove the ``count`` oldest requests in flight, and return the newest of them."""
         for _ in range(count - 1):
             self.pending.popleft()
         return self.pending.popleft()
@@ -92,16 +99,17 @@ class Progress:
         return has_advanced
 
     def maybe_notify_commit(self, commit_index: int, now: float, delay: float) -> int | None:
-        """Return the commit index to send in a notice now, or None, and record it as sent.
+        """If a commit notice is due, record it as sent and return its commit index. Otherwise return None.
 
-        A new commit index waits ``delay`` seconds for a request to piggyback on, and is capped at the match index. If
-        the notice is lost, the next request carries the commit index anyway.
+        A notice is delayed by ``delay`` seconds, in case a request carries the commit index first. Its commit index is
+        capped at the match index. If the notice is lost, the next request carries the commit index anyway.
         """
         if self.state is not ProgressState.REPLICATE or min(commit_index, self.match) <= self.commit_sent:
             return None
         if self.notice_at == math.inf:
             self.notice_at = now + delay
-        if now < self.notice_at and self.awaited_index <= self.commit_sent:
+        is_awaited = self.awaited_index > self.commit_sent
+        if now < self.notice_at and not is_awaited:
             return None
         self.notice_at = math.inf
         self.commit_sent = min(commit_index, self.match)
@@ -139,6 +147,7 @@ class Progress:
         self.next = max(hint, self.match + 1)
         if prev_index <= self.match:
             return False
+        # Even a rejection proves that the follower accepts this leader, so it confirms reads.
         self.read_sent = read
         self.read_acknowledged = read
         return True

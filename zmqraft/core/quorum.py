@@ -1,6 +1,7 @@
 """Majority and joint quorums (Raft paper, §6).
 
-These functions are independent of Raft's state, so tests can compare them with a brute-force oracle.
+``voters`` holds one set of peer ids, or during a membership change two: the old and the new members. These functions
+are independent of Raft's state, so tests can compare them with a brute-force oracle.
 """
 
 from __future__ import annotations
@@ -13,7 +14,11 @@ _Number = TypeVar("_Number", int, float)
 
 def is_quorum(ids: Collection[str], voters: Sequence[frozenset[str]]) -> bool:
     """Return whether ``ids`` contains a majority of each set of voters."""
-    return all(2 * sum(1 for voter in group if voter in ids) > len(group) for group in voters)
+    for group in voters:
+        count = sum(1 for voter in group if voter in ids)
+        if 2 * count <= len(group):
+            return False
+    return True
 
 
 def quorum_value(values: Mapping[str, _Number], voters: Sequence[frozenset[str]]) -> _Number:

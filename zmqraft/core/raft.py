@@ -1,8 +1,9 @@
 """The Raft consensus algorithm as a deterministic state machine: leader election, log replication and commitment.
 
 Section (§) and figure numbers refer to "In Search of an Understandable Consensus Algorithm (extended version)" by
-Ongaro and Ousterhout; "thesis" is Ongaro's dissertation. `Raft` performs no I/O. The host supplies the time (``now``,
-monotonic, in seconds) and the source of randomness, so equal inputs always produce equal outputs.
+Ongaro and Ousterhout; "thesis" is Ongaro's dissertation. `Raft` performs no I/O. The *host* is the code that drives it.
+The host supplies the time (``now``, monotonic, in seconds) and the source of randomness, so equal inputs always produce
+equal outputs.
 
 After any number of inputs (``step_*``, `Raft.propose`, `Raft.tick`), the host must, in this order:
 
@@ -80,7 +81,7 @@ _TIMEOUT_EXTENSION_TTL = 30.0
 #: Upper bound of `Raft.timeout_extension`, as a multiple of the maximum election timeout.
 _TIMEOUT_EXTENSION_FACTOR_MAX = 10
 
-#: The unit of the delays in an early election, as a fraction of the minimum election timeout.
+#: The unit of the delays in an early election (see `Raft.on_peer_down`), as a fraction of the minimum election timeout.
 _EARLY_STEP_RATIO = 0.025
 
 #: Time slots per heartbeat interval. Heartbeats are aligned to slots, so that one wake-up serves all followers.
@@ -100,7 +101,7 @@ class Role(enum.Enum):
     LEARNER = "client"
 
 
-#: Cached because it is checked for every message, and enum member lookup is slow in Python 3.11.
+#: An alias for speed: the role is checked for every message, and looking up an enum member is slow in Python 3.11.
 _LEADER: Final = Role.LEADER
 
 
@@ -109,7 +110,8 @@ class Timing:
     """Protocol timing, in seconds.
 
     Attributes:
-        election_min: Lower bound of the randomized election timeout, and the duration of the leader lease.
+        election_min: Lower bound of the randomized election timeout. It is also the duration of the *leader lease*: the
+            time after a leader's message during which a peer refuses to vote.
         election_max: Upper bound of the randomized election timeout.
         election_start_extra: Added to the first election timeout, so that an existing leader has time to connect.
         heartbeat: Interval between heartbeats.
@@ -169,9 +171,9 @@ class Raft:
         self.leader_id: str | None = None
         #: The leader as reported by other peers. A learner redirects clients to it while `leader_id` is None.
         self.leader_hint: str | None = None
-        #: Human-readable cause of the last leader change. A candidate's reason carries over when it becomes leader.
+        #: Human-readable cause of the last leader change. A candidate that wins keeps the reason for its campaign.
         self.leader_change_reason = self._unknown_reason
-        # The term and reason of each member's last vote request.
+        # The (term, reason) of each member's last vote request, which explain the leader change if that member wins.
         self._vote_requests: dict[str, tuple[int, str]] = {}
         #: False after installing a snapshot without a configuration; see `on_snapshot_installed`. Such a peer does not
         #: campaign.
@@ -188,20 +190,21 @@ class Raft:
         self.progress: dict[str, Progress] = {}
         #: The sequence number of the latest read; see `begin_read`.
         self.newest_read = 0
-        #: Whether an append has been sent since that read arrived.
+        #: Whether an AppendEntries has been sent since the latest read arrived.
         self.append_sent_since_read = True
         self.timing = timing or Timing()
         self._random = random
+        # zmq-raft's name for the setting that enables pre-votes.
         self._prevent_spiral_elections = prevent_spiral_elections
         self._effects: list[LogEffect] = []
         #: The highest index at which the log is known to match the current leader's.
         self.verified_index = 0
-        #: The time of the last message from a leader.
+        #: The time of the last message from a leader. Setting it to -inf ends the leader lease.
         self.leader_contact_at = -math.inf
         self._voted_at = -math.inf
-        # The election deadline that `on_peer_down` has brought forward.
+        # The end of an early election: the election deadline as it was before `on_peer_down` brought it forward.
         self._early_until = -math.inf
-        #: The cached CheckQuorum deadline; see `_update_quorum_deadline`.
+        #: When a leader must step down unless a quorum responds (CheckQuorum); see `_update_quorum_deadline`.
         self.quorum_until = now
         #: Seconds added to the election and CheckQuorum timeouts while disks are slow.
         self.timeout_extension = 0.0
@@ -227,7 +230,8 @@ class Raft:
         self._randomize_timeout()
         self._restart_election_timer(now)
         self.election_at += self.timing.election_start_extra
-        if set(self.configuration.urls) == {peer_id} and is_admitted and is_configuration_known:
+        is_only_member = set(self.configuration.urls) == {peer_id}
+        if is_only_member and is_admitted and is_configuration_known:
             self.become_candidate(now, f"{peer_id} is the only member")
 
     # --- state ------------------------------------------------------------------------------------------------------
@@ -278,7 +282,8 @@ class Raft:
     def needs_final_configuration(self) -> bool:
         """Whether this leader must propose the final configuration, because the joint configuration is committed.
 
-        This includes changes begun by a previous leader.
+        A membership change appends two entries: a joint configuration with the old and the new members, and a final
+        configuration with only the new members. A leader also completes the changes of previous leaders.
         """
         return self.is_leader and self.configuration.is_joint and self.configurations.current_index <= self.commit_index
 
@@ -299,21 +304,23 @@ class Raft:
     def _can_campaign(self) -> bool:
         """Whether this peer may start an election.
 
-        Members may campaign. A removed peer may also campaign until it knows that its removal is committed, because it
-        might hold the only copy of the removal entry. It would then reject all other candidates, whose logs are behind
-        (thesis §4.2.2).
+        Members may campaign. A removed peer may also campaign until it knows that its removal is committed (thesis
+        §4.2.2). The removed peer might hold the only copy of the removal entry. In that case it rejects all other
+        candidates, because their logs are behind, and it may be the only peer that can win.
         """
         if not self.is_configuration_known:
             return False
         if self.id in self.configuration:
             return True
         previous = self.configurations.previous
-        return previous is not None and self.id in previous and self.configurations.current_index > self.commit_index
+        is_removal_uncommitted = self.configurations.current_index > self.commit_index
+        return previous is not None and self.id in previous and is_removal_uncommitted
 
     def _randomize_timeout(self) -> None:
         """Pick a new randomized election timeout. It is kept until it expires or the leader changes."""
         self.election_timeout = self._random.uniform(self.timing.election_min, self.timing.election_max)
-        if self.role is Role.CANDIDATE and not self.in_pre_vote and self._vote_latency > self.timing.vote_retry:
+        is_in_election = self.role is Role.CANDIDATE and not self.in_pre_vote
+        if is_in_election and self._vote_latency > self.timing.vote_retry:
             # Split votes recur unless the timeouts differ by more than the round-trip time (thesis §9.2).
             self.election_timeout += self._vote_latency * self._random.uniform(1, 4)
 
@@ -342,6 +349,7 @@ class Raft:
             self.configurations = ConfigurationHistory(configuration)
         self.become_follower(max(term, self.current_term), now, self.leader_change_reason)
         if self.current_term:
+            # The peer may have voted in this term before it lost its disk. A vote for itself prevents a second vote.
             self.voted_for = self.id
         self._restart_election_timer(now)
 
@@ -368,7 +376,7 @@ class Raft:
         """Start a pre-vote in the highest known term (thesis §9.6)."""
         if self._highest_term > self.current_term:
             self.become_follower(self._highest_term, now, reason)
-        # Requests still in flight from the previous pre-vote also count for the new round. The host retransmits them.
+        # Requests in flight from the previous pre-vote also count for the new one. The host retransmits them.
         in_flight: dict[str, float] = {}
         if self.role is Role.CANDIDATE and self.in_pre_vote:
             in_flight = {peer_id: retry_at for peer_id, retry_at in self._vote_retry_at.items() if retry_at == math.inf}
@@ -415,6 +423,7 @@ class Raft:
             raise InvariantError(f"a {self.role.value} cannot become leader")
         self.role = Role.LEADER
         self.leader_id = self.id
+        # Slow votes suggest slow disks or links, which would also delay the first responses to this leader.
         if self._vote_latency > self.timing.election_min / 2:
             self._extend_timeouts(2 * self._vote_latency, now)
         self._add_progress(now)
@@ -425,6 +434,7 @@ class Raft:
         for peer_id, url in self.configuration.urls.items():
             if peer_id != self.id and peer_id not in self.progress:
                 self.progress[peer_id] = Progress(url, self.log.last_index + 1, now)
+        # Leave a moment for responses, even if the deadline under a new configuration has already passed.
         self.quorum_until = max(self._update_quorum_deadline(now), now + self.timing.vote_retry)
 
     def _update_progress(self, now: float) -> None:
@@ -455,7 +465,8 @@ class Raft:
                 logger.warning("%s: quorum is not active; stepping down in term %d", self.id, self.current_term)
                 silence_ms = (now - self._quorum_contact_at(now)) * 1000
                 self.step_down(now, f"no quorum responded to {self.id} for {silence_ms:.0f} ms")
-            for peer_id in [peer_id for peer_id, progress in self.progress.items() if now >= progress.leaves_at]:
+            departed = [peer_id for peer_id, progress in self.progress.items() if now >= progress.leaves_at]
+            for peer_id in departed:
                 del self.progress[peer_id]
         elif self.role is not Role.LEARNER and now >= self.election_at:
             self._on_election_timeout(now)
@@ -464,6 +475,7 @@ class Raft:
         """Restart the election timer, and campaign if this peer may."""
         if self.role is Role.CANDIDATE and not self.in_pre_vote and not self._rejected_by:
             # The election timed out without a rejection, so the voters may still be persisting their votes.
+            # Double the extension. If there is none yet, start with one election timeout.
             self._extend_timeouts(2 * self.timeout_extension or self.timing.election_max, now)
         self._randomize_timeout()
         self._restart_election_timer(now)
@@ -480,7 +492,7 @@ class Raft:
     def tick_at(self) -> float:
         """The deadline for the next `tick`, not counting the expiry of removed peers."""
         if self.is_leader:
-            # Check early, together with a heartbeat, to save a wake-up between two heartbeats.
+            # Check the quorum early, during the wake-up for a heartbeat, so that the check needs no wake-up of its own.
             return min(self.quorum_until - 2 * self.timing.heartbeat, self.extension_expires_at)
         if self.role is Role.LEARNER:
             return self.extension_expires_at
@@ -499,8 +511,8 @@ class Raft:
         """Record that this peer was stalled, for example by an overloaded machine.
 
         Process pending messages before calling this. After a stall, missing messages do not imply a failure: they may
-        be delayed, and this peer sent no requests during the stall. The timeout is therefore restarted, but at most
-        once between two contacts.
+        be delayed, and this peer sent no requests during the stall. So a stall restarts the timeout. Another stall
+        restarts it only if there has been contact in between, so that a real failure is still detected.
         """
         if self.last_contact(now) > self.stalled_at:
             self.stalled_at = now
@@ -510,8 +522,8 @@ class Raft:
     def record_write(self, seconds: float, now: float) -> None:
         """Record that a disk write took ``seconds``.
 
-        If it was slow, the other peers' disks probably are too, so timeouts are extended by that duration. Otherwise a
-        cluster whose syncs exceed the election timeout could never elect a leader.
+        A slow write extends the timeouts by its duration, because the disks of the other peers are probably slow too.
+        Without the extension, a cluster whose syncs exceed the election timeout could never elect a leader.
         """
         self.has_slow_disk = seconds > self.timing.election_min / 2
         if self.has_slow_disk:
@@ -520,6 +532,7 @@ class Raft:
                 self._restart_election_timer(now)
 
     def _extend_timeouts(self, seconds: float, now: float) -> None:
+        """Raise `timeout_extension` to ``seconds``. A much shorter delay does not renew the current extension."""
         if seconds >= self.timeout_extension / 2:
             self.extension_expires_at = now + _TIMEOUT_EXTENSION_TTL
         limit = _TIMEOUT_EXTENSION_FACTOR_MAX * self.timing.election_max
@@ -532,7 +545,8 @@ class Raft:
     def _quorum_contact_at(self, now: float) -> float:
         """Return the time of this leader's last contact with a quorum."""
         contacts = {peer_id: progress.last_contact for peer_id, progress in self.progress.items()}
-        return quorum_value(contacts | {self.id: now}, self.configuration.voters)
+        contacts[self.id] = now
+        return quorum_value(contacts, self.configuration.voters)
 
     def _update_quorum_deadline(self, now: float) -> float:
         """Recompute and return the CheckQuorum deadline, at which this leader must step down.
@@ -565,16 +579,19 @@ class Raft:
     def on_peer_down(self, peer_id: str, now: float) -> None:
         """Handle evidence that a peer's process has ended. If it is the leader, begin an *early election*.
 
-        The leader lease ends, and the followers campaign in the order of their ids. The evidence may be wrong: the
-        pre-vote then fails unless a quorum has the same evidence, and the leader's next message restores the lease.
+        In an early election, the followers do not wait for their election timeouts. They end the leader lease, and
+        campaign in the order of their ids. Wrong evidence is harmless: the pre-vote fails unless a quorum has the same
+        evidence, and the leader's next message restores the lease.
         """
         if self.role is not Role.FOLLOWER or peer_id != self.leader_id or not self._prevent_spiral_elections:
             return
         self.leader_contact_at = -math.inf
         self._voted_at = -math.inf
         self._early_until = max(self._early_until, self.election_at)
+        # The followers start two steps apart.
         # Even the first follower waits a little, so that the others have time to notice.
-        rank = sum(member < self.id for member in self.configuration.urls if member != peer_id)
+        followers = [member for member in self.configuration.urls if member != peer_id]
+        rank = sum(follower < self.id for follower in followers)
         self.election_at = min(self.election_at, now + (0.5 + 2 * rank) * self._early_step)
 
     def in_early_election(self, now: float) -> bool:
@@ -596,9 +613,10 @@ class Raft:
             self._vote_requests[request.candidate_id] = (request.term, request.reason)
         if request.term > self.current_term:
             if self._in_leader_lease(now):
-                return VoteReply(self.current_term, False)
+                return VoteReply(self.current_term, granted=False)
             self._adopt_term(request.term, request.candidate_id, now)
-        granted = request.term == self.current_term and self.voted_for in (None, request.candidate_id) and not is_behind
+        is_vote_available = request.term == self.current_term and self.voted_for in (None, request.candidate_id)
+        granted = is_vote_available and not is_behind
         if granted:
             if self.role is Role.CANDIDATE:
                 self.become_follower(self.current_term, now, self.leader_change_reason)
@@ -610,26 +628,31 @@ class Raft:
     def _step_pre_vote(self, request: RequestVote, is_behind: bool, now: float) -> bool:
         """Return whether this peer would grant its vote. If its own log is more up-to-date, campaign instead.
 
-        The pre-vote is also rejected during a leader lease, and shortly after a vote for another candidate, which may
-        win at any moment.
+        ``is_behind`` is whether the candidate's log is less up-to-date than this peer's log. The pre-vote is also
+        rejected during a leader lease, and shortly after a vote for another candidate, which may win at any moment.
         """
-        has_voted = self.voted_for not in (None, request.candidate_id)
-        if self._in_leader_lease(now) or (has_voted and now - self._voted_at < self.timing.election_min):
+        has_voted_for_other = self.voted_for not in (None, request.candidate_id)
+        has_just_voted = has_voted_for_other and now - self._voted_at < self.timing.election_min
+        if self._in_leader_lease(now) or has_just_voted:
             return False
         # A learner first waits for its election timeout. Meanwhile it tries to catch up, in case a leader exists.
         is_eligible = self.role is Role.FOLLOWER or (self.role is Role.LEARNER and now >= self.election_at)
         if is_behind and is_eligible and self._can_campaign:
             self.become_pre_candidate(now, request.reason or self._campaign_reason(now))
         elif not is_behind and self.in_early_election(now):
-            # All followers campaign at nearly the same time, so one of each pair must yield to avoid a split vote.
-            is_level = (request.last_term, request.last_index) == (self.log.last_term, self.log.last_index)
-            if self.in_pre_vote and is_level and self.id < request.candidate_id:
+            # All followers campaign at nearly the same time, which could split the vote. So if two candidates have
+            # equal logs, only the one with the lower id gets the other's pre-vote.
+            has_equal_log = (request.last_term, request.last_index) == (self.log.last_term, self.log.last_index)
+            if self.in_pre_vote and has_equal_log and self.id < request.candidate_id:
                 return False
+            # Yield to the candidate: wait for the regular election timeout after all.
             self.election_at = max(self.election_at, self._early_until)
         return not is_behind
 
     def _vote_request_to(self, peer_id: str, now: float) -> RequestVote | None:
-        if peer_id not in self.configuration or peer_id in self._votes or self._vote_retry_at.get(peer_id, now) > now:
+        if peer_id not in self.configuration or peer_id in self._votes:
+            return None
+        if self._vote_retry_at.get(peer_id, -math.inf) > now:
             return None
         if not self._vote_retry_at:
             # Time the election from the first request, because persisting this peer's own vote may have been slow.
@@ -676,35 +699,37 @@ class Raft:
         if not self._accepts_leader(request.leader_id, request.term, now):
             return None
         if request.term < self.current_term:
-            return AppendReply(self.current_term, False)
+            return AppendReply(self.current_term, success=False)
         if request.leader_id not in self.configuration and self._conflicts_with_committed(request):
             return None
         self._follow(request.term, request.leader_id, now)
         if request.prev_index > self.log.last_index:
-            return AppendReply(self.current_term, False, self.log.last_index + 1)
+            return AppendReply(self.current_term, success=False, conflict_index=self.log.last_index + 1)
         if request.prev_index >= self.log.snapshot_index:
             if self.log.term_at(request.prev_index) != request.prev_term:
                 return self._reject_append(request)
         elif request.prev_index + len(request.entries) < self.log.snapshot_index:
             # The snapshot covers all of these entries, so they are committed and must match.
-            return AppendReply(self.current_term, True)
+            return AppendReply(self.current_term, success=True)
         self._append_missing(request)
         verified = request.prev_index + len(request.entries)
         self.verified_index = max(self.verified_index, verified)
         self._commit_to(min(request.commit_index, verified))
-        return AppendReply(self.current_term, True)
+        return AppendReply(self.current_term, success=True)
 
     def _accepts_leader(self, leader_id: str, term: int, now: float) -> bool:
         """Return whether to accept messages from a leader.
 
-        An unknown leader may be a member of a configuration that this peer has not received yet. It is accepted unless
-        another leader holds the lease, but it may never overwrite committed entries.
+        A leader that is not in this peer's configuration may be in a newer one, which this peer has not received yet.
+        Such a leader is accepted unless another leader holds the lease. It may never overwrite committed entries;
+        `step_append_entries` checks that.
         """
         if leader_id == self.id:
             return False
         if leader_id in self.configuration:
             return True
-        if self.is_leader or (term == self.current_term and self.leader_id not in (None, leader_id)):
+        term_has_other_leader = term == self.current_term and self.leader_id not in (None, leader_id)
+        if self.is_leader or term_has_other_leader:
             return False
         return leader_id == self.leader_id or not self._in_leader_lease(now)
 
@@ -756,6 +781,7 @@ class Raft:
             self.log.reset(index, term)
             self.is_configuration_known = configuration is not None
             if configuration is None:
+                # Keep the old configuration as a best guess.
                 configuration = (min(self.configurations.current_index, index), self.configuration)
             base_index, base = configuration
             self.configurations = ConfigurationHistory(base, base_index)
@@ -782,7 +808,17 @@ class Raft:
         if first <= self.log.snapshot_index:
             entries = entries.slice(self.log.first_index, last)
             prev_index = self.log.snapshot_index
-        self._append_missing(AppendEntries("", self.current_term, prev_index, 0, last, entries, configurations))
+        # Committed entries need no consistency check, so the leader's id and the previous term are placeholders.
+        request = AppendEntries(
+            leader_id="",
+            term=self.current_term,
+            prev_index=prev_index,
+            prev_term=0,
+            commit_index=last,
+            entries=entries,
+            configurations=configurations,
+        )
+        self._append_missing(request)
         self._commit_to(last)
 
     def advance_learner_term(self, term: int, now: float) -> None:
@@ -851,10 +887,13 @@ class Raft:
         if term != self.current_term or self.role is Role.CANDIDATE:
             self._adopt_term(term, leader_id, now)
         if self.leader_id is None:
-            request_term, reason = self._vote_requests.get(leader_id, (0, ""))
-            self.leader_change_reason = reason if reason and request_term == term else self._unknown_reason
-            # Re-randomize on a leader change. The peer with the shortest timeout usually wins, so the remaining
-            # timeouts are biased high, which would delay the next election.
+            self.leader_change_reason = self._unknown_reason
+            if leader_id in self._vote_requests:
+                request_term, reason = self._vote_requests[leader_id]
+                if reason and request_term == term:
+                    self.leader_change_reason = reason
+            # Pick a new timeout for each leader. The peer with the shortest timeout usually wins the election, so its
+            # followers are left with the longer timeouts, which would delay the next election.
             self._randomize_timeout()
         self.leader_id = leader_id
         self.leader_contact_at = now
@@ -866,9 +905,9 @@ class Raft:
                 f"leader {request.leader_id!r} has term {request.prev_term} at index {request.prev_index}, but the "
                 f"committed entry has term {self.log.term_at(request.prev_index)} (commit index {self.commit_index})"
             )
-        # Hint that the leader skip the whole conflicting term (§5.3), except for committed entries, which must match.
+        # Let the leader skip back over the whole conflicting term (§5.3), but not over committed entries, which match.
         start = self.log.first_index_of_term_at(request.prev_index)
-        return AppendReply(self.current_term, False, max(start, self.commit_index + 1))
+        return AppendReply(self.current_term, success=False, conflict_index=max(start, self.commit_index + 1))
 
     def _append_missing(self, request: AppendEntries) -> None:
         """Skip entries already in the log, truncate at the first conflict, and append the rest.
@@ -951,18 +990,20 @@ class Raft:
         if progress is None:
             return None
         has_pending_reads = progress.read_sent < self.newest_read
-        if progress.pending and (
-            progress.state is ProgressState.PROBE or (progress.next > self.log.last_index and not has_pending_reads)
-        ):
-            return None
+        if progress.pending:
+            # A probe waits for its reply. Otherwise, only new entries or reads justify a second request in flight.
+            has_sent_everything = progress.next > self.log.last_index and not has_pending_reads
+            if progress.state is ProgressState.PROBE or has_sent_everything:
+                return None
         has_entries = progress.next <= self.log.last_index or progress.state is ProgressState.SNAPSHOT
         if not has_entries and now < progress.heartbeat_at and not has_pending_reads:
+            # Only the commit index may be new. A peer without notices learns it from an empty AppendEntries.
             if supports_notices:
                 commit_index = progress.maybe_notify_commit(self.commit_index, now, self.timing.commit_notice)
                 return None if commit_index is None else CommitNotice(self.id, self.current_term, commit_index)
             if progress.commit_sent >= self.commit_index:
                 return None
-        prev_term = self.log.term_at(progress.next - 1)
+        prev_term = self.log.term_at(progress.next - 1)  # None if that entry has been compacted
         if progress.state is ProgressState.SNAPSHOT or prev_term is None:
             if progress.pending:
                 return None
@@ -983,7 +1024,8 @@ class Raft:
         """Notify a follower as soon as ``index`` is committed, because its application is waiting for that entry."""
         if (progress := self.progress.get(peer_id)) is not None:
             if progress.awaited_index <= progress.commit_sent < index:
-                # The entry may be committed already, so cancel the delay of a planned notice.
+                # The follower was not waiting before, so a planned notice includes a delay. Cancel that delay, because
+                # the entry may be committed already.
                 progress.notice_at -= self.timing.commit_notice
             progress.awaited_index = max(progress.awaited_index, index)
 
@@ -1037,9 +1079,10 @@ class Raft:
         if not self.is_leader or progress is None or len(progress.pending) < count:
             return
         if reply.term < self.current_term:
-            # The request carried the current term and terms never decrease, so this responds to some other request.
+            # The request carried the current term, so its reply cannot have a lower one. This is a stale reply.
             progress.abandon_pending()
             return
+        # If the whole quorum was slow to respond, and not just this follower, allow for such delays from now on.
         if now - progress.last_contact > self.timing.election_min:
             silence = now - self._quorum_contact_at(now)
             if silence > self.timing.election_min:
@@ -1052,6 +1095,7 @@ class Raft:
             return
         if progress.maybe_update(count) and progress.match > self.commit_index:
             self._maybe_commit()
+        # Replication to a removed peer ends once it knows that its removal is committed.
         if progress.leaves_at < math.inf and progress.commit_sent >= self.configurations.current_index:
             del self.progress[peer_id]
 
@@ -1069,9 +1113,10 @@ class Raft:
             self._maybe_commit()
 
     def _mark_data_lost(self, peer_id: str, progress: Progress) -> None:
-        """Send only heartbeats to a follower that has lost acknowledged entries, as it would reject every append.
+        """Handle a follower that has lost entries that it had acknowledged.
 
-        It no longer counts toward the quorum for commits or reads.
+        The follower would reject every append, so it gets only heartbeats. It no longer counts toward the quorum for
+        commits or reads.
         """
         progress.next = self.log.last_index + 1
         progress.commit_sent = self.commit_index
@@ -1089,8 +1134,8 @@ class Raft:
 
     # ReadIndex (§8; thesis §6.4): a read is confirmed once a quorum has acknowledged, in the leader's term, appends
     # that were *sent* after the read arrived. A response to an earlier append proves nothing, however late it arrives.
-    # This is safe because any later leader needs a vote from that quorum, cast after the acknowledgment. So any write
-    # that the read misses was committed after the read arrived.
+    # This is safe because any later leader needs a vote from a member of that quorum, cast after its acknowledgment. So
+    # the later leader was elected after the read arrived, and the read need not see its writes.
 
     def begin_read(self) -> int:
         """Return the sequence number of a new read. It is confirmed once `confirmed_read` reaches that number.
@@ -1106,7 +1151,8 @@ class Raft:
     def confirmed_read(self) -> int:
         """Return the highest confirmed read sequence number, or 0."""
         acknowledged = {peer_id: progress.read_acknowledged for peer_id, progress in self.progress.items()}
-        return quorum_value(acknowledged | {self.id: self.newest_read}, self.configuration.voters)
+        acknowledged[self.id] = self.newest_read
+        return quorum_value(acknowledged, self.configuration.voters)
 
     # --- commitment -------------------------------------------------------------------------------------------------
 
@@ -1155,7 +1201,11 @@ class Raft:
         return True
 
     def adopt_unwritten(self, entries: Entries) -> None:
-        """Queue the write of entries that the commit loop has already added to `log`."""
+        """Queue the write of entries that the commit loop has already added to `log`.
+
+        The commit loop (_speedups/commit_loop.pyx) is compiled code that replicates in place of this class while the
+        cluster is steady. This is needed if it stops in the middle of an iteration.
+        """
         self._effects.append(AppendToLog(entries))
 
     def take_log_effects(self) -> list[LogEffect]:

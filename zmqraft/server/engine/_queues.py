@@ -1,19 +1,25 @@
 """The queues between the peer's thread and the threads that run application code. Fallback for queues.pyx.
 
-The engine and the commit loop use the same queues, so neither has to hand their contents to the other. In the compiled
-module, the peer's side needs no GIL. Import these classes from `zmqraft.server.engine.queues`.
+The peer's thread runs either the engine or, in a steady cluster, the compiled commit loop. Both use the same queues, so
+nothing has to be handed over when they switch. In the compiled module, the peer's side needs no GIL. Import these
+classes from `zmqraft.server.engine.queues`.
 
-In a `CommandQueue`, a request is *waiting*, then *taken* by the executor, then *proposed* together with its reply, and
-then *accepted* into the log. Its reply is released when that entry is committed. Requests pass each stage in order.
+A `CommandQueue` connects the peer's thread to the *executor*: the thread of a state machine that runs commands on the
+leader, and turns them into log entries. A request is *waiting*, then *taken* by the executor, then *proposed* together
+with its reply, and then *accepted* into the log. Its reply is *released* for sending when that entry is committed.
+Requests pass each stage in order.
 
 A proposal builds on all earlier ones. So if the log refuses one, a new *generation* begins: the proposals of the old
 executor are discarded, and the next executor takes their requests again.
 
-A `ReadQueue` implements ReadIndex (Raft thesis, §6.4). On arrival, a read is stamped with a read number, which only
-later appends carry, and with the commit index. A worker answers it from a state that includes that index, while the
-appends are in flight. The reply is released once a quorum has acknowledged that number.
+A `ReadQueue` implements ReadIndex (Raft thesis, §6.4). On arrival, a read is *stamped* with two values: its *read
+index*, which is the current commit index, and its *read number* (see `Raft.begin_read`). A worker thread answers the
+read from a state that includes the read index. Meanwhile, the leader confirms its leadership. The reply is released
+once a quorum has acknowledged the read number. A read is either a *query*, which the worker runs, or a *refresh*, which
+only asks for the read index.
 
-In both queues, a request from the leader's own process has an empty identity, and None as its key.
+In both queues, a request has the socket identity and the public key of its connection. A *local* request, which comes
+from the leader's own process, has an empty identity, and None as its key.
 """
 
 from __future__ import annotations
@@ -29,16 +35,19 @@ from zmqraft.protocol import EntryBatch
 
 #: The bytes that each job adds to `ApplyQueue.size`, so that the size also limits their number.
 _JOB_SIZE = 256
-#: The bytes that each byte of a request's header adds to its size. A header grows with the number of calls, so the size
-#: limit also keeps a backlog of simple calls to about a second. Callers would give up on a much longer one.
+#: Each byte of a request's header counts as this many extra bytes toward the size limit of a queue. A header grows with
+#: the number of calls in the request, so the size limit also keeps a backlog of simple calls to about a second of work.
+#: Callers would time out on a much longer backlog.
 _HEADER_WEIGHT = 100
 #: The most bytes that this weighting adds to the size of one request.
 _HEADER_SIZE_MAX = 512 * 1024
 #: Requests above this size cannot use the last quarter of the size limit, so that a bulk load does not starve lease
 #: renewals.
 _SMALL_SIZE = 32 * 1024
-#: The room that a `CommandQueue` keeps for the requests of its own process, which are never retransmitted.
+#: The number of extra places that a `CommandQueue` has for local requests, which are not retransmitted if dropped.
 _LOCAL_COUNT_MAX = 1024
+#: The first byte of a MessagePack uint64. The value follows in 8 bytes, big-endian.
+_UINT64_MARKER = b"\xcf"
 
 
 class Wakeup:
@@ -52,9 +61,10 @@ class Wakeup:
         self._callback = callback
         # Reentrant, because a signal handler may close the peer.
         self._lock = threading.RLock()
-        # Held while the flag is not set.
-        self._bell = threading.Lock()
-        self._bell.acquire()
+        # This lock is the flag: it is locked while the flag is clear, and unlocked while the flag is set.
+        self._flag = threading.Lock()
+        self._flag.acquire()
+        # The (read end, write end) of the pipe, once `fileno` has created it.
         self._pipe: tuple[int, int] | None = None
 
     def set(self) -> None:
@@ -62,20 +72,22 @@ class Wakeup:
         if self._callback is not None:
             self._callback()
         elif self._pipe is None:
-            # An application's thread gets here, so take no lock: a signal handler may wait for another thread's call.
+            # Take no lock here. Application threads run this code, and a signal handler could interrupt one that holds
+            # the lock, and then wait for another thread that needs it.
             with contextlib.suppress(RuntimeError):  # already set
-                self._bell.release()
+                self._flag.release()
         else:
             with self._lock:
-                # Write first, so that a KeyboardInterrupt cannot leave the flag set and the pipe empty.
-                if self._pipe is not None and self._bell.locked():  # type: ignore[redundant-expr]
+                # Write to the pipe before setting the flag, so that a KeyboardInterrupt cannot leave the flag set while
+                # the pipe is empty.
+                if self._pipe is not None and self._flag.locked():  # type: ignore[redundant-expr]
                     os.write(self._pipe[1], b"\0")
                     with contextlib.suppress(RuntimeError):  # set by a signal handler
-                        self._bell.release()
+                        self._flag.release()
 
     def wait(self, timeout: float) -> None:
         """Wait for the flag for at most ``timeout`` seconds, and clear it."""
-        self._bell.acquire(timeout=min(max(timeout, 0), threading.TIMEOUT_MAX))
+        self._flag.acquire(timeout=min(max(timeout, 0), threading.TIMEOUT_MAX))
 
     def fileno(self) -> int:
         """Return a descriptor that is readable while the flag is set. The first call must precede any `set`."""
@@ -87,7 +99,7 @@ class Wakeup:
     def clear(self) -> None:
         """Clear the flag after `fileno` has become readable."""
         with self._lock, contextlib.suppress(BlockingIOError):
-            self._bell.acquire(blocking=False)
+            self._flag.acquire(blocking=False)
             if self._pipe is not None:
                 os.read(self._pipe[0], 16)  # A forked child may have written to the pipe, too.
 
@@ -110,7 +122,7 @@ class ApplyQueue:
     """
 
     def __init__(self, applied_index: int, applier: Wakeup, peer: Wakeup) -> None:
-        #: The index of the latest `finish`.
+        #: The last index that the state machine has applied, as reported to `finish`.
         self.applied_index = applied_index
         #: The approximate bytes of the unfinished jobs.
         self.size = 0
@@ -121,7 +133,7 @@ class ApplyQueue:
         self._taken_size = 0
 
     def put(self, job: EntryBatch | Callable[[], object]) -> None:
-        """Add a job. Entries must follow those that were added before, unless a function comes in between."""
+        """Add a job. Batches must have consecutive indexes, unless a function is queued between them."""
         with self._lock:
             self._jobs.append(job)
             self.size += _JOB_SIZE + (job.size if isinstance(job, EntryBatch) else 0)
@@ -132,12 +144,16 @@ class ApplyQueue:
         jobs = self._jobs
         if not jobs:
             return None
-        if not isinstance(first := jobs.popleft(), EntryBatch):
+        first = jobs.popleft()
+        if not isinstance(first, EntryBatch):
             self._taken_size += _JOB_SIZE
             return first
         batches = [first]
         size = first.size
-        while jobs and isinstance(batch := jobs[0], EntryBatch) and size + batch.size <= size_max:
+        while jobs:
+            batch = jobs[0]
+            if not isinstance(batch, EntryBatch) or size + batch.size > size_max:
+                break
             batches.append(batch)
             size += batch.size
             jobs.popleft()
@@ -165,9 +181,9 @@ class _QueuedCall:
     received_at: float
     size: int
     reply: bytes | None = None
-    #: For a command, the last index of its proposal once the log has accepted that. For a read, its read index.
+    #: For a command: the last index of its proposal, or 0 until the log accepts that. For a read: its read index.
     index: int = 0
-    #: For a read, its read number once it is stamped.
+    #: For a read: its read number, or 0 until it is stamped.
     number: int = 0
     #: Whether this read is a refresh, whose reply ends with room for the read index.
     is_refresh: bool = False
@@ -184,17 +200,19 @@ class _QueuedCall:
 
 
 def _weight_of(message_id: bytes, header: bytes, body: bytes) -> int:
+    """Return the bytes that a request counts toward the size limit of a queue; see `_HEADER_WEIGHT`."""
     return len(message_id) + len(header) + len(body) + min(_HEADER_WEIGHT * len(header), _HEADER_SIZE_MAX)
 
 
 def _limit_for(size: int, size_max: int) -> int:
+    """Return the queue size at which requests of ``size`` bytes are refused; see `_SMALL_SIZE`."""
     if size > _SMALL_SIZE:
         return size_max - size_max // 4
     return size_max
 
 
 class CommandQueue:
-    """The requests for the executor of an exclusive state machine during one term, and its proposals.
+    """The commands that a leader has received during one term, and the entries that the executor proposes for them.
 
     Args:
         term: The leader's term.
@@ -212,7 +230,7 @@ class CommandQueue:
         self._count_max = count_max
         self._size_max = size_max
         self._lock = threading.Lock()
-        # By number, in ascending order. The executor has taken those below `_taken`.
+        # The requests by number, in ascending order. The executor has taken those with numbers below `_taken`.
         self._calls: dict[int, _QueuedCall] = {}
         self._routes: set[tuple[bytes, bytes]] = set()
         self._size = 0
@@ -220,8 +238,10 @@ class CommandQueue:
         self._next_number = 0
         # The payloads, the member ids and the request numbers of each proposal.
         self._proposals: deque[tuple[list[bytes], list[bytes], list[int]]] = deque()
+        # The results for the next `take_indexes`.
         self._indexes: list[int] = []
-        # The local requests that have no number yet. Their threads take no lock, because a signal may interrupt them.
+        # The local requests that have no number yet. Application threads append to this deque without taking the lock,
+        # because a signal handler could interrupt them while they hold it.
         self._local: deque[_QueuedCall] = deque()
 
     # --- the peer's thread --------------------------------------------------------------------------------------------
@@ -244,18 +264,21 @@ class CommandQueue:
     def add_local(self, message_id: bytes, now: float) -> bool:
         """Add a request of this process, and return whether there was room. Any thread may call this.
 
-        Its body is the message id, and its reply is never released.
+        The executor receives the message id as the request's body. `release` returns no reply for the request.
         """
         if len(self._calls) + len(self._local) >= self._count_max + _LOCAL_COUNT_MAX:
             return False
-        self._local.append(_QueuedCall((b"", message_id), b"", b"", message_id, now, 0))
+        call = _QueuedCall(route=(b"", message_id), key=b"", header=b"", body=message_id, received_at=now, size=0)
+        self._local.append(call)
         if (executor := self.executor) is not None:
             executor.set()
         return True
 
     @property
     def _span(self) -> int:
-        return self._next_number - next(iter(self._calls), self._next_number)
+        """The number of requests since the oldest one in the queue, including those that were removed since."""
+        oldest_number = next(iter(self._calls), self._next_number)
+        return self._next_number - oldest_number
 
     def _append(self, call: _QueuedCall) -> None:
         self._calls[self._next_number] = call
@@ -288,10 +311,12 @@ class CommandQueue:
         with self._lock:
             self.generation += 1
             self._proposals.clear()
-            self._taken = next((number for number, call in self._calls.items() if not call.index), self._next_number)
+            # The next executor starts at the oldest request that has no index in the log.
+            unaccepted = (number for number, call in self._calls.items() if not call.index)
+            self._taken = next(unaccepted, self._next_number)
 
     def release(self, commit_index: int) -> list[list[bytes]]:
-        """Remove the committed requests, and return their replies. The index is appended as a MessagePack uint64."""
+        """Remove the committed requests, and return their replies, each ending with its index as MessagePack."""
         replies = []
         with self._lock:
             while self._calls:
@@ -300,11 +325,15 @@ class CommandQueue:
                     break
                 call = self._remove(number)
                 if not call.is_local:
-                    replies.append([*call.route, (call.reply or b"") + b"\xcf" + call.index.to_bytes(8, "big")])
+                    encoded_index = _UINT64_MARKER + call.index.to_bytes(8, "big")
+                    replies.append([*call.route, (call.reply or b"") + encoded_index])
         return replies
 
     def withdraw(self, *, keeps_accepted: bool) -> list[tuple[bytes, bytes]]:
-        """After `refuse`, remove requests without replying, and return their identities and message ids."""
+        """Remove the requests without replying, and return their identities and message ids.
+
+        Call `refuse` first. With ``keeps_accepted``, the requests whose entries are in the log stay in the queue.
+        """
         with self._lock:
             self._number_local()
             numbers = [number for number, call in self._calls.items() if not (keeps_accepted and call.index)]
@@ -319,7 +348,10 @@ class CommandQueue:
     # --- other threads ------------------------------------------------------------------------------------------------
 
     def take(self, generation: int) -> list[tuple[int, bytes | None, bytes, bytes, float]]:
-        """Return the waiting requests as (number, key, header, body, time of arrival); none to an old generation."""
+        """Return the waiting requests as (number, key, header, body, time of arrival).
+
+        An executor whose ``generation`` has ended gets an empty list.
+        """
         with self._lock:
             if generation != self.generation:
                 return []
@@ -340,10 +372,10 @@ class CommandQueue:
         """Queue entries for the log. Return False if the generation has ended.
 
         Args:
-            generation: That of the executor.
+            generation: The generation of the executor.
             payloads: The data of consecutive entries.
-            member_ids: The members that must be notified of the commit at once, in UTF-8.
-            replies: For the oldest taken requests, their numbers and their replies without the index.
+            member_ids: The UTF-8 ids of the members that must be notified of the commit at once.
+            replies: The (number, reply) of the oldest taken requests. `release` appends the index to each reply.
         """
         with self._lock:
             if generation != self.generation:
@@ -367,11 +399,11 @@ class ReadQueue:
     """The linearizable reads of a state machine during one term, from their arrival until their replies.
 
     Args:
-        term: The leader's term. One of its entries must be committed.
+        term: The leader's term. An entry of this term must be committed already.
         peer: Set when there is a new reply, or a read to stamp.
-        headers: The start of the header of every query, and the whole header of a refresh.
-        limits: For each key, the number of reads and their bytes. Then the bytes of replies at which `is_full` is set.
-            All keys together may have twice as much as one.
+        headers: (the prefix that the header of every query has, the complete header of a refresh).
+        limits: (number of reads per key, bytes of reads per key, bytes of unsent replies at which `is_full` is set).
+            All keys together may have twice as many reads and bytes as one key.
     """
 
     def __init__(self, term: int, peer: Wakeup, headers: tuple[bytes, bytes], limits: tuple[int, int, int]) -> None:
@@ -386,20 +418,22 @@ class ReadQueue:
         self._count_max, self._size_max, self._unsent_size_max = limits
         self._refresh_reply: bytes | None = None
         self._lock = threading.Lock()
-        # By serial number, in ascending order. The worker has seen those up to `_taken`.
+        # The reads by serial number, in ascending order. The worker has seen those with numbers up to `_taken`.
         self._reads: dict[int, _QueuedCall] = {}
         self._serial = 0
         self._taken = 0
         self._unsent_size = 0
         self._has_unstamped = False
-        # The local reads that are not in `_reads` yet. Their threads take no lock, because a signal may interrupt them.
+        # The local reads that are not in `_reads` yet. Application threads append to this deque without taking the
+        # lock, because a signal handler could interrupt them while they hold it.
         self._local: deque[_QueuedCall] = deque()
 
     # --- the peer's thread --------------------------------------------------------------------------------------------
 
     def answer_refreshes(self, reply: bytes) -> None:
         """From now on, answer each refresh without the worker: with this reply, followed by the read index."""
-        self._refresh_reply = reply + b"\xcf" + bytes(8)
+        # `release` replaces the eight zeros with the read index.
+        self._refresh_reply = reply + _UINT64_MARKER + bytes(8)
 
     def accepts(self, header: bytes) -> bool:
         """Return whether a request with this header belongs here."""
@@ -413,12 +447,15 @@ class ReadQueue:
         read = self._new_read(request, number, index, now)
         with self._lock:
             self._number_local()
-            others = [*self._reads.values()]
-            own = [each for each in others if each.key == read.key]
+            queued = [*self._reads.values()]
+            own = [each for each in queued if each.key == read.key]
             if any(each.route == read.route for each in own):
                 return "retransmitted call"
-            count = max(len(own), len(others) // 2)
-            used = max(sum(each.size for each in own), sum(each.size for each in others) // 2)
+            # The totals are halved, because all keys together may use twice the limit of one key.
+            count = max(len(own), len(queued) // 2)
+            own_size = sum(each.size for each in own)
+            total_size = sum(each.size for each in queued)
+            used = max(own_size, total_size // 2)
             if count >= self._count_max or used >= _limit_for(read.size, self._size_max):
                 return "too many pending calls"
             self._append(read)
@@ -428,15 +465,19 @@ class ReadQueue:
 
     def add_local(self, message_id: bytes, header: bytes, body: bytes, now: float) -> None:
         """Add a read of this process, which the peer's thread then stamps. Any thread may call this."""
-        self._local.append(self._new_read((b"", message_id, b"", header, body), 0, 0, now))
+        request = (b"", message_id, b"", header, body)  # A local read has no identity and no key.
+        self._local.append(self._new_read(request, number=0, index=0, now=now))
         self._peer.set()
 
     def _new_read(self, request: Sequence[bytes], number: int, index: int, now: float) -> _QueuedCall:
         identity, message_id, key, header, body = request
         size = _weight_of(message_id, header, body)
-        reply = self._refresh_reply if (header, body) == (self._refresh_header, b"") else None
+        # A refresh has its reply at once. Before `answer_refreshes`, it goes to the worker like a query.
+        reply = None
+        if header == self._refresh_header and not body:
+            reply = self._refresh_reply
         return _QueuedCall(
-            (identity, message_id), key, header, body, now, size, reply, index, number, reply is not None
+            (identity, message_id), key, header, body, now, size, reply, index, number, is_refresh=reply is not None
         )
 
     def _append(self, read: _QueuedCall) -> None:
@@ -467,7 +508,7 @@ class ReadQueue:
             self.worker.set()
 
     def release(self, confirmed: int) -> list[list[bytes]]:
-        """Remove the answered reads up to a read number that a quorum has confirmed, and return their replies."""
+        """Remove the answered reads whose read numbers are at most ``confirmed``, and return their replies."""
         replies = []
         was_full = self.is_full
         with self._lock:
@@ -477,7 +518,9 @@ class ReadQueue:
                 if read.reply is not None and 0 < read.number <= confirmed:
                     del self._reads[serial]
                     self._unsent_size -= len(read.reply)
-                    reply = read.reply[:-8] + read.index.to_bytes(8, "big") if read.is_refresh else read.reply
+                    reply = read.reply
+                    if read.is_refresh:
+                        reply = reply[:-8] + read.index.to_bytes(8, "big")
                     replies.append([*read.route, reply])
         if was_full and replies and self.worker is not None:
             self.worker.set()
@@ -504,12 +547,13 @@ class ReadQueue:
     def take(self) -> list[tuple[int, int, bytes | None, bytes, bytes, float]]:
         """Return the new queries as (serial number, read index, key, header, body, time of arrival).
 
-        They are taken in order of arrival, so those behind a local query wait for its stamp.
+        Queries are taken in order of arrival. So a local query that is not stamped yet holds back the later ones.
         """
         queries = []
         with self._lock:
             for serial in range(self._taken + 1, self._serial + 1):
-                if (read := self._reads.get(serial)) is not None and not read.is_refresh:
+                read = self._reads.get(serial)
+                if read is not None and not read.is_refresh:
                     if not read.number:
                         break
                     queries.append((serial, read.index, *read.request))
@@ -517,9 +561,10 @@ class ReadQueue:
         return queries
 
     def answer(self, serial: int, reply: bytes | None) -> None:
-        """Give a taken query its reply, or with None, remove it."""
+        """Set the reply of a taken query. If ``reply`` is None, remove the query without replying."""
         with self._lock:
-            if (read := self._reads.get(serial)) is None or read.reply is not None:
+            read = self._reads.get(serial)
+            if read is None or read.reply is not None:
                 return
             if reply is None:
                 del self._reads[serial]

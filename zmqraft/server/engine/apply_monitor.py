@@ -1,11 +1,12 @@
 """Detects state machines that fall behind, so that leadership goes to a member that can serve requests.
 
-There is one measure, the *apply delay*: how long the oldest committed entry has waited for the state machine, or how
-long another call has occupied it. It covers a restore, a replay and a hang alike.
+The measure is the *apply delay*: how long the oldest committed entry has waited for the state machine, or how long the
+state machine has been busy with its current call, whichever is longer. The delay grows during a snapshot restore, a log
+replay and a hang alike.
 
-A follower with a delay sends periodic notices to the leader. When they stop, the leader assumes that it has caught up.
-Nothing is sent while all state machines keep up. Voting is unaffected, because a peer whose state machine is stuck may
-have the only log that can win an election.
+A follower that is behind sends periodic notices to the leader. When the notices stop, the leader assumes that the
+follower has caught up. Nothing is sent while all state machines keep up. The delay does not affect voting, because a
+peer whose state machine is stuck may have the only log that can win an election.
 """
 
 from __future__ import annotations
@@ -22,13 +23,14 @@ from zmqraft.protocol import Protocols
 
 logger = get_logger(__name__)
 
-#: The delay in seconds from which a state machine is stalled: its peer warns, and a leader looks for a successor.
+#: A state machine is *stalled* at this delay, in seconds. Its peer logs a warning, and a leader looks for a successor.
 STALL_DELAY: Final = 4.0
-#: The delay in seconds from which a follower is behind. It is far lower, so that equally slow peers keep their leader.
+#: A follower is *behind* at this delay, in seconds, and is no successor. The wide gap to `STALL_DELAY` keeps leadership
+#: from bouncing between equally slow peers.
 BEHIND_DELAY: Final = 1.0
 #: Minimum interval between a follower's notices, in seconds.
 _NOTICE_INTERVAL = 0.25
-#: Lifetime of a notice, in seconds. It spans several checks of the follower.
+#: Lifetime of a notice, in seconds. It is longer than the interval between the follower's calls of `check`.
 _NOTICE_TTL = 2.0
 #: Seconds for which a new leader only collects its followers' notices.
 _GRACE_PERIOD = 1.5
@@ -37,7 +39,7 @@ _SAMPLES_MAX = 1000
 
 
 class _Sample(NamedTuple):
-    """The last entry that was ready to be applied at some time."""
+    """A record that the entries up to ``last_index`` were ready to be applied at the time ``taken_at``."""
 
     last_index: int
     taken_at: float
@@ -54,14 +56,18 @@ class ApplyMonitor:
         # The samples that the state machine has not reached yet, oldest first.
         self._samples: deque[_Sample] = deque()
         self._has_warned = False
-        # The notice expiry time of each other peer that is behind.
+        # For each other peer that is behind: when its last notice expires.
         self._behind_until: dict[str, float] = {}
+        # The (leader id, term) at the last `check`.
         self._leader: tuple[str | None, int] = (None, 0)
         self._notice_at = -math.inf
         self._grace_period_end = -math.inf
 
     def check(self, now: float, last_applied: int, busy_since: float | None) -> None:
-        """Measure the delay. Call this at least once a second, and after each change of the leader."""
+        """Measure the delay. Call this at least once a second, and after each change of the leader.
+
+        ``busy_since`` is when the state machine began its current call, or None if it is idle.
+        """
         raft = self._raft
         leader = (raft.leader_id, raft.current_term)
         if leader != self._leader:
@@ -102,13 +108,15 @@ class ApplyMonitor:
             logger.warning("%s: the state machine has caught up", self._raft.id)
 
     def is_stalled_leader(self, now: float) -> bool:
-        """Return whether this peer leads with a stalled state machine, and knows which followers are behind."""
+        """Return whether this is a leader whose state machine is stalled, and whose `_GRACE_PERIOD` has ended."""
         return self._raft.is_leader and self.delay >= STALL_DELAY and now >= self._grace_period_end
 
     def next_notice(self, now: float) -> tuple[str, list[bytes]] | None:
         """Return the leader's id and a notice for it, if this follower is behind and a notice is due."""
         raft = self._raft
-        if self.delay < BEHIND_DELAY or now < self._notice_at or raft.leader_id is None or raft.is_leader:
+        if raft.leader_id is None or raft.is_leader:
+            return None
+        if self.delay < BEHIND_DELAY or now < self._notice_at:
             return None
         self._notice_at = now + _NOTICE_INTERVAL
         return raft.leader_id, Protocols.APPLY_NOTICE.encode_request(constants.APPLY_NOTICE, self._secret, raft.id)

@@ -1,7 +1,7 @@
 """Free disk space across the cluster, which decides whether the leader accepts updates or transfers leadership.
 
-A follower that is low on space sends periodic notices to the leader. When they stop, the leader assumes that it has
-recovered. Nothing is sent while all peers have enough space.
+A follower that is low on space sends periodic notices to the leader. When the notices stop, the leader assumes that the
+follower has space again. Nothing is sent while all peers have enough space.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from zmqraft.server.config.settings import Settings
 
 logger = get_logger(__name__)
 
-#: Minimum interval between disk checks, in seconds. A check never triggers an iteration of its own.
+#: Minimum interval between disk checks, in seconds. An idle peer does not wake up just for a check.
 _CHECK_INTERVAL = 0.1
 #: Interval between a follower's low-space notices, in seconds.
 _NOTICE_INTERVAL = 0.5
@@ -39,18 +39,20 @@ class DiskMonitor:
         self._grace_period = settings.election_timeout_max
         #: A description of this peer's lack of space, or None if it has enough.
         self.shortage: str | None = None
-        #: The bytes that deletes and snapshots may still use during a shortage. Otherwise infinity.
+        #: During a shortage, the bytes that are left for writes that free space: deletes and snapshots. Otherwise
+        #: infinity.
         self.spare_size = math.inf
         self._check_at = -math.inf
-        # The notice expiry time of each other peer that is low on space.
+        # For each other peer that is low on space: when its last notice expires.
         self._low_until: dict[str, float] = {}
+        # The (leader id, term) at the last `tick`.
         self._leader: tuple[str | None, int] = (None, 0)
         self._notice_at = -math.inf
         # The end of a new leader's grace period, during which it only collects its followers' notices.
         self._grace_period_end = -math.inf
 
     def tick(self, now: float) -> None:
-        """Follow the changes of the leader."""
+        """Detect a new leader. A follower then sends its notice at once, and the leader starts its grace period."""
         leader = (self._raft.leader_id, self._raft.current_term)
         if leader != self._leader:
             self._leader = leader
@@ -58,8 +60,12 @@ class DiskMonitor:
             self._grace_period_end = now + self._grace_period
 
     def check(self, now: float, snapshot_size: int) -> None:
-        """Check the disk, unless that was done just now. Raise StorageError if it fails."""
-        self._low_peers(now)
+        """Check the free space, reserving ``snapshot_size`` bytes, unless the last check was very recent.
+
+        Raises:
+            StorageError: The free space cannot be determined.
+        """
+        self._expire_notices(now)
         if now >= self._check_at:
             self._check_at = now + _CHECK_INTERVAL
             self._set_shortage(self._log.shortage(snapshot_size))
@@ -80,7 +86,8 @@ class DiskMonitor:
     def next_notice(self, now: float) -> tuple[str, list[bytes]] | None:
         """Return the leader's id and a notice for it, if this follower is low on space and a notice is due."""
         leader_id = self._raft.leader_id
-        if self.shortage is None or now < self._notice_at or leader_id in (None, self._raft.id):
+        is_follower = leader_id not in (None, self._raft.id)
+        if not is_follower or self.shortage is None or now < self._notice_at:
             return None
         self._notice_at = now + _NOTICE_INTERVAL
         return str(leader_id), Protocols.DISK_NOTICE.encode_request(constants.DISK_NOTICE, self._secret, self._raft.id)
@@ -103,14 +110,18 @@ class DiskMonitor:
         return f"no quorum has free disk space; the disk is nearly full on {', '.join(sorted(low))}"
 
     def successors(self, now: float) -> set[str]:
-        """Return the peers that could take over from a leader that is low on space."""
+        """Return the peers that could take over if this leader is low on space. Empty unless a quorum has space."""
         if self.shortage is None or now < self._grace_period_end:
             return set()
         peers = self._peers_with_space(now)
         return peers if is_quorum(peers, self._raft.configuration.voters) else set()
 
-    def _low_peers(self, now: float) -> set[str]:
+    def _expire_notices(self, now: float) -> None:
         self._low_until = {peer_id: expires_at for peer_id, expires_at in self._low_until.items() if now < expires_at}
+
+    def _low_peers(self, now: float) -> set[str]:
+        """Return the other peers that have recently reported low space."""
+        self._expire_notices(now)
         return set(self._low_until)
 
     def _peers_with_space(self, now: float) -> set[str]:

@@ -9,8 +9,17 @@ A message that carries a term, a vote or a match index leaves the engine only af
 `Engine.finish_iteration`. Entries that are still syncing in the background do not count toward the leader's own match
 index, and are neither applied nor acknowledged.
 
-While `Engine.is_steady`, the compiled commit loop (_speedups/commit_loop.pyx) may run iterations instead. This module
-is its specification: a change to what an iteration does in a steady cluster needs the same change there.
+While `Engine.is_steady`, the *commit loop* may run the iterations instead. That is compiled code
+(_speedups/commit_loop.pyx) which handles only the common case. This module is its specification: a change to what an
+iteration does in a steady cluster needs the same change there.
+
+Terms:
+
+- A *link* is this peer's connection (a DEALER socket) to another peer. Requests arrive on the ROUTER socket.
+- A peer that has started without data takes no part in Raft until it is *admitted*; see `Admission`. Meanwhile, it
+  *polls* the other peers for their state. Any peer that is not admitted or not a member is a *learner*.
+- An *exclusive* state machine is the only writer of its log. Clients send it commands instead of updates. Its
+  *executor* runs the commands on the leader, and proposes the resulting entries; see `CommandQueue`.
 """
 
 from __future__ import annotations
@@ -19,7 +28,6 @@ import hmac
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
-from operator import ne
 from random import Random
 from typing import Any, NamedTuple
 
@@ -59,17 +67,18 @@ from zmqraft.server.engine.status import Counters, log_status, raft_status, shar
 
 logger = get_logger(__name__)
 
-#: Identity, message id, type and secret.
+#: The number of frames that begin every request: the sender's socket identity, the message id, the type and the secret.
 _FRAMES_MIN = 4
 #: Maximum size of an untrusted peer id in a log message, in bytes.
 _SENDER_SIZE_MAX = 40
+#: The (leader id, term) in `Engine.take_changes` while no leader is known.
 _NO_LEADER = (None, 0)
-#: Minimum interval between the checkpoints that a leader appends for admission, in seconds.
+#: Minimum interval between the checkpoint (no-op) entries that a leader appends to admit other peers, in seconds.
 _CHECKPOINT_INTERVAL = 0.5
-#: Maximum number of frames after the secret in a message of `constants.OBJECT_TYPES`.
-_OBJECT_FRAMES_MAX = 2
+#: Maximum number of frames after the secret in a command or a read: a header and a body.
+_CALL_FRAMES_MAX = 2
 #: The types whose replies are checked against flow control once their size is known.
-_CHECKED_LATER = constants.OBJECT_TYPES | {constants.QUERY}
+_TYPES_WITH_LATE_FLOW_CONTROL = constants.OBJECT_TYPES | {constants.QUERY}
 #: Handler for messages to the state machine. Arguments: (identity, message id), type, frames after the secret.
 MessageHandler = Callable[[Route, bytes, Sequence[bytes]], object]
 #: Handler for requests to an exclusive state machine. See `HostedMachine.on_request`.
@@ -89,11 +98,14 @@ class Changes(NamedTuple):
 
 
 def _is_poll(frames: Sequence[bytes]) -> bool:
-    """Return whether a message is a RequestLogInfo with the id of a peer."""
-    return frames[2] == constants.REQUEST_LOG_INFO and any(frames[_FRAMES_MIN : _FRAMES_MIN + 1])
+    """Return whether a message is a poll: a RequestLogInfo with a non-empty peer id after the secret."""
+    if frames[2] != constants.REQUEST_LOG_INFO or len(frames) <= _FRAMES_MIN:
+        return False
+    return bool(frames[_FRAMES_MIN])
 
 
-def _members_with_extensions(context: SnapshotContext) -> Collection[str]:
+def _zmqraft_members_of(context: SnapshotContext) -> Collection[str]:
+    """Return the ids of a snapshot's members if all of them ran zmqraft when it was taken, and otherwise no ids."""
     if not context.is_zmqraft or context.peers is None:
         return ()
     return ClusterConfiguration.from_value(context.peers).urls
@@ -102,8 +114,8 @@ def _members_with_extensions(context: SnapshotContext) -> Collection[str]:
 class Engine:
     """One peer, without sockets, threads or clocks.
 
-    Times are in seconds: ``now`` is monotonic, and ``wall_seconds`` is Unix time. The constructor writes nothing, so a
-    start that fails later (for example, because the port is in use) leaves no trace of its settings.
+    Times are in seconds: ``now`` is monotonic, and ``wall_seconds`` is Unix time. The constructor writes nothing to
+    disk, so a start that fails later (for example, because the port is in use) stores none of its settings.
 
     Args:
         settings: The peer's settings.
@@ -114,7 +126,8 @@ class Engine:
         random: The source of all randomness.
         run_id: A random id of this process, by which other peers detect two processes with the same data.
         on_message: Handler for message types that the engine does not handle.
-        on_request: Handler for `constants.OBJECT_TYPES`. Given if and only if the state machine is exclusive.
+        on_request: Handler for the requests to an exclusive state machine. Passing it marks the state machine as
+            exclusive.
         limits: Internal limits, which tests lower.
 
     Raises:
@@ -147,14 +160,15 @@ class Engine:
         self.is_exclusive = on_request is not None
         #: Whether the state machine has queued entries or reads since the current iteration began.
         self.needs_iteration = False
-        #: The queue to the executor of an exclusive state machine, which sets it while it serves as the leader.
+        #: The queue of commands. An exclusive state machine opens it while it serves as the leader.
         self.commands: CommandQueue | None = None
-        #: The queue of linearizable queries, which any state machine sets while it serves as the leader.
+        #: The queue of linearizable reads. Any state machine opens it while it serves as the leader.
         self.reads: ReadQueue | None = None
-        #: When each key has last written, for `ReadBudget`. The empty key stands for unknown writers.
+        #: The time of each client's last write, by public key, for `ReadBudget`. "" stands for unknown writers.
         self.written_at: dict[str, float] = {}
         self._random = random
-        # Even with a seeded ``random``, two processes must not share an incarnation or a routing id.
+        # The source of values that must be unique, such as routing ids. The run id makes them differ between two
+        # processes even if ``random`` has the same seed in both.
         self._nonces = Random(run_id + random.randbytes(8))
         self.counters = Counters(now)
         #: Dropped messages, by reason.
@@ -202,8 +216,8 @@ class Engine:
         self.submitted_index = last_applied
         # An installed snapshot that the state machine has yet to restore.
         self._restore: SnapshotBase | None = None
-        # Members that ran zmqraft when the snapshot was taken. After a restart, they may be unreachable.
-        self._snapshot_members = _members_with_extensions(log.snapshot.context)
+        # The members that ran zmqraft when the snapshot was taken. This identifies those that have not responded yet.
+        self._snapshot_members = _zmqraft_members_of(log.snapshot.context)
         # Whether everything that the queued replies acknowledge is durable.
         self._is_synced = False
         # Whether a poll in this iteration needs a checkpoint; see `_handle_poll`.
@@ -211,16 +225,16 @@ class Engine:
         self._next_checkpoint_at = -math.inf
         # The role, term and election phase to which in-flight requests belong; see `_after_step`.
         self._stage = (raft.role, raft.current_term, raft.in_pre_vote)
-        # The state last reported by `take_changes`, with one item for each field of `Changes`.
+        # The state last reported by `take_changes`: ((role, term), (leader id, term), configuration, link URLs).
         self._reported: tuple[object, ...] = (None, _NO_LEADER, None, {})
 
-        #: URLs of the other peers, by id. The host keeps a *link* (a DEALER socket) open to each peer.
+        #: URLs of the other peers, by id. The host keeps a link open to each of them.
         self.link_urls: dict[str, str] = {}
         # The inputs from which `link_urls` was last computed.
         self._link_sources: tuple[object, ...] = ()
-        # The subset of `link_urls` that is polled.
+        # The subset of `link_urls` that this peer polls; see `Poller`.
         self._polled: dict[str, str] = {}
-        # The cluster id in the routing ids of the current links.
+        # The cluster id with which the current links were opened. It is part of their routing ids; see `Identities`.
         self._link_cluster_id = identities.cluster_id
         self._update_links(now)
 
@@ -248,7 +262,7 @@ class Engine:
         return contacted | self.raft.configuration.urls
 
     def learners(self, now: float) -> dict[str, str]:
-        """Return the URLs of the peers awaiting promotion, by id. Their keys have the writer role."""
+        """Return the URLs of the peers awaiting promotion to members, by id. Their keys are authorized to write."""
         return self._promotion.candidates(self.clients.config_updates.pending, now)
 
     def members(self, now: float) -> list[tuple[str, str]]:
@@ -257,14 +271,15 @@ class Engine:
         return [*(configuration.old or ()), *configuration.peers, *self.outbound.reported_members(now)]
 
     def presumed_members(self, now: float) -> dict[str, str]:
-        """Return the URLs of the listed peers that a missed change may have added, by id. Their keys get the peer role.
+        """Return the URLs of the non-members whose keys are authorized like those of members, by id.
 
-        Without a leader, nobody can tell this peer about such a change, and the new member may need its vote. With a
-        leader, only that leader keeps the role, which it needs to replicate the change.
+        This peer may have missed a membership change that added a peer from its ``peers`` setting. While there is no
+        leader, nobody can tell this peer about the change, and the new member may need its vote. So all such peers are
+        presumed to be members. Once there is a leader, only the leader is, so that it can replicate the change.
         """
         raft = self.raft
         if not raft.is_admitted:
-            return {}  # It takes no part in elections.
+            return {}  # This peer takes no part in elections.
         listed = self._promotion.listed_non_members()
         if not self._has_leader(now):
             return listed
@@ -282,18 +297,22 @@ class Engine:
         Members that ran zmqraft when the snapshot was taken count as zmqraft peers until they respond otherwise.
         """
         if self.is_exclusive:
-            return []  # It admits no zmq-raft peer, and has no request ids that one could miss.
+            return []  # Such a cluster admits no zmq-raft peer.
+
+        # For each other member: True for zmqraft, False for zmq-raft, and None if it has sent no message yet.
         members = {id: self._identities.is_zmqraft(id) for id in self.raft.configuration.urls if id != self.raft.id}
         self.outbound.queries_all = not all(members.values())
-        return [
-            id
-            for id, is_zmqraft in members.items()
-            if is_zmqraft is False or (is_zmqraft is None and id not in self._snapshot_members)
-        ]
+        suspects = []
+        for peer_id, is_zmqraft in members.items():
+            is_unknown = is_zmqraft is None and peer_id not in self._snapshot_members
+            if is_zmqraft is False or is_unknown:
+                suspects.append(peer_id)
+        return suspects
 
     def peers_of_other_clusters(self, now: float) -> set[str]:
         """Return the ids of the peers at whose addresses another cluster has recently responded."""
-        return {id for id, (reason, _) in self._identities.rejections(now).items() if reason is Rejection.WRONG_CLUSTER}
+        rejections = self._identities.rejections(now)
+        return {peer_id for peer_id, (reason, _) in rejections.items() if reason is Rejection.WRONG_CLUSTER}
 
     def routing_id(self, peer_id: str) -> bytes:
         """Return the ZeroMQ routing id for a new connection to a peer."""
@@ -307,10 +326,11 @@ class Engine:
         return self._catch_up.progress if self.raft.role is Role.LEARNER else None
 
     def _handle_poll(self, now: float) -> tuple[str, int, bool]:
-        """Return the admission fields of a poll response. A leader also plans the new entry that admission needs.
+        """Handle a poll, and return the extra fields of its response: (admission record, copied bytes, is caught up).
 
-        The peer keeps polling until it is admitted, so a checkpoint may be skipped. It needs no free disk space beyond
-        the reserve, because replacing a disk is a remedy for a full one.
+        A joining peer is admitted only once a new entry is committed, so a leader also schedules a checkpoint entry.
+        Checkpoints are rate-limited, which is harmless because the peer polls until it is admitted. They are appended
+        even if the disk is nearly full, because operators may fix that by replacing a peer's disk.
         """
         if self.raft.is_leader and now >= self._next_checkpoint_at:
             self._needs_checkpoint = True
@@ -362,7 +382,10 @@ class Engine:
 
     @property
     def is_steady(self) -> bool:
-        """Whether iterations do nothing but replicate, until `expires_at` or an unusual message. Call between them."""
+        """Whether the commit loop may take over, because iterations would do nothing but replicate.
+
+        Read this between iterations. The result holds until `expires_at`, or until an unusual message arrives.
+        """
         raft = self.raft
         clients = self.clients
         identities = self._identities
@@ -372,15 +395,21 @@ class Engine:
             is_settled = raft.role is Role.FOLLOWER and raft.log.last_term == raft.current_term
         return (
             is_settled
+            # The leader is a member, and the configuration and the cluster id are stored.
             and raft.is_configuration_known
             and raft.leader_id in raft.configuration.urls
             and raft.configuration is self.writer.stored_configuration
             and identities.cluster_id == identities.bound_cluster_id == self._link_cluster_id
+            # `_after_step` has seen the current role and term, and there is no pre-vote.
             and self._stage == (raft.role, raft.current_term, False)
+            # The wall clock has not jumped.
             and self.clock.offset is not None
+            # No client waits for a membership change, and updates are accepted.
             and clients.config_updates.deadline == math.inf
             and clients.rejection_reason is None
+            # There is no membership change, disk problem or leadership transfer.
             and not (raft.is_reconfiguring or raft.has_slow_disk or self._disk.is_low or self.transfer.in_progress)
+            # No work is queued for the next iteration.
             and not (self.needs_iteration or self.outbound.resets or len(clients.replies) or self._restore)
         )
 
@@ -391,12 +420,12 @@ class Engine:
 
     @property
     def expires_at(self) -> float:
-        """When a steady engine has other work, which is not urgent enough for an iteration of its own."""
+        """When `is_steady` expires, because other work is due. That work is not urgent enough to wake the peer."""
         return min(self.outbound.next_query_at(), self.raft.extension_expires_at, self.writer.sync_deadline)
 
     @property
     def open_commands(self) -> CommandQueue | None:
-        """`commands`, unless it belongs to a leadership that has ended."""
+        """The `commands` queue, or None if there is none or it belongs to a leadership that has ended."""
         commands = self.commands
         raft = self.raft
         if commands is not None and raft.is_leader and commands.term == raft.current_term:
@@ -405,7 +434,10 @@ class Engine:
 
     @property
     def open_reads(self) -> ReadQueue | None:
-        """`reads`, unless it belongs to a leadership that has ended. A quorum of a later term must not confirm them."""
+        """The `reads` queue, or None if there is none or it belongs to a leadership that has ended.
+
+        A quorum of a later term must not confirm the reads of an earlier term.
+        """
         reads = self.reads
         raft = self.raft
         if reads is not None and raft.is_leader and reads.term == raft.current_term:
@@ -415,7 +447,10 @@ class Engine:
     # --- inputs -----------------------------------------------------------------------------------------------------
 
     def open_reader(self, now: float, wall_seconds: float) -> RequestReader:
-        """Return the reader for messages from the ROUTER socket. Pass declined messages to `receive_request`."""
+        """Return the reader for messages from the ROUTER socket.
+
+        The reader consumes plain updates itself. Pass the messages that it declines to `receive_request`.
+        """
         self._is_synced = False
         self.clock.update(now, wall_seconds)
         self.clients.open_reader()
@@ -423,8 +458,10 @@ class Engine:
 
     def receive(self, frames: Sequence[bytes], now: float, wall_seconds: float) -> None:
         """Handle a message from the ROUTER socket, identity frame first."""
-        if not self.open_reader(now, wall_seconds).offer(frames):
-            self.receive_request(*split_entries([*frames]), now)
+        reader = self.open_reader(now, wall_seconds)
+        if not reader.offer(frames):
+            header, entries = split_entries([*frames])
+            self.receive_request(header, entries, now)
 
     def accept_proposals(self) -> bool:
         """Append the proposals in `commands` to this leader's log, each with all of its entries or none.
@@ -432,9 +469,9 @@ class Engine:
         Accepted entries keep their indexes unless this peer loses leadership. They are never forwarded or retried.
 
         Returns:
-            False if one was refused, which ends the executor's generation: this peer is not the leader of the queue's
-            term, is transferring leadership, is out of disk space (see `append_refusal`), or has too much uncommitted
-            data.
+            False if a proposal was refused. That happens if this peer is not the leader of the queue's term, is
+            transferring leadership, is out of disk space (see `append_refusal`), or has too much uncommitted data. The
+            caller must then replace the executor, because its later proposals build on the refused one.
 
         Raises:
             LocalProtocolError: A proposal has no payloads, or one is empty or exceeds ``max_log_entry_data_size``.
@@ -462,9 +499,10 @@ class Engine:
 
     @property
     def append_refusal(self) -> str | None:
-        """The explanation for clients while this leader has no disk space even for deletes, or None.
+        """Why this leader appends nothing at all, not even entries that delete data, or None if it still does.
 
-        Until then, the executor decides what is worth the remaining space; see `ClientRequests.rejection_reason`.
+        During a less severe shortage of disk space, only `ClientRequests.rejection_reason` is set, and the executor
+        decides which commands may use the remaining space.
         """
         return self.clients.append_refusal
 
@@ -502,13 +540,13 @@ class Engine:
         """Validate a request, and pass it to the handler of its type. The first case that matches applies."""
         if len(frames) == 1:
             # The reader truncates an oversized message to its identity frame.
-            self._drop("oversized message", None)
+            self._drop("oversized message")
             return
         if len(frames) < _FRAMES_MIN:
             raise RemoteProtocolError(f"the message has {len(frames)} frames, but needs at least {_FRAMES_MIN}")
         identity, message_id, message_type, secret = frames[:_FRAMES_MIN]
         if not hmac.compare_digest(secret, self.settings.secret):
-            self._drop("wrong secret", None)
+            self._drop("wrong secret")
             self._warn_wrong_secret(frames, now)
         elif not message_type or not message_id:
             raise RemoteProtocolError("the message has no type or no id")
@@ -517,17 +555,19 @@ class Engine:
         elif (rejection := self._rejection(identity, message_type)) is not None:
             self._reject(identity, message_id, rejection)
         elif is_unknown_extension(message_type):
-            self._drop("unsupported request", None)
+            self._drop("unsupported request")
             self.clients.replies.append([identity, message_id, *encode_unsupported(self.raft.id, message_type)])
         elif self._on_request is not None and message_type in constants.OBJECT_TYPES:
-            if not _FRAMES_MIN < len(frames) <= _FRAMES_MIN + _OBJECT_FRAMES_MAX:
+            # This is a request to an exclusive state machine. The leader queues commands and reads directly.
+            if not _FRAMES_MIN < len(frames) <= _FRAMES_MIN + _CALL_FRAMES_MAX:
                 self.clients.replies.append([identity, message_id, *encode_unsupported(self.raft.id, message_type)])
                 raise RemoteProtocolError(f"a message of type {message_type!r} cannot have {len(frames)} frames")
+            has_body = len(frames) == _FRAMES_MIN + _CALL_FRAMES_MAX
             if caller is None:
-                self._drop("not allowed", None)
-            elif message_type == constants.OBJECT_CALL and len(frames) > _FRAMES_MIN + 1 and self.open_commands:
+                self._drop("not allowed")
+            elif message_type == constants.OBJECT_CALL and has_body and self.open_commands:
                 self._pass_on(self.queue_call, frames, caller, now)
-            elif message_type == constants.OBJECT_QUERY and self._is_query(frames[_FRAMES_MIN:]):
+            elif message_type == constants.OBJECT_QUERY and self._fits_read_queue(frames[_FRAMES_MIN:]):
                 self._pass_on(self.queue_read, frames, caller, now)
             else:
                 self._pass_on(self._on_request, frames, caller)
@@ -554,68 +594,77 @@ class Engine:
                 self.clients.replies.append([identity, *reply])
             self._after_step()
         elif not self.clients.handle(identity, message_id, frames[2:], now):
+            # The engine does not know this type, so the message is meant for the host or the state machine.
             if self._on_message is None:
                 raise RemoteProtocolError(f"unknown message type {message_type[:100]!r}")
             self._pass_on(self._on_message, frames)
 
     def _reject(self, identity: bytes, message_id: bytes, rejection: Rejection) -> None:
         """Drop a request. Only a zmqraft peer is told why, because no other sender understands the reply."""
-        self._drop(rejection.value, None)
+        self._drop(rejection.value)
         if is_peer_connection(identity):
             response = Protocols.REJECTION.encode_response(constants.REJECTED, rejection.value, self.raft.id)
             self.clients.replies.append([identity, message_id, *response])
 
     def queue_call(self, route: Route, _type: bytes, frames: Sequence[bytes], caller: Caller, now: float) -> None:
-        """Add a request with a header and a body to `commands`, or drop it."""
+        """Add a command to `commands`, or drop it if the queue refuses it."""
         assert self.commands is not None
-        if (reason := self.commands.add(*route, caller.key.encode(), frames[0], frames[1], now)) is not None:
-            self._drop(reason, None)
+        header = frames[0]
+        body = frames[1]
+        reason = self.commands.add(*route, caller.key.encode(), header, body, now)
+        if reason is not None:
+            self._drop(reason)
 
     def _receive_query(self, frames: Sequence[bytes], caller: Caller | None, now: float) -> None:
-        if len(frames) != _FRAMES_MIN + _OBJECT_FRAMES_MAX:
+        """Handle a Query, which is a linearizable read of a state machine that is not exclusive."""
+        if len(frames) != _FRAMES_MIN + _CALL_FRAMES_MAX:
             raise RemoteProtocolError(f"a query cannot have {len(frames)} frames")
         if self.is_exclusive:
             self.deny(frames[:3], "this cluster serves replicated objects; call one of their queries instead")
         elif caller is None:
-            self._drop("not allowed", None)
+            self._drop("not allowed")
         elif self.open_reads is None:
             self.clients.replies.append([*frames[:2], encode_redirect(self.raft.known_leader_id)])
         else:
             self._pass_on(self.queue_read, frames, caller, now)
 
-    def _is_query(self, frames: Sequence[bytes]) -> bool:
-        if len(frames) != _OBJECT_FRAMES_MAX:
+    def _fits_read_queue(self, frames: Sequence[bytes]) -> bool:
+        """Return whether the frames after the secret are a header and a body that the open `reads` queue accepts."""
+        if len(frames) != _CALL_FRAMES_MAX:
             return False
         reads = self.open_reads
         return reads is not None and reads.accepts(frames[0])
 
     def stamp_local_reads(self) -> None:
-        """Begin the reads that other threads have added to `reads`."""
+        """Give the reads that other threads have added to `reads` their sequence number and read index."""
         reads = self.open_reads
         if reads is not None and reads.has_unstamped:
             reads.stamp(self.raft.begin_read(), self.raft.commit_index)
 
     def queue_read(self, route: Route, _type: bytes, frames: Sequence[bytes], caller: Caller, now: float) -> None:
-        """Add a request with a header and a body to `reads`, or drop it."""
+        """Add a read, whose ``frames`` are a header and a body, to `reads`. Drop it if the queue refuses it."""
         assert self.reads is not None
         request = (*route, caller.key.encode(), *frames)
         raft = self.raft
-        if (reason := self.reads.add(request, raft.begin_read(), raft.commit_index, now)) is not None:
-            self._drop(reason, None)
+        read_number = raft.begin_read()
+        reason = self.reads.add(request, read_number, raft.commit_index, now)
+        if reason is not None:
+            self._drop(reason)
 
     def _pass_on(self, handler: Callable[..., object], frames: Sequence[bytes], *arguments: object) -> None:
         """Pass a message to a handler of the host, unless its sender has too many unread replies."""
         identity, message_id, message_type = frames[:3]
+        # The size of the reply is not known yet. Assume a large reply, unless its size is checked later.
+        reply_size = 0 if message_type in _TYPES_WITH_LATE_FLOW_CONTROL else COUNTED_SIZE_MIN
         # The status is exempt from flow control: it is small, and operators need it most during an incident.
-        reply_size = 0 if message_type in _CHECKED_LATER else COUNTED_SIZE_MIN
         if message_type == constants.PEER_STATUS or self.unread.has_capacity(identity, reply_size):
             try:
                 handler((identity, message_id), message_type, frames[_FRAMES_MIN:], *arguments)
             except RemoteProtocolError as error:
-                # Not counted against the client, because the state machine may be at fault.
+                # The error does not count against the client in `malformed`, because the handler may be at fault.
                 self._drop("malformed message", error)
         else:
-            self._drop("too many unread replies", None)
+            self._drop("too many unread replies")
 
     def _rejection(self, identity: bytes, message_type: bytes) -> Rejection | None:
         """Return why a request must be rejected, or None."""
@@ -625,7 +674,8 @@ class Engine:
         if message_type == constants.CAPABILITIES or not InboundRpcs.is_peer_type(message_type):
             return None
         if self.is_exclusive and not is_peer_connection(identity):
-            return Rejection.WRONG_STATE_MACHINE  # As the leader, a zmq-raft peer would accept raw updates.
+            # The sender runs zmq-raft. As the leader, it would append updates that bypass the state machine.
+            return Rejection.WRONG_STATE_MACHINE
         return None if self.raft.is_admitted else Rejection.NOT_ADMITTED
 
     def deny(self, frames: Sequence[bytes], reason: str) -> None:
@@ -633,21 +683,21 @@ class Engine:
 
         The reply is an extension, which zmq-raft clients ignore.
         """
-        self._drop("not allowed", None)
+        self._drop("not allowed")
         identity, message_id, _ = frames
         if len(message_id) <= constants.REQUEST_ID_SIZE:
             self.clients.replies.append([identity, message_id, constants.DENIED, reason.encode()])
 
     def _warn_wrong_secret(self, frames: Sequence[bytes], now: float) -> None:
         """Log the sender of a wrong secret, at most once an hour per peer and once an hour for all clients."""
-        # These messages carry the sender's id. A peer without data sends only polls.
+        # Peer RPCs and polls carry the sender's id after the secret. A peer without data sends only polls.
         has_id = InboundRpcs.is_peer_type(frames[2]) or frames[2] == constants.REQUEST_LOG_INFO
         if has_id and len(frames) > _FRAMES_MIN:
             sender = frames[_FRAMES_MIN][:_SENDER_SIZE_MAX].decode(errors="replace")
         elif is_peer_connection(frames[0]):
-            return  # This is no client, and the peer's other messages name it.
+            return  # The sender is a peer. Its other messages have its id, and trigger the warning.
         else:
-            sender = ""
+            sender = ""  # any client
         if self.counters.record_wrong_secret(sender, now):
             logger.warning(
                 "%s: ignoring %s, which has a wrong secret; configure it with this cluster's secret",
@@ -655,7 +705,7 @@ class Engine:
                 f"peer {sender!r}" if sender else "a client",
             )
 
-    def _drop(self, reason: str, error: Exception | None) -> None:
+    def _drop(self, reason: str, error: Exception | None = None) -> None:
         self.dropped[reason] += 1
         logger.debug("%s: dropped a message: %s", self.settings.id, error or reason)
 
@@ -663,11 +713,12 @@ class Engine:
         """Handle a message from the DEALER socket of a peer. Drop it unless it matches a request in flight."""
         self._is_synced = False
         try:
-            if constants.REJECTED in frames[1:2]:
+            marker = frames[1] if len(frames) > 1 else None
+            if marker == constants.REJECTED:
                 self.outbound.receive_rejection(peer_id, frames, now)
-            elif constants.UNSUPPORTED in frames[1:2]:
-                # Even a notice gets this reply, and its message id may equal that of a request in flight.
-                self._drop("unsupported by a peer", None)
+            elif marker == constants.UNSUPPORTED:
+                # Do not match this reply to a request. It may respond to a notice with the same message id.
+                self._drop("unsupported by a peer")
             elif frames and self._poller.is_response(frames[0]):
                 self._receive_poll_response(peer_id, frames, now)
             elif frames and self._catch_up.is_response(frames):
@@ -685,7 +736,8 @@ class Engine:
         if report.record.is_exclusive == self.is_exclusive:
             self.raft.removed.update(report.record.removed)
         else:
-            # A zmqraft peer would have rejected the poll, but zmq-raft does not check routing ids.
+            # The peer has the other kind of state machine. A zmqraft peer rejects such a poll, but zmq-raft responds to
+            # it, so record the rejection here.
             del self._poller.reports[peer_id]
             self._identities.record_rejection(peer_id, Rejection.WRONG_STATE_MACHINE, peer_id, now)
 
@@ -738,6 +790,7 @@ class Engine:
             self._propose(now)
         self._needs_checkpoint = False
         actions = self.outbound.begin_iteration()
+        # A leader that was removed from the cluster must start a transfer.
         if self.transfer.attempt is not None or self.raft.is_removed:
             self.transfer.advance(actions, self.link_urls, now)
             self._after_step()
@@ -756,7 +809,7 @@ class Engine:
         self._disk.tick(now)
 
     def check_disk(self, now: float, snapshot_size: int = 0) -> None:
-        """Check the free disk space, with ``snapshot_size`` bytes for the next snapshot. Call this regularly."""
+        """Check the free disk space, reserving ``snapshot_size`` bytes for the next snapshot. Call this regularly."""
         self._disk.check(now, snapshot_size)
 
     @property
@@ -770,7 +823,9 @@ class Engine:
         reason = None
         if not has_successor:
             reason = self._disk.rejection_reason(now)
-        if (reason is None) != (self.clients.rejection_reason is None):
+        was_rejecting = self.clients.rejection_reason is not None
+        is_rejecting = reason is not None
+        if is_rejecting != was_rejecting:
             logger.warning("%s: %s", self.settings.id, reason or "accepting updates again")
         self.clients.rejection_reason = reason
         self.clients.append_refusal = None if self._disk.spare_size else reason
@@ -790,8 +845,8 @@ class Engine:
     def _propose(self, now: float) -> None:
         """Propose the pending updates, followed by the next configuration or a checkpoint, if any.
 
-        While every link is busy, updates accumulate instead, so that they share one sync. They must precede any other
-        new entry, because their indexes are already assigned.
+        While every link is busy, the updates are not proposed yet, so that more of them share one sync. But they must
+        be proposed before any other new entry, because their indexes are already assigned.
         """
         change = self._next_change(now)
         is_transferring = self.transfer.attempt is not None
@@ -801,7 +856,7 @@ class Engine:
         self.writer.proposals = proposals
         if proposals is not None:
             self.counters.record_proposal(proposals.last_index, len(proposals), now)
-            self.raft.propose(proposals, (), now)
+            self.raft.propose(proposals, configurations=(), now=now)
         if change is not None:
             self._append_change(change, now)
         elif self._needs_checkpoint and not is_transferring:
@@ -818,11 +873,15 @@ class Engine:
             if self.clients.is_holding:
                 return None
             return updates.take(self._promotion.can_start_change, now)
-        elif self.transfer.attempt is None and (promotion := self._promotion.next_change(now)) is not None:
+        elif self.transfer.attempt is None:
+            promotion = self._promotion.next_change(now)
+            if promotion is None:
+                return None
             configuration = promotion
         else:
             return None
-        # Use the newest timestamp in the log instead of the clock, because request ids expire by those timestamps.
+        # No client has requested this change, so generate a request id: a 4-byte timestamp and random bytes. The
+        # timestamps in the log decide when request ids expire, so reuse the newest one instead of reading the clock.
         seconds = self.log.request_index.newest_seconds or 0
         request_id = seconds.to_bytes(4, "big") + self._random.randbytes(constants.REQUEST_ID_SIZE - 4)
         return ConfigChange(configuration, request_id)
@@ -835,6 +894,7 @@ class Engine:
         entry = LogEntry(index, self.raft.current_term, EntryType.CONFIG, change.request_id, encode_json(value))
         logger.info("%s: proposing a configuration at index %d: %s", self.settings.id, index, value)
         self.raft.propose(EntryBatch.from_entries([entry]), [(index, change.configuration)], now)
+        # The set of peers stays the same here. This only resets the state of peers that the change has added again.
         self.outbound.set_peers([*self.outbound.peers])
         self.writer.write()
 
@@ -882,7 +942,10 @@ class Engine:
         return actions
 
     def _maybe_admit(self, now: float) -> None:
-        """Admit this peer if that is safe. The record is updated last, so admission restarts after a crash."""
+        """Admit this peer if that is safe.
+
+        The admitted flag is stored last, after the term and the configuration. So a crash restarts the admission.
+        """
         grant = self.admission.decide(now)
         if grant is not None:
             self.raft.admit(grant.term, grant.configuration, now)
@@ -893,15 +956,16 @@ class Engine:
             self.writer.store_vote(self.admission.record)
 
     def _update_cluster_id(self, actions: list[LinkAction], now: float) -> None:
-        """Bind the cluster id after the first commit, and reconnect the links whose routing ids are outdated."""
+        """Make the cluster id permanent after the first commit, and reconnect the links that use an outdated id."""
         identities = self._identities
-        if identities.cluster_id and not identities.is_bound and min(self.raft.commit_index, self.raft.synced_index):
+        has_durable_commit = self.raft.commit_index > 0 and self.raft.synced_index > 0
+        if identities.cluster_id and not identities.is_bound and has_durable_commit:
             self._persistence.update_cluster_id(identities.cluster_id)
             identities.is_bound = True
         if identities.cluster_id != self._link_cluster_id:
             self._link_cluster_id = identities.cluster_id
             for peer_id in self.link_urls:
-                actions.append(LinkAction(peer_id, None))
+                actions.append(LinkAction(peer_id, message=None))
                 self.link_lost(peer_id, now)
 
     def _update_links(self, now: float) -> None:
@@ -921,12 +985,13 @@ class Engine:
             return
         self._link_sources = sources
         self._polled = polled
-        urls = {id: url for id, url in learned.items() if id != raft.id} | raft.peer_urls
+        urls = {peer_id: url for peer_id, url in learned.items() if peer_id != raft.id}
+        urls |= raft.peer_urls
         self.outbound.set_peers(urls)
         self.link_urls = urls | polled
 
     def _log_sources(self) -> list[str]:
-        """Return the peers from which a learner may catch up."""
+        """Return the peers from which a learner may copy the log: any peer once it is admitted, else the leader."""
         if self.raft.role is not Role.LEARNER:
             return []
         leader_id = self.admission.leader_id
@@ -935,7 +1000,7 @@ class Engine:
     # --- outputs ----------------------------------------------------------------------------------------------------
 
     def take_committed_replies(self) -> ReplyQueue:
-        """Return the replies to the executor's calls that are committed. They need not wait for this peer's sync."""
+        """Return the replies to the committed commands. They need not wait for this peer's own sync."""
         replies = ReplyQueue()
         if (commands := self.open_commands) is None:
             return replies
@@ -946,7 +1011,7 @@ class Engine:
                 self.unread.add_pending(identity, size)
                 replies.append(frames)
             else:
-                self._drop("too many unread replies", None)
+                self._drop("too many unread replies")
         return replies
 
     def take_confirmed_reads(self) -> list[list[bytes]]:
@@ -978,7 +1043,7 @@ class Engine:
         state = ((raft.role, raft.current_term), leader, raft.configuration, self.link_urls)
         if state == self._reported:
             return None
-        changes = Changes(*map(ne, state, self._reported))
+        changes = Changes(*[new != old for new, old in zip(state, self._reported, strict=True)])
         self._reported = state
         return changes
 
@@ -1023,7 +1088,7 @@ class Engine:
         if monitor.is_stalled_leader(now):
             successor = self.transfer.successor_for_stall(now)
         if successor is not None:
-            # A call that has only just begun is not the cause, so its client may retry it.
+            # Fail the running call only if it has caused the stall. If it has just begun, its client may retry it.
             if busy_since is not None and now - busy_since >= BEHIND_DELAY:
                 fail_running_call()
             self.transfer.begin(successor, now, f"the state machine of {self.raft.id} is stalled", force=False)
@@ -1042,11 +1107,11 @@ class Engine:
         self.raft.log.compact(snapshot.index)
 
     def set_compaction_blocker(self, reason: str | None) -> None:
-        """Set the description for clients of what blocks compaction. None clears it."""
+        """Set the text that tells clients what compaction is waiting for. None clears it."""
         self.clients.compaction_waits_for = reason
 
     def _install(self, snapshot: SnapshotBase) -> None:
-        """Durably replace the log with a snapshot from the leader (§7), after the vote and all pending log effects."""
+        """Durably replace the log with a snapshot from the leader (§7). Pending votes and entries are written first."""
         self.writer.store_vote(self.admission.record)
         self.writer.write()
         self.log.install(snapshot)
@@ -1056,7 +1121,7 @@ class Engine:
             configuration = (context.peers_index, ClusterConfiguration.from_value(context.peers))
         self.raft.on_snapshot_installed(snapshot.index, snapshot.term, configuration)
         logger.info("%s: installed the leader's snapshot up to entry %d", self.settings.id, snapshot.index)
-        self._snapshot_members = _members_with_extensions(context)
+        self._snapshot_members = _zmqraft_members_of(context)
         self.clients.on_snapshot_installed()
         self.submitted_index = snapshot.index
         self._restore = snapshot

@@ -2,11 +2,11 @@
 
 A transfer spans several loop iterations:
 
-1. The leader stops accepting updates, and holds new client requests.
+1. The leader stops accepting updates, and *holds* new client requests: it buffers them without replying.
 2. Once the target has every entry and no request to it is in flight, the leader sends a transfer notice (the
    thesis's TimeoutNow, but broadcast) to all zmqraft peers. From then on it sends nothing.
-3. Shortly afterwards, the leader steps down. The notice has ended the leader lease of the followers, so they and the
-   old leader can vote for the target.
+3. Shortly afterwards, the leader steps down. Followers normally refuse to vote shortly after a leader's message (the
+   leader lease), but the notice lifts that rule. So the followers and the old leader can vote for the target.
 4. The held requests are redirected as soon as the new leader is known.
 
 If no zmqraft peer can take over, a forced transfer just steps down, and the followers campaign after their election
@@ -48,6 +48,8 @@ _CONTACT_TIMEOUT_MIN = 1.0
 
 @dataclass(frozen=True, slots=True)
 class _Attempt:
+    """A transfer that has begun. Any of ``targets`` may take over. See `LeadershipTransfer.begin`."""
+
     term: int
     targets: list[str]
     reason: str
@@ -77,10 +79,9 @@ class LeadershipTransfer:
         self.attempt: _Attempt | None = None
         #: Whether the notice has been sent, so that the leader must send nothing more.
         self.notice_sent = False
-        # During an attempt: its timeout. Afterwards: the deadline for releasing the held requests.
+        # During an attempt, this is when the attempt ends. Afterwards, it is when the held requests are released.
         self._deadline = -math.inf
-        # The deadline for a removed leader to start its transfer, even if the state machine has not applied the
-        # removal.
+        # When a removed leader starts its transfer, even if its state machine has not applied the removal by then.
         self._removal_deadline = math.inf
         self._disk_retry_at = -math.inf
         self._stall_retry_at = -math.inf
@@ -118,13 +119,15 @@ class LeadershipTransfer:
     def handle_request(self, frames: Sequence[bytes], now: float) -> Sequence[bytes]:
         """Handle a RequestTransfer message, and return the response."""
         _, _, target_id = Protocols.REQUEST_TRANSFER.decode_request(frames)
+        # The response is (accepted, reason for a refusal, timeout in ms). An empty ``target_id`` means any member.
         if (refusal := self._refusal(target_id, now)) is not None:
             return Protocols.REQUEST_TRANSFER.encode_response(False, refusal, 0)
-        self.begin(target_id or None, now, planned(f"{self._raft.id} received a transfer request"), force=False)
+        reason = planned(f"{self._raft.id} received a transfer request")
+        self.begin(target_id or None, now, reason, force=False)
         return Protocols.REQUEST_TRANSFER.encode_response(True, "", math.ceil(self._timeout * 1000))
 
     def _refusal(self, target_id: str, now: float) -> str | None:
-        """Return why a requested transfer cannot succeed, or None. A failed one would pause writes for nothing."""
+        """Return why a requested transfer cannot succeed, or None. A futile attempt would pause writes for nothing."""
         members = self._other_members
         if not self._raft.is_leader:
             return str(NotLeaderError(self._raft.leader_id))
@@ -146,7 +149,8 @@ class LeadershipTransfer:
     def transfer_on_low_disk(self, peer_ids: Iterable[str], now: float) -> bool:
         """Transfer leadership to the most up-to-date peer in ``peer_ids``, which must all have free disk space.
 
-        Returns False if no peer is eligible. One whose state machine is behind is not, because it would hand back.
+        Returns whether any peer is eligible. A peer whose state machine is behind is not eligible, because it would
+        transfer leadership back.
         """
         raft = self._raft
         members = dict(self._raft.configuration.peers)
@@ -164,7 +168,7 @@ class LeadershipTransfer:
         return bool(eligible)
 
     def successor_for_stall(self, now: float) -> str | None:
-        """Return a member that can take over from a stalled state machine, if an attempt is due.
+        """Return a member that can take over from this leader, whose state machine is stalled, if an attempt is due.
 
         The caller must then `begin` the transfer, because this call already counts as the attempt.
         """
@@ -200,7 +204,10 @@ class LeadershipTransfer:
         ]
 
     def _default_targets(self, now: float) -> list[str]:
-        """Return the members that may take over. One that is behind is better than an election timeout."""
+        """Return the members that may take over, preferring those whose state machines are not behind.
+
+        If no member has caught up, all may take over, because a slow leader is better than an election timeout.
+        """
         members = self._other_members
         if any(self._apply_monitor.is_behind(peer_id, now) for peer_id in members):
             return self._caught_up_members(now) or members
@@ -216,13 +223,14 @@ class LeadershipTransfer:
         if attempt is None:
             self._leave_cluster(now)
         elif now >= self._deadline or not raft.is_leader or raft.current_term != attempt.term:
+            # The attempt is over. After a timeout without a notice, an unforced attempt leaves this peer the leader.
             if raft.current_term == attempt.term and (attempt.force or self.notice_sent):
                 raft.step_down(now, attempt.reason)
             self.attempt = None
             self.notice_sent = False
             self._deadline = now + self._timeout
         elif not self.notice_sent:
-            ready = [*filter(self._is_ready, attempt.targets)]
+            ready = [peer_id for peer_id in attempt.targets if self._is_ready(peer_id)]
             if not ready:
                 return
             self._announce(actions, peer_ids, max(ready), attempt.reason)
@@ -230,7 +238,11 @@ class LeadershipTransfer:
             self._deadline = min(self._deadline, now + _STEP_DOWN_DELAY)
 
     def _leave_cluster(self, now: float) -> None:
-        """Begin the transfer of a removed leader, once the removal has been acknowledged to its client."""
+        """Begin the transfer of a removed leader.
+
+        The leader first waits until it has applied the removal, because only then does the client that requested the
+        removal get its reply.
+        """
         if self._removal_deadline == math.inf:
             self._removal_deadline = now + self._timeout
         if self._is_removal_applied or now >= self._removal_deadline:
@@ -242,12 +254,14 @@ class LeadershipTransfer:
         return self._clients.last_applied >= self._raft.configurations.current_index
 
     def _is_ready(self, peer_id: str) -> bool:
-        # The match index alone is not enough: it does not change when a follower loses its disk.
+        """Return whether a peer has the whole log, and can receive the transfer notice now."""
+        # The state is checked too, because the match index does not change when a follower loses its disk.
         progress = self._raft.progress.get(peer_id)
         return (
             progress is not None
             and self._outbound.is_zmqraft(peer_id)
-            and (progress.state, progress.match) == (ProgressState.REPLICATE, self._raft.log.last_index)
+            and progress.state is ProgressState.REPLICATE
+            and progress.match == self._raft.log.last_index
             and not self._outbound.peers[peer_id].outstanding
         )
 
@@ -258,8 +272,9 @@ class LeadershipTransfer:
         frames = Protocols.TRANSFER_NOTICE.encode_request(
             constants.TRANSFER_NOTICE, self._secret, own_id, term, target_id, reason
         )
-        for peer_id in filter(self._outbound.is_zmqraft, peer_ids):
-            self._outbound.notify(actions, peer_id, frames)
+        for peer_id in peer_ids:
+            if self._outbound.is_zmqraft(peer_id):
+                self._outbound.notify(actions, peer_id, frames)
 
     def release_held_requests(self, now: float) -> None:
         """After an attempt, handle the held requests once a leader is known or the wait times out."""

@@ -1,8 +1,9 @@
 """Persistence of Raft's durable state: the term and vote, the log, and the cluster configuration.
 
-`LogWriter` performs steps 1 to 3 of the host contract in `zmqraft.core.raft`. Writes and syncs normally block the loop,
-once per iteration. A leader with a large batch or a slow disk syncs in the background instead, so that heartbeats keep
-flowing. Its entries count toward the quorum only once that sync has completed.
+`LogWriter` performs steps 1 to 3 of the host contract in `zmqraft.core.raft`. Writes and syncs normally block the
+peer's event loop, once per iteration. A leader with a large batch or a slow disk syncs in the background instead, so
+that heartbeats keep flowing. The leader counts itself toward the quorum for those entries only once that sync has
+completed.
 """
 
 from __future__ import annotations
@@ -62,10 +63,11 @@ class LogWriter:
         self._stored_record = AdmissionRecord.decode(persistence.admission)
         #: The configuration last saved by `store_configuration`.
         self.stored_configuration: ClusterConfiguration | None = None
-        #: The updates proposed in this iteration, until `write_proposals`. They are replicated from memory meanwhile.
+        #: The updates that were proposed in this iteration, but are not written yet. They are replicated from memory.
         self.proposals: EntryBatch | None = None
         #: The background sync in flight.
         self.running_sync: BackgroundSync | None = None
+        # The same sync, until the host collects it with `take_sync`.
         self._unstarted_sync: BackgroundSync | None = None
         #: Bytes of proposals that no sync covers yet.
         self.unsynced_size = 0
@@ -73,13 +75,16 @@ class LogWriter:
     # --- state file -------------------------------------------------------------------------------------------------
 
     def store_vote(self, record: AdmissionRecord) -> None:
-        """Persist the admission record, the term and the vote, if they have changed."""
+        """Persist the term, the vote and the admission record (see `Admission`), if they have changed."""
         raft = self._raft
         stored = self._persistence
         if stored.is_from_zmq_raft and raft.current_term:
-            # Otherwise, the next start would take this peer's torn writes for entries of zmq-raft.
+            # zmq-raft wrote the last record of the state file. Write one of our own, even if nothing has changed. If
+            # the next start finds zmq-raft's record, it trusts entries without a checksum, which may be our torn
+            # writes.
             stored.update_vote(raft.current_term, raft.voted_for)
-        # The record goes first: without it, a term or an entry would look like the data of an admitted peer.
+        # Store the admission record before a new term or entry. Data without a record counts as that of an admitted
+        # peer. The identity check only avoids comparing the fields in every iteration.
         if record is not self._stored_record and record != self._stored_record:
             stored.update_admission(record.encode())
         self._stored_record = record
@@ -98,9 +103,11 @@ class LogWriter:
         stored = self._persistence
         if index < self._log.first_index:
             if stored.peers != peers:
+                # The log has no entry for this configuration, so there is no request id or index to store.
                 stored.update_peers(peers, None, None)
         elif stored.peers_index != index or stored.peers != peers:
-            stored.update_peers(peers, self._log.read(index, index, 0).request_id(0), index)
+            entry = self._log.read(index, index, size_max=0).entry(0)
+            stored.update_peers(peers, entry.request_id, index)
         self.stored_configuration = configuration
 
     # --- log --------------------------------------------------------------------------------------------------------
@@ -109,7 +116,7 @@ class LogWriter:
         """Apply the core's pending log effects, without syncing. Consecutive appends share one write."""
         effects = self._raft.take_log_effects()
         batches: list[EntryBatch] = []
-        for next_position, effect in enumerate(effects, 1):
+        for position, effect in enumerate(effects):
             if isinstance(effect, TruncateLog):
                 logger.warning(
                     "%s: truncating the log after index %d: uncommitted entries conflict with the new leader's log",
@@ -122,14 +129,19 @@ class LogWriter:
                 self._log.append(EntryBatch.from_entries([LogEntry.checkpoint(effect.index, effect.term)]))
             elif isinstance(effect.entries, EntryBatch):
                 batches.append(effect.entries)
-                if next_position == len(effects) or not isinstance(effects[next_position], AppendToLog):
+                next_effect = effects[position + 1] if position + 1 < len(effects) else None
+                if not isinstance(next_effect, AppendToLog):
                     self._log.append(EntryBatch.join(batches))
                     batches = []
             else:
                 raise TypeError(f"entries must be an EntryBatch, not {type(effect.entries).__name__}")
 
     def adopt_unwritten(self, entries: EntryBatch) -> None:
-        """Take over the entries that the commit loop has appended in this iteration, but has not written."""
+        """Take over entries that are in Raft's log, but not written yet.
+
+        The commit loop (_speedups/commit_loop.pyx), which runs the iterations of a steady cluster, leaves such entries
+        behind if it returns to the engine in the middle of an iteration.
+        """
         self._raft.adopt_unwritten(entries)
         self.proposals = entries if self._raft.is_leader else None
 
@@ -151,7 +163,7 @@ class LogWriter:
 
     @property
     def syncs_in_background(self) -> bool:
-        """Whether the next sync belongs in the background. A new configuration is always synced in the loop."""
+        """Whether the next sync belongs in the background. The sync of a new configuration always blocks."""
         raft = self._raft
         is_slow = self.unsynced_size >= self._limits.background_size_min or raft.has_slow_disk
         is_eligible = raft.is_leader and raft.configuration is self.stored_configuration
@@ -163,6 +175,7 @@ class LogWriter:
             return
         self.unsynced_size = 0
         run = self._log.begin_sync()
+        # None means that there is nothing left to sync in the background.
         if run is None:
             self._raft.log_synced()
         else:
@@ -183,7 +196,7 @@ class LogWriter:
             self._raft.log_synced(sync.last_index)
 
     def abandon_sync(self) -> None:
-        """Ignore the sync in flight after a change of role or term, because its entries may be truncated."""
+        """Ignore the sync in flight. After a change of role or term, the entries that it covers may be truncated."""
         self.running_sync = None
 
     @property
@@ -198,7 +211,7 @@ class LogWriter:
     def lags_quorum(self) -> bool:
         """Whether the followers have committed the entries that this leader is still syncing.
 
-        If they have not, their disks are just as slow, and none of them would be a better leader.
+        Only then is this leader's disk slower than the disks of a quorum, so that another leader would do better.
         """
         return self.running_sync is not None and self._raft.commit_index >= self.running_sync.last_index
 

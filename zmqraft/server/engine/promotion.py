@@ -1,9 +1,12 @@
 """Promotion of learners to voting members.
 
-A new peer cannot be admitted without a leader. If a quorum depended on it before its admission, the cluster would be
-permanently unavailable. The leader therefore first polls each new peer at its future URL (compare thesis §4.2.1). This
-applies to an operator's changes, and to the peers in the leader's own peer list, which it adds automatically unless
-they were ever removed.
+A new peer starts as a *learner*: it copies the log, but does not vote until it is *admitted* (see `Admission`).
+Admission needs a leader. So if a quorum depended on a peer that is not admitted yet, the cluster could become
+permanently unavailable. The leader therefore polls each new peer before it adds the peer (compare thesis §4.2.1). A
+*report* is the response to such a poll.
+
+New peers come from two sources. An operator may request a membership change. And the leader automatically adds the
+*listed* peers, which are those in its ``peers`` setting, unless they were ever removed.
 """
 
 from __future__ import annotations
@@ -25,8 +28,11 @@ _TIMEOUT = 8.0
 
 
 def _is_ready(peer_id: str, report: PollResponse) -> bool:
-    # After a promotion that was never committed, the peer considers itself a member and stops catching up.
-    was_promoted = peer_id in report.configuration and peer_id not in report.configuration.voters[0]
+    """Return whether a learner's report shows that it can become a member."""
+    # After a promotion that was never committed, the peer considers itself a member and stops catching up. Its joint
+    # configuration then has the peer only among the new members.
+    old_members = report.configuration.voters[0]
+    was_promoted = peer_id in report.configuration and peer_id not in old_members
     return report.record.is_admitted and (report.is_caught_up or was_promoted)
 
 
@@ -38,7 +44,7 @@ class Promotion:
         self._listed = dict(settings.peer_urls)
         self._identities = identities
         self._poller = poller
-        # The pending change.
+        # The operator's change that waits for its new peers.
         self._change: ClusterConfiguration | None = None
         # The bytes downloaded by each new peer.
         self._copied: dict[str, int] = {}
@@ -59,33 +65,35 @@ class Promotion:
         return {peer_id: url for peer_id, url in self._listed.items() if peer_id not in known}
 
     def _awaited_peers(self, change: ClusterConfiguration, now: float) -> dict[str, str]:
-        """Return the peers that a change adds, and its existing members that may not be admitted."""
+        """Return the URLs of the peers that a change must wait for: new peers, and members that may not be admitted."""
         if not change.is_joint:
             return {}
         rejections = self._identities.rejections(now)
-        unmatched = {peer_id for peer_id, progress in self._raft.progress.items() if progress.match == 0}
-        return {
-            peer_id: url
-            for peer_id, url in change.peers
-            if peer_id != self._raft.id
-            and (
-                peer_id not in self._raft.configuration
-                or peer_id in unmatched
-                or rejections.get(peer_id) == (Rejection.NOT_ADMITTED, peer_id)
-            )
-        }
+        never_acknowledged = {peer_id for peer_id, progress in self._raft.progress.items() if progress.match == 0}
+        awaited = {}
+        for peer_id, url in change.peers:
+            is_new = peer_id not in self._raft.configuration
+            # A rejection is (reason, id of the peer that has responded).
+            says_unadmitted = rejections.get(peer_id) == (Rejection.NOT_ADMITTED, peer_id)
+            may_be_unadmitted = says_unadmitted or peer_id in never_acknowledged
+            if peer_id != self._raft.id and (is_new or may_be_unadmitted):
+                awaited[peer_id] = url
+        return awaited
 
     def next_change(self, now: float) -> ClusterConfiguration | None:
         """Return the joint configuration that adds the listed learners that have caught up, or None."""
         raft = self._raft
-        if not self._poller.reports or raft.is_reconfiguring or raft.is_removed or not raft.has_committed_in_term:
+        if not self._poller.reports:
+            return None
+        if raft.is_reconfiguring or raft.is_removed or not raft.has_committed_in_term:
             return None
         ready = {id for id, report in self._poller.recent(now).items() if _is_ready(id, report)}
         change = None
         for peer_id, url in self.listed_non_members().items():
             if peer_id in ready:
-                # The list may conflict with the configuration, for example by reusing a member's URL for a new id.
-                peers = [*(change or raft.configuration).peers, (peer_id, url)]
+                base = change or raft.configuration
+                peers = [*base.peers, (peer_id, url)]
+                # Skip a listed peer that conflicts with the configuration, for example by reusing a member's URL.
                 with contextlib.suppress(ChangeRejectedError):
                     change = build_joint_config(raft.configuration, peers)
         return change
@@ -95,7 +103,7 @@ class Promotion:
 
         Raises:
             ChangeRejectedError: A quorum would need peers that are not admitted and are making no progress, or a new
-                peer has the other kind of state machine.
+                peer has another kind of state machine (see `Rejection.WRONG_STATE_MACHINE`).
         """
         raft = self._raft
         reports = self._poller.recent(now)
@@ -103,9 +111,11 @@ class Promotion:
         missing = self._awaited_peers(change, now).keys() - admitted
         if not missing:
             return True
-        if mismatched := [peer_id for peer_id in self._identities.mismatched_peers(now) if peer_id in missing]:
+        mismatched = [peer_id for peer_id in self._identities.mismatched_peers(now) if peer_id in missing]
+        if mismatched:
             raise ChangeRejectedError("Error", self._identities.explain_mismatch(mismatched))
-        # Keeping up with new writes is not progress: such a peer is blocked by something else, possibly this change.
+        # Progress means that a missing peer has copied more bytes. A peer that has caught up does not count, although
+        # it keeps copying new writes. Something else blocks its admission, possibly this very change.
         copied = {id: report.copied_size for id, report in reports.items() if id in missing and not report.is_caught_up}
         if change is not self._change or copied != self._copied:
             self._change = change
@@ -114,9 +124,11 @@ class Promotion:
         responsive = {
             peer_id for peer_id, progress in raft.progress.items() if now < progress.last_contact + REPORT_TTL / 2
         }
-        if is_quorum({raft.id, *responsive, *admitted} - missing, change.voters):
-            # Waiting for a peer that is a member already would not make the cluster any more available.
-            return now >= self._progress_at + _GRACE_PERIOD or missing <= raft.configuration.urls.keys()
+        available = {raft.id, *responsive, *admitted} - missing
+        if is_quorum(available, change.voters):
+            # Waiting for peers that are members already would not make the cluster any more available.
+            are_all_members = missing <= raft.configuration.urls.keys()
+            return are_all_members or now >= self._progress_at + _GRACE_PERIOD
         if now < self._progress_at + _TIMEOUT:
             return False
         raise ChangeRejectedError(

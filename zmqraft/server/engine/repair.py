@@ -1,11 +1,13 @@
 """Repairs the corrupt entries of a peer's log before the peer starts, without sockets or clocks.
 
-The peer may have acknowledged such an entry, so it takes no part in Raft until it has the entry again, or proof that it
-was never committed. It asks all members, and accepts any of these (docs/protocol.md, "Repair"):
+The peer may have acknowledged a corrupt entry. So it takes no part in Raft until it has the entry again, or has proof
+that the entry was never committed. In periodic *rounds*, it asks all members for any of these (docs/protocol.md,
+"Repair"):
 
-- **A copy** that matches the stored checksum. One that does not match proves nothing, because it may be stale.
+- **A copy** of the entry that matches the stored checksum. A different entry proves nothing, because it may be stale.
 - **A snapshot** that covers the entry, because snapshots hold only committed state.
-- **The leader's log.** If that has another committed entry at this index, or ends before it, the entry is dropped.
+- **Proof from the leader.** If the leader's log has another committed entry at this index, or ends before this index,
+  the corrupt entry was never committed, and is dropped.
 
 Meanwhile, the peer serves its own intact entries, so that members with different corrupt entries repair each other. See
 Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage" (FAST 2018).
@@ -32,7 +34,7 @@ from zmqraft.protocol.packing import unpack
 from zmqraft.protocol.schema import encode_unsupported, is_unknown_extension
 from zmqraft.server.config.settings import Settings
 from zmqraft.server.engine.peers.copies import COPY_SIZE_MAX, encode_copy, encode_snapshot_copy
-from zmqraft.server.engine.peers.identities import NONCE_SIZE, Identities, is_peer_connection, routing_id
+from zmqraft.server.engine.peers.identities import NONCE_SIZE, Identities, routing_id
 from zmqraft.server.engine.peers.polling import AdmissionRecord
 from zmqraft.storage import OS_FILE_SYSTEM, FileSystem, SnapshotFile, SnapshotWriter
 from zmqraft.storage.fs.token_file import corruption_detail
@@ -53,7 +55,7 @@ _ROUND_INTERVAL: Final = 0.5
 _DOWNLOAD_TIMEOUT: Final = 10.0
 #: Seconds between progress messages.
 _LOG_INTERVAL: Final = 10.0
-#: A message id is a counter followed by one of these tags.
+#: A message id is a counter followed by one of these tags, which tells the type of the response.
 _COPY_TAG: Final = b"c"
 _SNAPSHOT_TAG: Final = b"s"
 _CONFIG_TAG: Final = b"m"
@@ -68,8 +70,8 @@ def stored_members(settings: Settings, state: PersistenceBase) -> dict[str, str]
 
 
 def settings_for_log(settings: Settings, state: PersistenceBase) -> Settings:
-    """Return the settings with what opening the log must know about the peer's other state."""
-    # A peer stores any of these only after it has created its log.
+    """Return a copy of the settings, with the facts from the state file that are needed to open the log."""
+    # A peer stores a term, an admission record or members only after it has created its log, so the log must exist.
     has_state = state.current_term > 0 or state.admission is not None or state.peers is not None
     is_only_member = stored_members(settings, state).keys() == {settings.id}
     return replace(
@@ -101,8 +103,8 @@ class _Download:
 class Repair:
     """The repair of one range of corrupt entries. Once it `is_done`, close it and open the log again.
 
-    The host keeps a link to each of `urls`, and sends the result of `take_requests` after each input, and at
-    `deadline`. Any method may raise StorageError or OSError.
+    The host keeps a connection (a *link*) to each of `urls`. After each input, and at `deadline`, it sends the messages
+    from `take_requests`. Any method may raise StorageError or OSError.
 
     Args:
         settings: The peer's settings.
@@ -112,7 +114,8 @@ class Repair:
         fs: The file system of the log.
 
     Raises:
-        CorruptionError: ``error`` itself, if it is not about entries with checksums, or there is no other member.
+        CorruptionError: ``error`` is raised again if other peers cannot repair it: it is not about entries with
+            checksums, the entries are already covered by the snapshot, or there is no other member.
     """
 
     def __init__(
@@ -131,10 +134,13 @@ class Repair:
         if corrupt is None or not self.urls:
             raise error
         # The members in the state file may all have been replaced since, so ask the configured peers too.
-        self.urls |= {peer.id: peer.url for peer in settings.known_peers if peer.id not in (settings.id, *self.members)}
+        for peer in settings.known_peers:
+            if peer.id != settings.id and peer.id not in self.members:
+                self.urls[peer.id] = peer.url
         self._snapshot = SnapshotFile.open(settings.data.snapshot_path, fs=fs)
         if corrupt.last <= self._snapshot.index:
-            # Only the structure of a file is needed below the snapshot, and no newer snapshot would restore that.
+            # Entries that the snapshot covers are not needed, so the error must concern the structure of their file. A
+            # newer snapshot would not restore that structure.
             self._snapshot.close()
             raise error
         self._settings = settings
@@ -142,7 +148,7 @@ class Repair:
         self._random = random
         self._fs = fs
         self._record = AdmissionRecord.decode(state.admission)
-        self._identities = Identities(settings.id, state.cluster_id, b"", is_exclusive=self._record.is_exclusive)
+        self._identities = Identities(settings.id, state.cluster_id, run_id=b"", is_exclusive=self._record.is_exclusive)
         self._path = corrupt.path
         self._first_index = max(corrupt.first, self._snapshot.index + 1)
         self._last_index = corrupt.last
@@ -153,13 +159,13 @@ class Repair:
         self._round_count = 0
         self._message_count = 0
         self._requests: list[tuple[str, list[bytes]]] = []
-        # Why each peer that has responded was of no help.
+        # For `describe`: why each peer that has responded could not help, by id.
         self._reasons: dict[str, str] = {}
         self._download: _Download | None = None
         self._log_at = -math.inf
         #: When `take_requests` starts the next round.
         self.deadline = -math.inf
-        #: Whether the log is worth opening again. It may have more corruption.
+        #: Whether this repair has ended, so that the log should be opened again. That may reveal more corruption.
         self.is_done = False
         logger.error("%s: %s: %s; repairing it automatically", settings.id, error.path, corruption_detail(error))
 
@@ -175,7 +181,7 @@ class Repair:
         self._snapshot.close()
 
     def routing_id(self, peer_id: str) -> bytes:
-        """Return the routing id of a new link, with which members of other clusters reject its requests."""
+        """Return the routing id of a new link. It names this cluster, so that other clusters reject the requests."""
         nonce = self._random.randbytes(NONCE_SIZE)
         return routing_id(nonce, peer_id, self._identities.cluster_id, is_exclusive=self._record.is_exclusive)
 
@@ -203,7 +209,7 @@ class Repair:
         has_restored_some = self._next_index > self._first_index
         is_stuck = self._next_index == self._round_index and self._download is None
         if has_restored_some and is_stuck:
-            # The rest may be a torn write, which no member has, and which opening the log removes.
+            # The remaining entries may be a torn write, which no member has. Opening the log again removes those.
             self._finish()
             return
         self._round_index = self._next_index
@@ -220,7 +226,8 @@ class Repair:
         secret = self._settings.secret
         for peer_id in self.urls:
             self._request_copy(peer_id)
-            request = Protocols.REQUEST_CONFIGURATION.encode_request(constants.REQUEST_CONFIG, secret, False)
+            is_peer = False  # The member list is enough; a peer's request would also return the log position.
+            request = Protocols.REQUEST_CONFIGURATION.encode_request(constants.REQUEST_CONFIG, secret, is_peer)
             self._send(peer_id, _CONFIG_TAG, request)
 
     def _send(self, peer_id: str, tag: bytes, frames: list[bytes]) -> None:
@@ -237,7 +244,10 @@ class Repair:
         self._send(download.peer_id, _SNAPSHOT_TAG, Protocols.COPY_SNAPSHOT.encode_request(*values))
 
     def _request_committed(self, leader_id: str) -> None:
-        position = (self._next_index - 1, self._last_index - self._next_index + 1, None)
+        """Request the leader's committed entries in the corrupt range."""
+        previous_index = self._next_index - 1
+        count = self._last_index - previous_index
+        position = (previous_index, count, None)  # no snapshot offset
         self._send(leader_id, _ENTRIES_TAG, encode_position(self._settings.secret, position, is_zmqraft=False))
 
     # --- responses --------------------------------------------------------------------------------------------------
@@ -250,7 +260,7 @@ class Repair:
         try:
             if response[0] == constants.REJECTED:
                 _, reason, _ = Protocols.REJECTION.decode_response(response)
-                if peer_id not in self._reasons:
+                if peer_id not in self._reasons:  # Log the first rejection in the next round.
                     self._log_at = -math.inf
                 self._reasons[peer_id] = f"rejects this peer: {reason}"
             elif response[0] == constants.DENIED:
@@ -286,8 +296,9 @@ class Repair:
             self._request_copy(peer_id)
             return
         self._reasons[peer_id] = "has no such entry"
-        # The first round gives the other members the chance to send the entries, which is cheaper.
-        if snapshot_index >= self._next_index and self._download is None and self._round_count > 1:
+        # Copying entries is cheaper than copying a snapshot, so give the other members one round to send them.
+        snapshot_covers_entry = snapshot_index >= self._next_index
+        if snapshot_covers_entry and self._download is None and self._round_count > 1:
             self._download = _Download(peer_id, now)
             self._request_chunk(self._download)
 
@@ -309,14 +320,16 @@ class Repair:
 
     def _receive_config(self, peer_id: str, response: list[bytes]) -> None:
         is_leader, _, peers, cluster_id, *_ = Protocols.REQUEST_CONFIGURATION.decode_response(response)
-        # zmq-raft sends no cluster id. A cluster that was just founded has none yet, and so has not rejected this peer.
-        if cluster_id is not None and self._state.cluster_id not in (None, cluster_id):
+        # Ignore the peers of another cluster. A cluster that was just founded has no id yet, so its peers respond
+        # instead of rejecting the request. zmq-raft sends no id at all, and cannot be checked.
+        own_cluster_id = self._state.cluster_id
+        if cluster_id is not None and own_cluster_id is not None and cluster_id != own_cluster_id:
             return
         try:
             urls = ClusterConfiguration.from_value(peers).urls
         except ValueError as error:
             raise RemoteProtocolError(f"invalid configuration: {error}") from error
-        urls = {each: url for each, url in urls.items() if each != self._settings.id}
+        urls = {member_id: url for member_id, url in urls.items() if member_id != self._settings.id}
         # Only the leader's URLs replace known ones, because another member's may be outdated.
         if not is_leader:
             self.urls = urls | self.urls
@@ -326,13 +339,13 @@ class Repair:
             self._send(peer_id, _LOG_INFO_TAG, request)
 
     def _receive_log_info(self, peer_id: str, response: list[bytes]) -> None:
-        is_leader, _, term, first_index, last_applied, _, last_index, *_ = Protocols.REQUEST_LOG_INFO.decode_response(
-            response
-        )
+        values = Protocols.REQUEST_LOG_INFO.decode_response(response)
+        is_leader, _, term, first_index, last_applied, _, last_index, *_ = values
         if not is_leader:
             return
         if last_index < self._next_index and term >= self._state.current_term:
-            # A leader has every entry that this peer's acknowledgments up to the leader's term can commit.
+            # The leader's log ends before the corrupt entry, and its term is at least this peer's term. Such a leader
+            # has every entry that this peer's acknowledgments could commit, so the corrupt entry is not one of them.
             drop_uncommitted(self._path, self._next_index, fs=self._fs)
             self.is_done = True
         elif first_index > self._next_index:
@@ -355,6 +368,7 @@ class Repair:
         if repair_entries(self._path, committed, fs=self._fs):
             self._advance(len(committed))
         else:
+            # The leader has committed other entries, so the corrupt ones were dropped.
             self.is_done = True
 
     def _receive_chunk(self, peer_id: str, response: list[bytes], now: float) -> None:
@@ -366,8 +380,9 @@ class Repair:
             download.writer = self._begin_snapshot(index, term, size, context, removed)
             download.size = size
         writer = download.writer
-        if (index, term, size) != (writer.index, writer.term, download.size) or offset + len(chunk) > size:
-            # The member has taken a newer snapshot.
+        is_same_snapshot = (index, term, size) == (writer.index, writer.term, download.size)
+        if not is_same_snapshot or offset + len(chunk) > size:
+            # The member has taken a newer snapshot, so start over.
             download.abort()
             self._request_chunk(download)
             return
@@ -381,7 +396,7 @@ class Repair:
         logger.warning("%s: replaced the entries with the snapshot of %s up to %d", self._settings.id, peer_id, index)
 
     def _begin_snapshot(self, index: int, term: int, size: int, context: bytes, removed: list[str]) -> SnapshotWriter:
-        """Store what must be durable before a snapshot is, and return its writer."""
+        """Return the writer for a new snapshot. Its term and the ids of the removed peers are stored first."""
         parsed = parse_context(context)
         try:
             validate_incoming(self._snapshot, index, term, size, parsed)
@@ -400,12 +415,14 @@ class Repair:
 
     def receive(self, frames: Sequence[bytes], wall_seconds: float) -> list[bytes] | None:
         """Handle a message from the ROUTER socket, identity frame first, and return the reply, if any."""
-        if len(frames) < 4 or len(frames[1]) > constants.ECHOED_ID_SIZE_MAX:
+        if len(frames) < 4:  # identity, message id, type and secret
             return None
         identity, message_id, *request = frames
-        if not hmac.compare_digest(request[1], self._settings.secret):
+        secret = request[1]
+        if len(message_id) > constants.ECHOED_ID_SIZE_MAX or not hmac.compare_digest(secret, self._settings.secret):
             return None
-        if is_peer_connection(identity) and (rejection := self._identities.check(identity)) is not None:
+        rejection = self._identities.check(identity)
+        if rejection is not None:
             response = Protocols.REJECTION.encode_response(constants.REJECTED, rejection.value, self._settings.id)
             return [identity, message_id, *response]
         with contextlib.suppress(RemoteProtocolError):
@@ -414,7 +431,11 @@ class Repair:
         return None
 
     def _respond(self, request: list[bytes], wall_seconds: float) -> list[bytes]:
-        """Return no frames for a request that needs the log. In particular, a poll must not find an empty peer."""
+        """Return the frames of the response, or an empty list to send none.
+
+        Requests that need the open log get no response. In particular, a joining peer that polls this peer must not
+        conclude that this peer has no data.
+        """
         message_type = request[0]
         if message_type == constants.COPY_ENTRIES:
             _, _, first, last = Protocols.COPY_ENTRIES.decode_request(request)
@@ -425,7 +446,10 @@ class Repair:
             return encode_snapshot_copy(self._snapshot, offset, self._record.removed)
         if message_type == constants.REQUEST_CONFIG:
             peers = [list(peer) for peer in self.members.items()]
-            return Protocols.REQUEST_CONFIGURATION.encode_response(False, None, peers, self._identities.cluster_id)
+            is_leader = False
+            leader_id = None
+            cluster_id = self._identities.cluster_id
+            return Protocols.REQUEST_CONFIGURATION.encode_response(is_leader, leader_id, peers, cluster_id)
         if message_type == constants.PEER_STATUS:
             return Protocols.PEER_STATUS.encode_response(self._status(wall_seconds))
         if is_unknown_extension(message_type):

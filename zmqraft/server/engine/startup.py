@@ -32,7 +32,7 @@ def open_raft(
 
     Raises:
         ConfigurationError: The state machine is ahead of the log.
-        CorruptionError: The log contains an invalid configuration, or the state file has lost its end.
+        CorruptionError: The log contains an invalid configuration, or the state file has lost its last records.
     """
     if last_applied > log.last_index:
         raise ConfigurationError(
@@ -44,7 +44,8 @@ def open_raft(
     if current_term < log.last_term:
         if not persistence.is_from_zmq_raft:
             raise lost_term_error(str(settings.data.raft_path), current_term, log.last_term)
-        # A vote is valid only in the term in which it was cast.
+        # zmq-raft may leave the stored term behind the log, so adopt the log's term. The stored vote is from an earlier
+        # term, so it is void.
         current_term = log.last_term
         voted_for = None
     return Raft(
@@ -77,38 +78,46 @@ def open_raft(
 def _is_configuration_known(log: LogBase) -> bool:
     """Return False if the snapshot was installed without a configuration, and the log contains none either.
 
-    Such snapshots have an unknown context; see `SnapshotContext.unknown`.
+    Such a snapshot has no peers, but a nonzero ``requests_expired_until``; see `SnapshotContext.unknown`.
     """
     context = log.snapshot.context
     is_missing = context.peers is None and context.requests_expired_until > 0
-    return not is_missing or any(index >= log.first_index for index in log.config_indexes())
+    if not is_missing:
+        return True
+    return any(index >= log.first_index for index in log.config_indexes())
 
 
 def recover_configurations(settings: Settings, log: LogBase, persistence: PersistenceBase) -> ConfigurationHistory:
     """Return the snapshot's configuration, followed by those in the log.
 
-    If the snapshot has none, the base comes from the state file, or else is derived from the first change. The
-    configured peer list may have been edited, so it is used only if nothing is stored.
+    If the snapshot has no configuration, the history starts with that of the state file, or with the old members of the
+    first change in the log. The ``peers`` setting may have been edited, so it is used only if nothing is stored.
     """
     configurations: list[tuple[int, ClusterConfiguration]] = []
     for index in log.config_indexes():
         if index >= log.first_index:
             try:
-                configurations += configurations_of(log.read(index, index, 0))
+                configurations += configurations_of(log.read(index, index, size_max=0))
             except RemoteProtocolError as error:
                 raise CorruptionError(f"the log contains an invalid configuration: {error}") from error
     context = log.snapshot.context
     if settings.local:
-        # The stored address may be outdated, and no other member needs to agree on the new one.
+        # A local peer is the only member. Its stored address may be outdated, and no other peer has to agree on a new
+        # one. So the settings replace each stored configuration that has the same ids.
         own = ClusterConfiguration.from_value(settings.peer_urls)
-        changes = [(index, own if each.urls.keys() == own.urls.keys() else each) for index, each in configurations]
+        changes = []
+        for index, stored in configurations:
+            has_same_ids = stored.urls.keys() == own.urls.keys()
+            changes.append((index, own if has_same_ids else stored))
         return ConfigurationHistory(own, context.peers_index, changes)
     if context.peers is not None:
         return ConfigurationHistory(ClusterConfiguration.from_value(context.peers), context.peers_index, configurations)
     base = ClusterConfiguration.from_value(persistence.peers or settings.peer_urls)
-    if (persistence.peers_index or 0) >= log.first_index or persistence.peers is None:
+    is_stored_from_log = (persistence.peers_index or 0) >= log.first_index
+    if is_stored_from_log or persistence.peers is None:
+        # The state file does not tell who the members were before the log began. The log's first change does.
         change = base
         if configurations:
             _, change = configurations[0]
         base = ClusterConfiguration(change.old or change.peers)
-    return ConfigurationHistory(base, 0, configurations)
+    return ConfigurationHistory(base, base_index=0, entries=configurations)

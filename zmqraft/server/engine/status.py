@@ -22,7 +22,9 @@ SECONDS: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.
 #: Bucket upper bounds for histograms of entry counts.
 ENTRIES: Final = (1, 4, 16, 64, 256, 1024, 4096, 16384)
 
+#: The prefix of the reason for a leader change that is not a failover; see `planned`.
 _PLANNED_TAG: Final = "planned: "
+#: The settings that should be equal on all peers.
 _SHARED_SETTINGS: Final = (
     "election_timeout_min",
     "election_timeout_max",
@@ -42,15 +44,16 @@ _WARNING_INTERVAL: Final = 3600.0
 
 
 def planned(reason: str) -> str:
-    """Tag the reason for a leader change as a restart, a deploy or an operator's request, which is not a failover.
+    """Mark the reason for a leader change as planned, so that the change does not count as a failover.
 
-    The tag is part of the text, so that it reaches the other peers in transfer notices and vote requests.
+    Restarts, deploys and operators' requests are planned. The mark is part of the text, so that it reaches the other
+    peers in transfer notices and vote requests.
     """
     return _PLANNED_TAG + reason
 
 
 def is_planned(reason: str) -> bool:
-    """Return whether the reason for a leader change is from `planned`."""
+    """Return whether `planned` has marked the reason for a leader change."""
     return reason.startswith(_PLANNED_TAG)
 
 
@@ -137,11 +140,11 @@ class Counters:
         self.leaders.append((leader_id, term, wall_seconds, reason))
 
     def record_wrong_secret(self, sender: str, now: float) -> bool:
-        """Record a wrong secret from a peer id, or from any client if empty. Return whether a warning is due."""
+        """Record a wrong secret, and return whether to warn. ``sender`` is a peer id, or "" for any client."""
         if sender not in self._warn_at and len(self._warn_at) >= _WRONG_SECRETS_MAX:
             return False
         self._wrong_secret_at[sender] = now
-        if now < self._warn_at.get(sender, now):
+        if now < self._warn_at.get(sender, -math.inf):
             return False
         self._warn_at[sender] = now + _WARNING_INTERVAL
         return True
@@ -163,7 +166,7 @@ class Counters:
 
 
 def raft_status(raft: Raft, peers: Mapping[str, RemotePeer], now: float) -> dict[str, Any]:
-    """Return the status fields of the core. zmq-raft's web monitor dictates the first four."""
+    """Return the status fields of Raft. The first four have the names that zmq-raft's web monitor expects."""
     contact_at = raft.last_contact(now)
     return {
         "state": raft.role.value.capitalize(),
@@ -188,7 +191,7 @@ def raft_status(raft: Raft, peers: Mapping[str, RemotePeer], now: float) -> dict
 
 
 def log_status(log: LogBase) -> dict[str, Any]:
-    """Return the status fields of the log. zmq-raft's web monitor dictates the first three."""
+    """Return the status fields of the log. The first three have the names that zmq-raft's web monitor expects."""
     return {
         "firstIndex": log.first_index,
         "lastIndex": log.last_index,

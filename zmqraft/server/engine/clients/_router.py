@@ -1,8 +1,11 @@
 """The hot path for updates on the leader and for all messages on the ROUTER socket. Fallback for router.pyx.
 
-Handles non-duplicate updates (the common case): appends them to the current batch, and replies once they are applied.
-All other messages are returned as frames. Only the client that sent a request most recently waits for its entry.
-See docs/protocol.md, "Updates".
+`RequestReader` reads the socket, and collects new updates in a batch. All other messages are returned as frames.
+`WaitingUpdates` remembers the client of each update until its entry is applied. If an update is retried on another
+connection, only the latest connection gets the reply. `ReplyQueue` holds the replies until they may be sent. See
+docs/protocol.md, "Updates".
+
+A message is *authenticated* if it has the cluster's secret. ``identity`` is the socket identity of a connection.
 
 Import this module through `zmqraft.server.engine.clients.router`.
 """
@@ -21,13 +24,14 @@ from zmqraft.protocol.connections import key_of, source_of
 from zmqraft.protocol.log_index import BatchBuilder
 from zmqraft.protocol.schema import Protocols
 
-#: Identity, message id, type, secret, leader id, term, previous index, previous term, commit index; then the entries.
+#: The number of frames before the entries of an AppendEntries: identity, message id, type, secret, leader id, term,
+#: previous index, previous term and commit index.
 _APPEND_FRAMES = 9
-#: Identity, message id, type, secret.
+#: The number of frames that begin every message: identity, message id, type and secret.
 _HEAD_FRAMES = 4
-#: The head frames, plus the sender's id if the sender is a peer.
+#: The number of frames kept of an unauthenticated message. The fifth is the sender's id if the sender is a peer.
 _UNAUTHENTICATED_FRAMES = 5
-#: A batch of updates adds an offset table and a data frame to the header.
+#: The number of frames in a batch of updates: the first four, a table of offsets, and the data.
 _UPDATES_FRAMES = 6
 #: Bytes per update in the offset table.
 _TABLE_ITEM_SIZE = 4
@@ -45,6 +49,7 @@ _SKIPPED_FRAMES_MAX = 16 * 1024
 #: Capacity of the cache of authenticated connections.
 _SEEN_MAX = 16384
 _encode = Protocols.REQUEST_UPDATE.encode_response
+#: The interim reply to an update that is not applied yet.
 _ACCEPTED = _encode(True)
 
 
@@ -75,10 +80,10 @@ class ReplyQueue:
         socket: zmq.Socket[bytes],
         send: Callable[[zmq.Socket[bytes], Sequence[bytes], EntryBatch | None], object],
     ) -> None:
-        """Send all replies. Those that are not update acknowledgments go through ``send``.
+        """Send all replies, and clear the queue.
 
-        ``send`` has the signature of `send_message`. A reply is dropped if its client has disconnected or has reached
-        the high-water mark.
+        ``send`` has the signature of `send_message`. The compiled module sends the acknowledgments of updates without
+        it. A reply is dropped if its client has disconnected or has reached the high-water mark.
         """
         for frames, entries in self._replies:
             send(socket, frames, entries)
@@ -91,6 +96,7 @@ class WaitingUpdates:
     def __init__(self) -> None:
         # By index: identity, request id, size, result count.
         self._clients: dict[int, tuple[bytes, bytes, int, int]] = {}
+        # The clients for the next `take_due`.
         self._due: list[tuple[bytes, bytes, int, int]] = []
         #: The total size of the pending updates, in bytes.
         self.size = 0
@@ -101,8 +107,10 @@ class WaitingUpdates:
     def add(self, index: int, identity: bytes, request_id: bytes, size: int, result_count: int = 0) -> None:
         """Register a client for the entry at ``index``, which has ``size`` bytes.
 
-        It replaces any earlier client for this index, but the original size is kept. With a ``result_count``, it waits
-        for the results of that many entries up to ``index``, and is passed to `take_due` instead of being acknowledged.
+        The client replaces any earlier client for this index, but the original size is kept.
+
+        If ``result_count`` is not 0, the client wants the state machine's results for that many entries, ending at
+        ``index``. Such a client is not acknowledged by `applied`, but returned by `take_due`.
         """
         if len(request_id) != REQUEST_ID_SIZE:
             raise LocalProtocolError(f"a request id must have {REQUEST_ID_SIZE} bytes, not {len(request_id)}")
@@ -142,13 +150,15 @@ class WaitingUpdates:
 
     def _between(self, first: int, last: int) -> list[int]:
         """Return the indexes in a range for which a client waits, in ascending order."""
+        # Iterate over the range or over the clients, whichever is shorter.
         if last - first < len(self._clients):
             return [index for index in range(first, last + 1) if index in self._clients]
         return sorted(index for index in self._clients if first <= index <= last)
 
     def refuse_all(self, refusal: Sequence[bytes], replies: ReplyQueue) -> None:
         """Send ``refusal`` to all waiting clients in index order, and remove them."""
-        for _, (identity, request_id, _, _) in sorted(self._clients.items()):
+        for index in sorted(self._clients):
+            identity, request_id, _, _ = self._clients[index]
             if identity != LOCAL_IDENTITY:
                 replies.append([identity, request_id, *refusal])
         self._clients.clear()
@@ -159,11 +169,13 @@ class RequestReader:
     """Reads messages from the ROUTER socket, and batches the leader's new updates between `open` and `close`.
 
     Each new update becomes the next entry of the batch, and its client is registered in ``waiting``. `ClientRequests`
-    decides which updates are new. As an optimization, the compiled module directly consumes updates that cannot
-    be duplicates. It uses ``find_request``, which returns the log index of a request id or None.
+    decides which updates are new. As an optimization, the compiled module *consumes* updates that cannot be duplicates:
+    it adds them to the batch without returning them to Python. Only the compiled module uses ``data_size_max`` and
+    ``find_request``, which returns the log index of a request id or None.
     """
 
-    #: The number of frames that the commit loop has read for the next `drain`. There is no such loop in pure Python.
+    #: The number of frames that the compiled commit loop has read and left for the next `drain`. It is always 0 here,
+    #: because there is no commit loop in pure Python.
     held_count = 0
 
     def __init__(
@@ -183,7 +195,7 @@ class RequestReader:
         self.is_skipping = False
         #: The number of unauthenticated messages over the limit that the last `drain` dropped.
         self.flood_count = 0
-        #: The file descriptor of a flooding connection, or -1.
+        #: The file descriptor of a connection that has sent such a dropped message, or -1 if there was none.
         self.flood_source = -1
         #: The identity and file descriptor of each connection that first authenticated in the last `drain`. A
         #: connection may be reported more than once.
@@ -226,7 +238,7 @@ class RequestReader:
         return self._ids.get(request_id)
 
     def offer(self, frames: Sequence[bytes]) -> bool:
-        """Consume a message if its updates cannot be duplicates and are within the limits. Return whether it was.
+        """Consume a message if its updates are certainly new, and within the limits. Return whether it was consumed.
 
         The fallback never consumes any. The compiled module returns False if it consumed only some of the updates.
         """
@@ -312,12 +324,14 @@ class RequestReader:
             elif not self._authorize(first, frames, allows):
                 continue
             if has_secret and frames[2] in (UPDATES, APPLY) and len(frames) >= _UPDATES_FRAMES:
+                # Count each update of the batch. The frame after the secret has one offset per update.
                 count_max -= len(frames[_HEAD_FRAMES]) // _TABLE_ITEM_SIZE
             size = sum(map(_cost, frames))
             while has_secret and size <= size_max and socket.getsockopt(zmq.RCVMORE):
                 frames.append(socket.recv())
                 size += _cost(frames[-1])
             unconsumed_size += size
+            # Of an oversized message, only the identity is returned, without entries.
             unconsumed.append(split_entries(frames) if size <= size_max else (frames[:1], None))
             if allows is not None:
                 self.sender_keys.append(key_of(first))
@@ -351,8 +365,10 @@ class RequestReader:
     def _note_connection(self, identity: zmq.Frame) -> None:
         """Report an authenticated connection in `new_connections`, unless it is cached."""
         name = identity.bytes
-        # Identities generated by libzmq start with a zero byte and are never reused.
-        if name[:1] != b"\0" or name not in self._seen:
+        # Only the identities that libzmq generates, which start with a zero byte, are never reused. Any other identity
+        # may belong to a new connection, so it is always reported.
+        is_generated = name[:1] == b"\0"
+        if not is_generated or name not in self._seen:
             if len(self._seen) == _SEEN_MAX:
                 self._seen.clear()
             self._seen.add(name)
@@ -368,6 +384,7 @@ def _read_header(socket: zmq.Socket[bytes], identity: zmq.Frame) -> list[bytes]:
 
 
 def _cost(frame: bytes) -> int:
+    """Return the bytes that a frame counts toward the size limits."""
     return max(len(frame), _FRAME_SIZE_MIN)
 
 

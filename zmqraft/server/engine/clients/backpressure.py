@@ -2,6 +2,9 @@
 
 libzmq's high-water mark is not enough: it counts messages regardless of size, and libzmq does not expose the queue
 length. This module does the accounting, and `zmqraft.server.transport.tracking` reports sent replies to it.
+
+Clients are identified by their socket identity. Now and then, a reply is sent with a *tracker* (`zmq.MessageTracker`),
+which tells when libzmq has released that reply, and thus all earlier replies to the same client.
 """
 
 from __future__ import annotations
@@ -18,10 +21,10 @@ if TYPE_CHECKING:
 
 #: Maximum bytes of unread replies per client.
 CLIENT_SIZE_MAX = 16 * 1024 * 1024
-#: Maximum bytes of unread replies for all clients. It scales with the maximum entry size.
+#: Maximum bytes of unread replies for all clients together. The limit grows with the maximum entry size.
 TOTAL_SIZE_MAX = 48 * 1024 * 1024
-#: Minimum size of a counted reply, in bytes. The high-water mark is a sufficient bound for smaller replies, which
-#: the commit loop may therefore send.
+#: Minimum size of a counted reply, in bytes. For smaller replies, the high-water mark is a sufficient bound. So the
+#: compiled commit loop may send them without any accounting.
 COUNTED_SIZE_MIN = 1024
 #: Bytes sent between tracked messages. Tracking a message costs about 30 µs.
 _TRACK_INTERVAL_SIZE = 512 * 1024
@@ -98,16 +101,19 @@ class UnreadReplies:
         backlog.untracked_size = 0
 
     def has_capacity(self, identity: bytes, reply_size: int = COUNTED_SIZE_MIN) -> bool:
-        """Return whether a client may be sent another reply. The total limit does not apply to a small one."""
+        """Return whether a client may be sent another reply. Only large replies are subject to the total limit."""
         size = self._pending.get(identity, 0)
         if (backlog := self._backlogs.get(identity)) is not None:
             self._poll(backlog)
             size += backlog.size
-        return size < CLIENT_SIZE_MAX and (reply_size < COUNTED_SIZE_MIN or not self.is_full)
+        if size >= CLIENT_SIZE_MAX:
+            return False
+        return reply_size < COUNTED_SIZE_MIN or not self.is_full
 
     @property
     def is_low(self) -> bool:
-        """Whether every client certainly `has_capacity`."""
+        """Whether so few bytes are unread in total that `has_capacity` is true for every client."""
+        # The total omits up to `_TRACK_INTERVAL_SIZE` untracked bytes of each client.
         return not self._exceeds(CLIENT_SIZE_MAX - _TRACK_INTERVAL_SIZE) and not self.is_full
 
     @property
@@ -116,6 +122,7 @@ class UnreadReplies:
         return self._exceeds(self._total_factor * TOTAL_SIZE_MAX)
 
     def _exceeds(self, size_max: int) -> bool:
+        """Return whether the total has reached ``size_max``. If it seems so, first update it from the trackers."""
         if self.pending_size + self._sent_size < size_max:
             return False
         if (now := time.monotonic()) >= self._polled_at + _POLL_INTERVAL:

@@ -1,7 +1,10 @@
 """Handles ConfigUpdate requests, which change the cluster membership one change at a time.
 
-A change is acknowledged only after the final configuration is committed and applied. See docs/protocol.md, "Membership
-change", and the Raft paper, §6.
+A change appends two entries: a *joint* configuration with the old and the new members, and then a *final* configuration
+with only the new members. The change is acknowledged only after the final configuration is committed and applied. See
+docs/protocol.md, "Membership change", and the Raft paper, §6.
+
+A peer's URL may end with its public key, as in ``tcp://host:port?key=...``. The part before the key is the *address*.
 """
 
 from __future__ import annotations
@@ -56,9 +59,13 @@ def build_joint_config(current: ClusterConfiguration, value: object) -> ClusterC
     if not value:
         raise ChangeRejectedError("AssertionError", "at least one peer must be defined in a cluster")
     peers = [_parse_peer(item) for item in value]
-    for position, field in enumerate(("id", "url")):
-        if len({split_key(peer[position])[0] for peer in peers}) != len(peers):
-            raise ChangeRejectedError("AssertionError", f"peer {field} must be unique")
+    # An id is compared like a URL: anything after a "?" is ignored.
+    ids = {_without_key(peer_id) for peer_id, _ in peers}
+    addresses = {_without_key(url) for _, url in peers}
+    if len(ids) != len(peers):
+        raise ChangeRejectedError("AssertionError", "peer id must be unique")
+    if len(addresses) != len(peers):
+        raise ChangeRejectedError("AssertionError", "peer url must be unique")
     _check_urls(current, peers)
     if dict(current.peers) == dict(peers):
         raise ChangeRejectedError("Error", "no change in cluster membership")
@@ -68,15 +75,20 @@ def build_joint_config(current: ClusterConfiguration, value: object) -> ClusterC
         raise ChangeRejectedError("AssertionError", str(error)) from None
 
 
+def _without_key(url: str) -> str:
+    address, _ = split_key(url)
+    return address
+
+
 def _check_urls(current: ClusterConfiguration, peers: Sequence[tuple[str, str]]) -> None:
     """Raise `ChangeRejectedError` unless the addresses and keys of ``peers`` are consistent with ``current``."""
-    ids = {split_key(url)[0]: peer_id for peer_id, url in current.peers}
+    ids_by_address = {_without_key(url): peer_id for peer_id, url in current.peers}
     urls = dict(current.peers)
     key_changes = 0
     for peer_id, url in peers:
         address, key = split_key(url)
-        has_new_url = urls.get(peer_id, url) != url
-        is_address_taken = ids.get(address, peer_id) != peer_id
+        has_new_url = peer_id in urls and urls[peer_id] != url
+        is_address_taken = address in ids_by_address and ids_by_address[address] != peer_id
         # A member's URL may change only if the new URL has a key, which allows adding and rotating keys.
         if (has_new_url and not key) or is_address_taken:
             raise ChangeRejectedError("AssertionError", "new peers must be consistent with current configuration")
@@ -85,7 +97,7 @@ def _check_urls(current: ClusterConfiguration, peers: Sequence[tuple[str, str]])
                 "Error", f"{url} needs the public key of the peer, because the cluster uses keys: {url}?key=..."
             )
         _, old_key = split_key(urls.get(peer_id, ""))
-        if old_key not in ("", key):
+        if old_key and old_key != key:
             key_changes += 1
     if key_changes > 1:
         # A member that misses the change might be left with no peer that it can authenticate.
@@ -93,15 +105,23 @@ def _check_urls(current: ClusterConfiguration, peers: Sequence[tuple[str, str]])
 
 
 def _has_keys(peers: Iterable[tuple[str, str]]) -> bool:
-    return any(split_key(url)[1] for _, url in peers)
+    for _, url in peers:
+        _, key = split_key(url)
+        if key:
+            return True
+    return False
 
 
 def _comparable(peers: Iterable[tuple[str, str]]) -> dict[str, str]:
-    """Return the URLs by id, without the mark that a client with keys adds to those that have no key."""
+    """Return the URLs by id, in a form that can be compared.
+
+    A client that uses keys appends ``?key=none`` to each URL that has no key. That suffix is removed.
+    """
     return {peer_id: url.removesuffix(f"?key={NO_KEY}") for peer_id, url in peers}
 
 
 def _parse_peer(item: object) -> tuple[str, str]:
+    """Validate one peer of a request, and return its id and canonical URL. Raises `ChangeRejectedError`."""
     if not (isinstance(item, (list, tuple)) and len(item) == 2 and all(isinstance(part, str) for part in item)):
         raise ChangeRejectedError("TypeError", "a peer must be an array of two strings: id and url")
     peer_id, url = item
@@ -113,7 +133,9 @@ def _parse_peer(item: object) -> tuple[str, str]:
             raise ConfigurationError(f"invalid url {shown(url)}: it must begin with tcp://")
     except ConfigurationError as error:
         raise ChangeRejectedError("AssertionError", f"peer url protocol must be tcp: {error}") from None
-    if not url.endswith(canonical[canonical.rindex(":") :]):
+    # `parse_url` fills in a default port, but a member's URL must state its port. The key, if any, follows the port.
+    port_and_key = canonical[canonical.rindex(":") :]
+    if not url.endswith(port_and_key):
         raise ChangeRejectedError("AssertionError", f"peer url must be tcp://address:port, not {shown(url)}")
     return peer_id, canonical.removesuffix(f"?key={NO_KEY}")
 
@@ -155,27 +177,29 @@ class ConfigUpdates:
         """Handle a ConfigUpdate whose ``frames`` start with the type. Raises `RemoteProtocolError` if malformed."""
         _, _, value, expected = Protocols.CONDITIONAL_CONFIG_UPDATE.decode_request(frames)
         check_request_id(request_id)
+        route = (identity, request_id)
         raft = self._raft
         if not raft.is_leader:
-            self._respond((identity, request_id), constants.CONFIG_NOT_LEADER, raft.known_leader_id)
+            self._respond(route, constants.CONFIG_NOT_LEADER, raft.known_leader_id)
         elif self._is_pending(request_id) or self._find_request(request_id) is not None:
-            # This comes before the check of `expected`, because the first attempt may itself have changed the members.
-            self._wait((identity, request_id), now)
+            # This is a retry. Do not check `expected`, because the first attempt may itself have changed the members.
+            self._wait(route, now)
         elif not self._is_acceptable(request_id):
-            self._respond((identity, request_id), constants.CONFIG_EXPIRED)
+            self._respond(route, constants.CONFIG_EXPIRED)
         elif expected is not constants.ABSENT and not self._is_unchanged(expected):
-            self._respond((identity, request_id), constants.CONFIG_IN_PROGRESS)
+            # The request is a compare-and-swap, and the members are not those that the client expects.
+            self._respond(route, constants.CONFIG_IN_PROGRESS)
         else:
             try:
                 change = self._build_change(value)
             except ChangeRejectedError as error:
-                self._reject((identity, request_id), error)
+                self._reject(route, error)
                 return
             if self._is_busy:
-                self._respond((identity, request_id), constants.CONFIG_IN_PROGRESS)
+                self._respond(route, constants.CONFIG_IN_PROGRESS)
                 return
             self._pending = ConfigChange(change, request_id)
-            self._wait((identity, request_id), now)
+            self._wait(route, now)
 
     @property
     def _is_busy(self) -> bool:
@@ -195,7 +219,11 @@ class ConfigUpdates:
     def _build_change(self, value: object) -> ClusterConfiguration:
         current = self._raft.configuration
         joint = build_joint_config(current, value)
-        if _has_keys(joint.peers) and not _has_keys(current.peers) and (names := self._zmq_raft_members()):
+        introduces_keys = _has_keys(joint.peers) and not _has_keys(current.peers)
+        if not introduces_keys:
+            return joint
+        names = self._zmq_raft_members()
+        if names:
             raise ChangeRejectedError(
                 "Error", f"{' and '.join(names)} might be running zmq-raft, which does not support keys"
             )
@@ -251,10 +279,13 @@ class ConfigUpdates:
         if index is None:
             return None
         configurations = self._raft.configurations
-        completed_index = self._last_applied()
-        if self._raft.is_reconfiguring or completed_index < configurations.current_index:
-            completed_index = min(completed_index, configurations.change_index - 1)
-        return index if index <= completed_index else None
+        # Requests whose entries are at or below this bound are complete.
+        completed_until = self._last_applied()
+        if self._raft.is_reconfiguring or completed_until < configurations.current_index:
+            # The latest change is unfinished. A request's entry is its joint configuration, at `change_index`, so
+            # only the requests before that entry can be complete.
+            completed_until = min(completed_until, configurations.change_index - 1)
+        return index if index <= completed_until else None
 
     def tick(self, now: float) -> None:
         """Acknowledge completed changes, and send periodic "accepted" replies for incomplete changes."""

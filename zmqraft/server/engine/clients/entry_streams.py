@@ -1,7 +1,9 @@
 """Serves the streams of entries and snapshot chunks that clients read with RequestEntries.
 
-Only the leader serves streams. Each has a small window of unacknowledged replies. Clients never acknowledge the last
-reply, so a stream also pauses while its client has too many unread replies. See docs/protocol.md, "RequestEntries".
+Only the leader serves streams. A stream is identified by its *route*: the client's socket identity and the message id.
+It may have only a few unacknowledged replies, its *window*. The window alone does not limit memory, because clients
+never acknowledge the last reply of a stream. So a stream also pauses while its client has too many unread replies (see
+`UnreadReplies`). See docs/protocol.md, "RequestEntries".
 """
 
 from __future__ import annotations
@@ -29,7 +31,8 @@ from zmqraft.server.engine.clients.backpressure import UnreadReplies
 Reply = tuple[list[bytes], "EntryBatch | None"]
 #: Maximum number of streams per connection. Requests for further streams are ignored.
 STREAMS_PER_CONNECTION_MAX = 64
-#: Size multiplier for packed replies. One reply costs as much as hundreds of packed entries.
+#: A *packed* reply has all its entries in two frames, and may be this many times as large as a plain reply. Packed
+#: entries are so cheap that the fixed cost of a reply equals that of hundreds of them.
 _PACKED_FACTOR = 4
 #: Bytes of replies per loop iteration. Without a limit, a busy machine could delay heartbeats until followers time out.
 ITERATION_SIZE_MAX = 2 * 1024 * 1024
@@ -48,6 +51,7 @@ class _ServedStream:
     previous_index: int
     #: The last index to send.
     end_index: int
+    #: The number of entries that the client still wants, or None for no limit.
     remaining: int | None
     expires_at: float
     #: Whether the client accepts packed entries.
@@ -58,10 +62,11 @@ class _ServedStream:
     offset: int = 0
     #: The expected acknowledgments, oldest first.
     unacknowledged: deque[Position] = field(default_factory=deque)
-    #: False after the last chunk and after an oversized entry: the next reply then waits for all acknowledgments.
+    #: Whether the next reply may be sent before all earlier ones are acknowledged. This is False after the last
+    #: snapshot chunk, and after an oversized entry.
     pipelined: bool = True
     finished: bool = False
-    #: Receives the bytes of the replies that follow a pause.
+    #: Called with the size in bytes of the replies that are sent after a pause; see `EntryStreams.report_deferred`.
     on_resume: Callable[[int], None] | None = None
 
 
@@ -74,14 +79,16 @@ class EntryStreams:
         self._dropped = dropped
         self._ttl = settings.request_entries_ttl
         self._streams_max = settings.request_entries_high_watermak
+        # The window sizes for entries and for snapshot chunks. zmq-raft calls them "pipelines".
         self._pipelines = settings.request_entries_pipelines
         self._snapshot_pipelines = settings.request_entries_snapshot_pipelines
         self._entry_size_limit_pipeline = settings.request_entries_entry_size_limit_pipeline
         self._size_max = settings.peer_msg_data_size
+        # The streams, in the order in which they expire.
         self._streams: dict[Route, _ServedStream] = {}
         #: The number of streams of each connection, by socket identity.
         self._counts: Counter[bytes] = Counter()
-        # The streams paused by backpressure or the per-iteration limit.
+        # The streams paused by backpressure or by the per-iteration limit. The dict serves as an ordered set.
         self._paused: dict[Route, None] = {}
         self._resume_at = math.inf
 
@@ -104,27 +111,36 @@ class EntryStreams:
             self._remove(route)
             return
         stream = self._streams.get(route)
-        if stream is not None and stream.unacknowledged and stream.unacknowledged[0] == (previous_index, offset):
+        position = (previous_index, offset)
+        if stream is not None and stream.unacknowledged and stream.unacknowledged[0] == position:
+            # The request acknowledges the oldest reply. Any other request starts a new stream.
             stream.unacknowledged.popleft()
             self._renew(route, stream, now)
         else:
             self._remove(route)
-            if len(self._streams) >= self._streams_max or self._counts[route[0]] >= STREAMS_PER_CONNECTION_MAX:
+            identity, _ = route
+            if len(self._streams) >= self._streams_max or self._counts[identity] >= STREAMS_PER_CONNECTION_MAX:
                 self._dropped["too many streams"] += 1
                 return
-            stream = _ServedStream(previous_index, last_applied, count, now + self._ttl, use_packing)
+            stream = _ServedStream(
+                previous_index,
+                end_index=last_applied,
+                remaining=count,
+                expires_at=now + self._ttl,
+                use_packing=use_packing,
+            )
             if previous_index < self._log.snapshot.index:
                 self._start_snapshot(stream, offset or 0)
             self._streams[route] = stream
-            self._counts[route[0]] += 1
+            self._counts[identity] += 1
         if now >= self._resume_at:
             # For fairness, queue behind the paused streams that `resume` continues in this iteration.
             self._paused[route] = None
         else:
-            yield from self._pump(route, stream, now)
+            yield from self._send_replies(route, stream, now)
 
     def report_deferred(self, route: Route, callback: Callable[[int], None]) -> None:
-        """Pass the bytes that `resume` sends for a stream to ``callback``. Does nothing if there is no such stream."""
+        """Call ``callback`` with the size in bytes of the replies that `resume` sends for a stream, if it exists."""
         if (stream := self._streams.get(route)) is not None:
             stream.on_resume = callback
 
@@ -145,12 +161,13 @@ class EntryStreams:
             if stream is None:
                 continue
             if stream.snapshot is None and stream.previous_index < self._log.snapshot.index:
-                # The snapshot may have data from after the client's key was revoked, so the client must ask again.
+                # The entries were compacted during the pause. Do not switch to the new snapshot: the client's key may
+                # have been revoked since, and the snapshot may have newer data. The client must ask again.
                 self._remove(route)
             else:
                 self._renew(route, stream, now)
                 pending_size = self._unread.pending_size
-                yield from self._pump(route, stream, now)
+                yield from self._send_replies(route, stream, now)
                 if stream.on_resume is not None and self._unread.pending_size > pending_size:
                     stream.on_resume(self._unread.pending_size - pending_size)
 
@@ -165,7 +182,7 @@ class EntryStreams:
     def _remove(self, route: Route) -> None:
         if self._streams.pop(route, None) is None:
             return
-        identity = route[0]
+        identity, _ = route
         self._counts[identity] -= 1
         if not self._counts[identity]:
             del self._counts[identity]
@@ -196,28 +213,29 @@ class EntryStreams:
         stream.end_index = max(stream.end_index, stream.snapshot.index)
         stream.offset = min(offset, stream.snapshot.size)
 
-    def _pump(self, route: Route, stream: _ServedStream, now: float) -> Iterator[Reply]:
+    def _send_replies(self, route: Route, stream: _ServedStream, now: float) -> Iterator[Reply]:
         """Yield replies until the window is full or backpressure pauses the stream."""
+        identity, _ = route
         while not stream.finished:
             if stream.snapshot is not None:
                 if len(stream.unacknowledged) >= self._snapshot_pipelines or self._maybe_pause(route, now):
                     return
                 frames = self._next_chunk(stream, stream.snapshot)
-                self._unread.add_pending(route[0], len(frames[-1]))
+                self._unread.add_pending(identity, len(frames[-1]))
                 yield [*route, *frames], None
                 continue
             if stream.previous_index < self._log.snapshot.index:
                 # The next entries were compacted away since the stream began.
                 if stream.unacknowledged:
                     return
-                self._start_snapshot(stream, 0)
+                self._start_snapshot(stream, offset=0)
                 continue
-            pipelines = self._pipelines if stream.pipelined else 1
-            if len(stream.unacknowledged) >= pipelines or self._maybe_pause(route, now):
+            window = self._pipelines if stream.pipelined else 1
+            if len(stream.unacknowledged) >= window or self._maybe_pause(route, now):
                 return
             frames, entries = self._next_entries(stream)
             if entries is not None:
-                self._unread.add_pending(route[0], entries.size)
+                self._unread.add_pending(identity, entries.size)
                 if stream.use_packing:
                     frames = frames + pack(entries)
                     entries = None
@@ -226,8 +244,10 @@ class EntryStreams:
             self._remove(route)
 
     def _maybe_pause(self, route: Route, now: float) -> bool:
+        """Pause a stream if this iteration has sent enough, or its client is slow to read. Return whether it did."""
+        identity, _ = route
         is_over_budget = self._unread.pending_size >= ITERATION_SIZE_MAX
-        if not is_over_budget and self._unread.has_capacity(route[0]):
+        if not is_over_budget and self._unread.has_capacity(identity):
             return False
         self._paused[route] = None
         self._resume_at = min(self._resume_at, now if is_over_budget else now + _RESUME_INTERVAL)
@@ -255,6 +275,7 @@ class EntryStreams:
         last = min(stream.end_index, first + min(count, REQUEST_ENTRIES_COUNT_MAX) - 1)
         if last < first:
             stream.finished = True
+            # The fields are (status, True if the entries are packed or else None, last index).
             return encode(ENTRIES_LAST, None, stream.end_index), None
         size_max = _PACKED_FACTOR * self._size_max if stream.use_packing else self._size_max
         batch = self._log.read(first, last, size_max)
@@ -267,4 +288,5 @@ class EntryStreams:
         if not stream.finished:
             stream.unacknowledged.append((batch.last_index, None))
         status = ENTRIES_LAST if stream.finished else ENTRIES_MORE
-        return encode(status, True if stream.use_packing else None, batch.last_index), batch
+        packed_flag = True if stream.use_packing else None
+        return encode(status, packed_flag, batch.last_index), batch

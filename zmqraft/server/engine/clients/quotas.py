@@ -9,7 +9,8 @@ from collections import Counter, deque
 class ClientQuotas:
     """Counts each client's pending requests that were accepted while the leader was overloaded.
 
-    Overload is rare. Nothing is counted otherwise, so the reader needs no per-client state.
+    Requests are counted only under overload, which is rare. So the fast path, `RequestReader`, needs no state per
+    client.
     """
 
     def __init__(self) -> None:
@@ -19,11 +20,14 @@ class ClientQuotas:
         self._sizes: Counter[bytes] = Counter()
 
     def has_capacity(self, identity: bytes, count_max: int, size_max: float = math.inf) -> bool:
-        """Return whether a client may add another request, of any size."""
+        """Return whether a client is below both limits. Its next request may then have any size."""
         return self._counts[identity] < count_max and self._sizes[identity] < size_max
 
     def add(self, number: int, identity: bytes, size: int = 0) -> None:
-        """Count a request of ``size`` bytes until its ``number`` is released. Numbers must be ascending."""
+        """Count a request of ``size`` bytes until `release` reaches its ``number``.
+
+        The number is the log index of an update, or the sequence number of a read. Numbers must be ascending.
+        """
         self._requests.append((number, identity, size))
         self._counts[identity] += 1
         self._sizes[identity] += size

@@ -1,4 +1,8 @@
-"""Limits the time that the reads of one key may take while other keys write. See docs/protocol.md, "Read budget"."""
+"""Limits the time that one client's reads may take while other clients write, so that reads cannot starve writes.
+
+Clients are identified by their public *key*. Each key has a budget of time, which refills continuously. A key whose
+reads have taken more than its budget is *in debt*, and its next reads wait. See docs/protocol.md, "Read budget".
+"""
 
 from __future__ import annotations
 
@@ -16,11 +20,13 @@ SHARE: Final = 0.2
 _BURST: Final = 0.1
 #: Seconds after its last write for which a key counts as writing.
 WRITE_WINDOW: Final = 0.1
-#: Seconds that a key in debt waits in addition. Its reads then run in batches, which interrupt the writes less often.
+#: Extra seconds that a key waits after its debt is paid. Its reads then run in batches, which interrupt the writes less
+#: often.
 _PAUSE: Final = 0.04
-#: The longest wait that carries over to the next read, in seconds. Reads continue between writes, even in debt.
+#: The maximum debt that carries over to the next read, in seconds. Without a limit, the debt could grow forever,
+#: because a key in debt still reads whenever the writes pause.
 _DEBT_MAX: Final = 1.0
-#: The estimated seconds per message and per byte that cannot be measured, mostly for encryption in libzmq's thread.
+#: Estimates of the costs that cannot be measured, mostly encryption in libzmq's thread: seconds per message and byte.
 _MESSAGE_SECONDS: Final = 100e-6
 _BYTE_SECONDS: Final = 5e-9
 
@@ -31,7 +37,7 @@ def transfer_seconds(size: int) -> float:
 
 
 class ReadBudget:
-    """A token bucket of time for each key. Members are exempt, and without keys, all callers count as one.
+    """A token bucket of time for each key. Cluster members are exempt. Without keys, all callers share one bucket.
 
     Any thread may use it. There is no lock, so a concurrent charge can be lost.
 
@@ -41,16 +47,20 @@ class ReadBudget:
 
     def __init__(self, written_at: dict[str, float]) -> None:
         self.written_at = written_at
-        # By key: when its debt is paid, and when it was last charged.
+        # For each key: (the time at which its debt is paid off, the time at which it was last charged).
         self._accounts: dict[str, tuple[float, float]] = {}
 
     def charge(self, caller: Caller, seconds: float, now: float) -> None:
-        """Count a read that has just ended, if it may have delayed the write of another key."""
-        if caller.role is not KeyRole.PEER and self._last_other_write(caller.key) + WRITE_WINDOW > now - seconds:
-            paid_at, _ = self._accounts.get(caller.key, (-math.inf, now))
-            # Both the savings and the debt that carry over are limited.
-            paid_at = min(max(paid_at, now - _BURST), now + _DEBT_MAX)
-            self._accounts[caller.key] = (paid_at + seconds / SHARE, now)
+        """Charge a read that has just ended after ``seconds``, if it may have delayed the write of another key."""
+        if caller.role is KeyRole.PEER:
+            return
+        started_at = now - seconds
+        if self._last_other_write(caller.key) + WRITE_WINDOW <= started_at:
+            return
+        paid_at, _ = self._accounts.get(caller.key, (-math.inf, now))
+        # Both the savings and the debt that carry over are limited.
+        paid_at = min(max(paid_at, now - _BURST), now + _DEBT_MAX)
+        self._accounts[caller.key] = (paid_at + seconds / SHARE, now)
 
     def ready_at(self, key: str) -> float:
         """Return until when the reads of a key must wait. Ask again then, because further writes extend the wait."""
@@ -58,12 +68,16 @@ class ReadBudget:
             return -math.inf
         paid_at, charged_at = account
         if paid_at <= charged_at:
-            return paid_at
-        # The last read may have kept the writers from running, so their silence during it does not count.
-        return min(paid_at + _PAUSE, max(charged_at, self._last_other_write(key)) + WRITE_WINDOW)
+            return paid_at  # The key is not in debt.
+        # The wait ends early once the other keys stop writing. The last read may have kept the writers from running, so
+        # their silence counts only from the end of that read.
+        writes_end_at = max(charged_at, self._last_other_write(key)) + WRITE_WINDOW
+        return min(paid_at + _PAUSE, writes_end_at)
 
     def _last_other_write(self, key: str) -> float:
-        return max([time for writer, time in self.written_at.copy().items() if writer != key], default=-math.inf)
+        """Return when any other key has last written, or -inf."""
+        written_at = self.written_at.copy()  # Other threads may add keys meanwhile.
+        return max([time for writer, time in written_at.items() if writer != key], default=-math.inf)
 
 
 class FairQueue(Generic[_T]):
@@ -82,6 +96,7 @@ class FairQueue(Generic[_T]):
         """Remove the next read, or return None if none may run now. The caller charges the budget for it."""
         for key, reads in self.by_key.items():
             if self._budget.ready_at(key) <= now:
+                # Move the key to the end of the order, or remove it if this is its last read.
                 del self.by_key[key]
                 if len(reads) > 1:
                     self.by_key[key] = reads

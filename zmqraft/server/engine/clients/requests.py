@@ -2,6 +2,14 @@
 
 All updates of one loop iteration form one batch. A client receives the index of its entry only after the entry is
 applied. See docs/protocol.md, "Updates", "RequestEntries" and "Clients".
+
+Terms:
+
+- Each update has a *request id*, which begins with a timestamp. The log's request index remembers recent ids, so that a
+  retry is not applied twice. Old ids are *evicted* from it.
+- ``identity`` is the socket identity of a client's connection, to which the reply goes. `LOCAL_IDENTITY` gets no reply.
+- An *exclusive* state machine is the only writer of its log, so its peer refuses updates from clients.
+- The *commit loop* is compiled code that handles the common requests in place of this module in a steady cluster.
 """
 
 from __future__ import annotations
@@ -61,12 +69,12 @@ _WRONG_TIME = "request id too old or too new"
 _NO_SPACE = "disk nearly full"
 _LEADERSHIP_LOST = "leadership lost"
 _REJECTION_REASONS = (_NOT_LEADER, _WRONG_TIME, _NO_SPACE, _LEADERSHIP_LOST)
-#: An additional reason, which only an exclusive state machine has, and its explanation for clients.
+#: The reason for rejecting all updates if the state machine is exclusive, and the reply that explains it to clients.
 _EXCLUSIVE = "raw update"
 _EXCLUSIVE_REPLY = constants.UPDATE_REFUSED + (
     b"this cluster serves replicated objects, so only their commands can write to its log. Call a command instead"
 )
-#: The request types that are held during a leadership transfer.
+#: The request types that only a leader serves. They are buffered during a leadership transfer; see `hold`.
 _LEADER_TYPES = (
     constants.REQUEST_UPDATE,
     constants.UPDATES,
@@ -124,7 +132,7 @@ class ClientRequests:
         self.streams = EntryStreams(log, settings, self.unread, dropped)
         self.log_readers = LogReaders(raft, log, limits.catch_up_margin)
         self._waiting = WaitingUpdates()
-        # Like `WaitingUpdates.take_due`, for retries of updates that were applied earlier.
+        # Retries of applied updates that need their results, as (identity, message id, index, result count).
         self._due: list[tuple[bytes, bytes, int, int]] = []
         self._quotas = ClientQuotas()
         #: Collects new updates. It sees every message before `handle` does; see `open_reader`.
@@ -141,16 +149,17 @@ class ClientRequests:
         self._log_eviction_at = -math.inf
         # Recent timestamps of request ids in the leader's log, at most one per batch.
         self._log_times: deque[int] = deque(maxlen=_LOG_TIMES_MAX)
-        # Upper bound for request id timestamps, as an offset from the monotonic clock. Valid only in `_ceiling_term`.
+        # The upper bound for the log's timestamps in `_acceptable_times`, as an offset from the monotonic clock. It is
+        # valid only in the term `_ceiling_term`.
         self._ceiling_offset = 0.0
         self._ceiling_term = -1
-        #: Scheduled "accepted" replies, in ascending order: (time, first index, last index).
+        #: The proposed batches, oldest first: (when to reply "accepted" if still unapplied, first index, last index).
         self.unapplied_batches: deque[tuple[float, int, int]] = deque()
         #: The rejection reason that clients receive for new updates, or None if the leader accepts updates.
         self.rejection_reason: str | None = None
         #: Equal to `rejection_reason` once the disk is too full even for entries that delete data. Otherwise None.
         self.append_refusal: str | None = None
-        #: A description for clients of what blocks compaction, or None.
+        #: A text that tells clients what compaction is waiting for, or None.
         self.compaction_waits_for: str | None = None
         #: The number of rejected updates, by reason.
         self.rejected = Counter(dict.fromkeys(_REJECTION_REASONS, 0))
@@ -207,25 +216,29 @@ class ClientRequests:
     def _request_update(self, identity: bytes, request_id: bytes, frames: Sequence[bytes], now: float) -> None:
         data: bytes
         _, _, data = Protocols.REQUEST_UPDATE.decode_request(frames)
-        self._update(identity, request_id, data, 0)
+        self._update(identity, request_id, data, result_count=0)
 
     def _update(self, identity: bytes, request_id: bytes, data: bytes, result_count: int) -> None:
+        """Handle a single update. ``result_count`` is 1 if the client wants the state machine's result, else 0."""
         check_request_id(request_id)
         if not 0 < len(data) <= self._settings.max_log_entry_data_size:
             raise RemoteProtocolError(
                 f"an update must have 1 to {self._settings.max_log_entry_data_size} bytes, not {len(data)}"
             )
         if not self._raft.is_leader:
-            self._redirect(identity, request_id, 1)
+            self._redirect(identity, request_id, count=1)
         elif (index := self._find_request(request_id)) is not None:
             self._await_entry(identity, request_id, index, result_count)
         else:
-            index = self._add_update(identity, request_id, data, identity)
+            index = self._add_update(identity, request_id, data, reply_to=identity)
             if index is not None and result_count:
-                self._waiting.add(index, identity, request_id, 0, result_count)
+                self._waiting.add(index, identity, request_id, size=0, result_count=result_count)
 
     def _request_updates(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> None:
-        """Handle a batch of updates like individual updates, but with a single reply. See `Protocols.APPLY`, too."""
+        """Handle a batch of updates like individual updates, but with a single reply.
+
+        An Apply request is a batch whose reply also carries the results of the state machine.
+        """
         updates = _decode_updates(frames)
         if not 0 < len(updates) <= constants.UPDATES_MAX:
             raise RemoteProtocolError(f"a message must have 1 to {constants.UPDATES_MAX} updates, not {len(updates)}")
@@ -236,6 +249,7 @@ class ClientRequests:
         ids = [update.request_id for update in updates]
         result_count = len(updates) if frames[0] == constants.APPLY else 0
         if result_count and ids == [message_id]:
+            # An Apply with a single update gets the detailed rejections of a RequestUpdate.
             self._update(identity, message_id, updates.entry(0).data, result_count)
             return
         if not self._raft.is_leader:
@@ -244,13 +258,17 @@ class ClientRequests:
         for update in updates:
             is_small = len(update.data) <= self._settings.max_log_entry_data_size
             if is_small and self._find_request(update.request_id) is None:
-                self._add_update(identity, update.request_id, update.data, LOCAL_IDENTITY)
+                # The update gets no reply of its own. If it is rejected, the check below fails the batch.
+                self._add_update(identity, update.request_id, update.data, reply_to=LOCAL_IDENTITY)
         last = self._find_request(ids[-1]) or 0
         # The reply carries only the last index, so it is valid only if all updates have consecutive indexes.
-        if [*map(self._find_request, ids)] != [*range(last - len(ids) + 1, last + 1)]:
+        indexes = [*map(self._find_request, ids)]
+        consecutive = [*range(last - len(ids) + 1, last + 1)]
+        if indexes != consecutive:
             self._reply(identity, message_id, Protocols.UPDATES.encode_response(False))
         elif self.reader.find(ids[-1]):
-            self._waiting.add(last, identity, message_id, 0, result_count)
+            # The last update is in the current batch. Otherwise, the request is a retry of entries in the log.
+            self._waiting.add(last, identity, message_id, size=0, result_count=result_count)
         else:
             self._await_entry(identity, message_id, last, result_count)
 
@@ -270,10 +288,13 @@ class ClientRequests:
         self._reply(identity, message_id, response)
 
     def _await_entry(self, identity: bytes, message_id: bytes, index: int, result_count: int) -> None:
-        """Reply with the index of an entry, and with that many results, as soon as it is applied."""
+        """Handle a retry of an update that has the entry at ``index``.
+
+        The client gets that index and ``result_count`` results once the entry is applied, and "accepted" until then.
+        """
         encode = Protocols.REQUEST_UPDATE.encode_response
         if index > self.last_applied:
-            self._waiting.add(index, identity, message_id, 0, result_count)
+            self._waiting.add(index, identity, message_id, size=0, result_count=result_count)
             self._reply(identity, message_id, encode(True))
         elif result_count:
             self._due.append((identity, message_id, index, result_count))
@@ -281,30 +302,34 @@ class ClientRequests:
             self._reply(identity, message_id, encode(True, index))
 
     def take_due(self) -> list[tuple[bytes, bytes, int, int]]:
-        """See `WaitingUpdates.take_due`. The host has the results, so it replies to these clients."""
+        """Remove and return the clients whose results are ready, as (identity, message id, index, result count).
+
+        The host replies to these clients, because only the host has the results.
+        """
         due = self._waiting.take_due()
         due += self._due
         self._due.clear()
         return due
 
-    def _add_update(self, client: bytes, request_id: bytes, data: bytes, identity: bytes) -> int | None:
-        """Add a new update and return its index, or reject it.
+    def _add_update(self, client: bytes, request_id: bytes, data: bytes, reply_to: bytes) -> int | None:
+        """Add a new update and return its index, or reject or drop it and return None.
 
-        It counts against the quota of ``client``. The reply goes to ``identity``.
+        The update counts against the quota of ``client``. Both ``client`` and ``reply_to`` are socket identities.
         """
+        # The fields of a response are (accepted, leader id or index, reason).
         encode = Protocols.REQUEST_UPDATE.encode_response
         if not self._check_time(request_id):
             self.rejected[_WRONG_TIME] += 1
-            self._reply(identity, request_id, encode(False))
+            self._reply(reply_to, request_id, encode(False))
         elif self.rejection_reason is not None:
             self.rejected[_NO_SPACE] += 1
-            self._reply(identity, request_id, encode(False, None, self.rejection_reason))
+            self._reply(reply_to, request_id, encode(False, None, self.rejection_reason))
         elif (limit := self._reached_limit(client)) is not None:
             self._dropped[limit] += 1
         else:
             is_overloaded = self._is_overloaded
             self.open_reader()
-            self.reader.add(identity, request_id, data)
+            self.reader.add(reply_to, request_id, data)
             index = self.reader.find(request_id) or 0
             if is_overloaded:
                 self._quotas.add(index, client, len(data))
@@ -317,7 +342,8 @@ class ClientRequests:
             return None
         self.open_reader()
         for payload in payloads:
-            # The request index ignores this id, so it needs no clock, takes no memory, and delays no compaction.
+            # These entries are never retried, so they need no request id. The request index ignores this placeholder,
+            # which therefore needs no timestamp, takes no memory, and delays no compaction.
             self.reader.add(LOCAL_IDENTITY, constants.REQUEST_ID_NONE, payload)
         return self.reader.find(constants.REQUEST_ID_NONE)
 
@@ -349,7 +375,7 @@ class ClientRequests:
             self.reader.close()
             return
         if self._is_exclusive:
-            # With these limits, the compiled module consumes no update from the socket.
+            # Only `append_local` may add entries. The zero limits keep the reader from consuming clients' updates.
             index = raft.log.last_index + 1
             self.reader.open(raft.current_term, index, after_seconds=0, before_seconds=0, count_max=0, size_max=0)
             return
@@ -415,17 +441,19 @@ class ClientRequests:
     def _acceptable_times(self) -> tuple[float, float]:
         """Return the exclusive bounds for the timestamps of new request ids.
 
-        An id that is not in the cache and is newer than all evicted ids cannot be a duplicate. The other bounds
-        exclude implausible timestamps. The window covers both the local clock and the latest ids in the log, so that a
-        wrong local clock rejects no valid update. A single id in the log is not trusted, because it may have been
-        created with the same wrong clock.
+        For safety, a new id must be newer than all evicted ids, because an older id might be a duplicate.
 
-        Within a term, the upper bound advances no faster than real time. Otherwise each id could extend the window for
-        the next id.
+        The other bounds only exclude implausible timestamps. The window covers both the local clock and the latest ids
+        in the log, so that a wrong local clock rejects no valid update. Several ids from the log are used, because a
+        single id may have been created with the same wrong clock.
+
+        Within a term, the upper bound advances no faster than real time. Otherwise, each id from the future would
+        extend the window for the next id.
         """
         ttl = self._settings.request_id_ttl
         index = self._log.request_index
         if ttl is None:
+            # If nothing has been evicted, even timestamp 0 is acceptable, so the exclusive bound is -1.
             return float(index.expired_until or -1), math.inf
         margin = self._settings.request_id_ttl_accept_margin
         earliest = self._clock.earliest
@@ -445,7 +473,9 @@ class ClientRequests:
         """Log a warning if request ids are evicted before their configured TTL."""
         ttl = self._settings.request_id_ttl
         index = self._log.request_index
-        if ttl is None or index.count_max is None or len(index) <= index.count_max or now < self._log_eviction_at:
+        if ttl is None or index.count_max is None:
+            return
+        if len(index) <= index.count_max or now < self._log_eviction_at:
             return
         window = (index.newest_seconds or 0) - index.expired_until
         if window < ttl:
@@ -484,7 +514,7 @@ class ClientRequests:
         self._quotas.release(last_applied)
 
     def on_leadership_lost(self) -> None:
-        """Drop unproposed updates, and reject all pending requests, either now or at the end of a `hold`."""
+        """Drop unproposed updates, and reject all pending requests. During a `hold`, `release` rejects them later."""
         self.reader.close()
         self.unapplied_batches.clear()
         self.rejection_reason = None
@@ -498,7 +528,7 @@ class ClientRequests:
             self._reject_all()
 
     def hold(self) -> None:
-        """Hold new requests until `release`, for a leadership transfer. Call `take_proposals` first."""
+        """Buffer new requests until `release`, for a leadership transfer. Call `take_proposals` first."""
         self.reader.close()
         self.is_holding = True
 
@@ -527,7 +557,7 @@ class ClientRequests:
     def reject_updates(self) -> None:
         """Reject all pending updates, even during a `hold`.
 
-        Required when another leader overwrites the log, because the index that a client waits for may then hold a
+        Call this when another leader overwrites the log, because the index that a client waits for may then belong to a
         different entry.
         """
         if len(self._waiting):
@@ -553,7 +583,7 @@ class ClientRequests:
         raft = self._raft
         is_overloaded = len(self._reads) >= _READS_MAX // 2
         if not raft.is_leader:
-            self._reply_to_read(identity, message_id, None)
+            self._reply_to_read(identity, message_id, index=None)
         elif len(self._reads) >= _READS_MAX:
             self._dropped["too many reads"] += 1
         elif is_overloaded and not self._read_quotas.has_capacity(identity, _READS_MAX // _QUOTA_DIVISOR):
@@ -564,7 +594,7 @@ class ClientRequests:
                 self._read_quotas.add(number, identity)
 
     def begin_read(self, callback: ReadCallback) -> None:
-        """See `Engine.begin_read`."""
+        """Begin a linearizable read for the local state machine; see `Engine.begin_read`."""
         if self._raft.is_leader and len(self._reads) < _READS_MAX:
             self._add_read(callback)
         else:
@@ -598,6 +628,7 @@ class ClientRequests:
         self._read_quotas.release(confirmed)
 
     def _reply_to_read(self, identity: bytes, message_id: bytes, index: int | None) -> None:
+        """Reply with the read index, or with a redirect to the leader if ``index`` is None."""
         encode = Protocols.READ_INDEX.encode_response
         if index is None:
             self._reply(identity, message_id, encode(None, self._raft.known_leader_id))
@@ -607,6 +638,7 @@ class ClientRequests:
     def _request_entries(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> None:
         _, _, previous_index, count, offset, accepts_packed = Protocols.REQUEST_PACKED_ENTRIES.decode_request(frames)
         if accepts_packed:
+            # The flag follows the offset in the request, so 0 stands for "no offset" here.
             offset = offset or None
         if not self._raft.is_leader:
             encode = Protocols.REQUEST_ENTRIES.encode_response
@@ -615,9 +647,10 @@ class ClientRequests:
         route = (identity, message_id)
         name = "a joining peer" if is_peer_connection(identity) else "a client"
         self.log_readers.record(identity, name, previous_index, now)
-        for reply, entries in self.streams.request(
+        replies = self.streams.request(
             route, previous_index, count, offset, self.last_applied, now, use_packing=bool(accepts_packed)
-        ):
+        )
+        for reply, entries in replies:
             self.replies.append(reply, entries)
 
     def _request_config(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> None:
@@ -625,6 +658,7 @@ class ClientRequests:
         raft = self._raft
         peers = [list(peer) for peer in raft.configuration.urls.items()]
         values: list[object] = [raft.is_leader, raft.known_leader_id, peers]
+        # zmq-raft omits `is_peer`. zmqraft clients send False and also get the cluster id. Peers get still more fields.
         if is_peer is not None:
             values.append(self.identities.bound_cluster_id)
         if is_peer and raft.is_configuration_known:
@@ -661,6 +695,7 @@ class ClientRequests:
             self._reply(identity, message_id, reply)
 
     def _snapshot_requests(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> None:
+        """Send a joining peer the request ids that the snapshot covers, so that it can detect duplicates."""
         Protocols.SNAPSHOT_REQUESTS.decode_request(frames)
         if not self._can_send_large(identity):
             return
@@ -671,6 +706,7 @@ class ClientRequests:
         self._send_large(identity, message_id, response)
 
     def _copy_entries(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> None:
+        """Send entries to a peer that repairs its log; see `Repair`."""
         _, _, first, last = Protocols.COPY_ENTRIES.decode_request(frames)
         if not self._can_send_large(identity):
             return
@@ -682,6 +718,7 @@ class ClientRequests:
         self._send_large(identity, message_id, encode_copy(entries, log.snapshot))
 
     def _copy_snapshot(self, identity: bytes, message_id: bytes, frames: Sequence[bytes], now: float) -> None:
+        """Send a chunk of the snapshot to a peer that repairs its log; see `Repair`."""
         _, _, offset = Protocols.COPY_SNAPSHOT.decode_request(frames)
         if not self._can_send_large(identity):
             return

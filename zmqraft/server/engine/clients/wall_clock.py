@@ -1,6 +1,6 @@
 """Wall-clock time with detection of clock jumps.
 
-It is used only to reject new request ids with implausible timestamps. Safety does not depend on it; see
+This time is used only to reject new request ids with implausible timestamps. Safety does not depend on it; see
 `zmqraft.storage.request_index`.
 """
 
@@ -16,18 +16,23 @@ _JUMP_TIMEOUT: Final = 10.0
 
 
 class WallClock:
-    """Compares the wall clock with the monotonic clock. While they disagree, either may be correct."""
+    """Detects jumps of the wall clock by comparing it with the monotonic clock.
+
+    After a jump, either the old or the new time may be correct. So `earliest` and `latest` span both, until the wall
+    clock jumps back or `accept_jump` is called.
+    """
 
     def __init__(self) -> None:
         #: The monotonic time of the last `update`.
         self.now = 0.0
-        #: The bounds of the plausible Unix time, in seconds.
+        #: The lower and upper bound of the current Unix time, in seconds. They are equal unless the clock has jumped.
         self.earliest = 0.0
         self.latest = 0.0
         # The accepted offset of the wall clock from the monotonic clock.
         self._accepted_offset: float | None = None
         # The most recently measured offset.
         self._measured_offset = 0.0
+        # The monotonic time of a jump that is not accepted yet, or None.
         self._jumped_at: float | None = None
 
     def update(self, now: float, wall_seconds: float) -> None:
@@ -42,7 +47,9 @@ class WallClock:
             return
         if self._jumped_at is None:
             self._jumped_at = now
-        self.earliest, self.latest = sorted((wall_seconds, now + self._accepted_offset))
+        expected_seconds = now + self._accepted_offset
+        self.earliest = min(wall_seconds, expected_seconds)
+        self.latest = max(wall_seconds, expected_seconds)
 
     @property
     def offset(self) -> float | None:

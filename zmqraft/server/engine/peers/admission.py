@@ -2,19 +2,23 @@
 
 Such a peer cannot tell whether it is new or has lost its disk, including votes and acknowledgments that other peers
 rely on. Until it is admitted it is a learner: it does not vote, campaign or acknowledge entries. It polls the other
-peers, and never treats a missing response as an empty log. There are two paths to admission:
+peers for *reports* of their state (see `Poller`), and never treats a missing response as an empty log. There are two
+paths to admission:
 
 - **Bootstrap.** All listed peers have empty logs and the same peer list, so nothing can have been committed.
-- **Joining.** The peer holds a committed entry of the leader's term, beyond the last index in that leader's first
-  report. That entry is newer than the loss of the disk, and a quorum has it. So no candidate can still win with a lost
-  vote, and the log before it includes every entry that a lost acknowledgment can still commit.
+- **Joining.** The peer has copied a committed entry of the leader's term, and that entry comes after the last index in
+  the leader's first report. So the entry is newer than the loss of the disk, and a quorum has it. A candidate that got
+  a forgotten vote lacks this entry, so it can no longer win. And any entry that a forgotten acknowledgment can still
+  commit precedes this entry, so the peer has it again.
 
-A leader appends a checkpoint when it is polled, so that this entry exists. A zmq-raft leader does not, so the members
-must confirm its term instead, which is a weaker rule.
+A leader appends a checkpoint (no-op) entry when it is polled, so that such an entry exists even in an idle cluster. A
+zmq-raft leader does not. Under such a leader, the members must instead confirm that no later term exists, which is a
+weaker rule.
 
 An *incarnation* is the random id of a newly created data directory. The *initial members* are the peers that
 bootstrapped the cluster (``founders`` in the stored record). The *listed* peers are those in the ``peers`` setting.
-The ``spares`` are polled too, because they may be members by now, but a bootstrap waits for them only briefly.
+The *spares*, from the ``spares`` setting, are peers that may be added later. They are polled too, because they may be
+members by now, but a bootstrap waits for them only briefly.
 
 See docs/protocol.md, "Admission", and the model in tests/model/admission.pml.
 """
@@ -68,26 +72,31 @@ def load_record(
 ) -> AdmissionRecord:
     """Load the admission record, or create one for an empty data directory.
 
-    An empty peer that lists only itself, and no spares, is admitted immediately.
+    A peer with an empty log is admitted immediately if its settings name no other peer or spare.
     """
     record = AdmissionRecord.decode(persistence.admission)
     if persistence.admission is None and log.last_index == 0 and persistence.current_term == 0:
         record = AdmissionRecord(incarnation=random.randbytes(8).hex(), is_admitted=False)
     if log.last_index == 0:
         record = replace(record, is_exclusive=is_exclusive)
-    if not record.is_admitted and log.last_index == 0 and [peer.id for peer in settings.known_peers] == [settings.id]:
+    is_alone = [peer.id for peer in settings.known_peers] == [settings.id]
+    if not record.is_admitted and log.last_index == 0 and is_alone:
         return replace(record, is_admitted=True, cluster_id=_cluster_id({settings.id: record.incarnation}))
     return record
 
 
 def _cluster_id(founders: dict[str, str]) -> str:
-    """Derive the id of a new cluster from the random incarnations. Initial members usually agree on it."""
+    """Derive the id of a new cluster from the incarnations of its initial members, who usually get the same id."""
     return hashlib.sha256(encode_json(sorted(founders.items()))).hexdigest()[:16]
 
 
 def _addresses(configuration: ClusterConfiguration) -> dict[str, str]:
     """Return the URLs without public keys, which may be rotated before the last initial member starts."""
-    return {peer_id: split_key(url)[0] for peer_id, url in configuration.urls.items()}
+    addresses = {}
+    for peer_id, url in configuration.urls.items():
+        address, _ = split_key(url)
+        addresses[peer_id] = address
+    return addresses
 
 
 class Admission:
@@ -110,9 +119,10 @@ class Admission:
         self._record = record
         self._listed = ClusterConfiguration.from_value(settings.peer_urls)
         self._spares = {spare.id: spare.url for spare in settings.spares}
-        # The URL of a leader that has contacted this peer while no other peer had responded, by id.
+        # An extra peer to poll, as {id: URL}: a leader that contacted this peer while no other peer was responding.
         self._fallback: dict[str, str] = {}
-        # The incarnations of the listed peers. Each must be confirmed in a poll round after `_founders_round`.
+        # The incarnations of the listed peers, by id, and the polling round in which they last changed. A bootstrap
+        # needs a report from a later round from each peer.
         self._founders: dict[str, str] = {}
         self._founders_round = 0
         # The first report of the latest leader.
@@ -131,6 +141,7 @@ class Admission:
         record = self._record
         cluster_id = self._identities.cluster_id
         removed = self._raft.removed
+        # The set of removed peers only grows, so comparing the sizes is enough.
         if record.cluster_id != cluster_id or len(record.removed) != len(removed):
             self._record = replace(record, cluster_id=cluster_id, removed=sorted(removed))
         return self._record
@@ -139,6 +150,8 @@ class Admission:
     def urls(self) -> dict[str, str]:
         """The peers to poll, by id: the listed peers, the spares, and the members that peers with data report."""
         urls = self._fallback | self._spares
+        # Later sources take precedence: reports of higher terms, and finally this peer's own list. A peer in term 0 has
+        # no data.
         for report in sorted(self._poller.reports.values(), key=lambda report: report.term):
             if report.term:
                 urls |= report.configuration.urls
@@ -161,7 +174,8 @@ class Admission:
         # this peer. That is the last resort, because such a leader may belong to another cluster.
         leader = self._identities.calling_leader
         if leader is not None and not self._poller.reports and now >= self._started_at + REPORT_TTL:
-            self._fallback = dict([leader])
+            leader_id, url = leader
+            self._fallback = {leader_id: url}
         grant = self._admit_as_initial_member() or self._admit_by_bootstrap(now) or self._admit_by_joining()
         if grant is None and now >= self._log_at:
             self._log_at = now + _LOG_INTERVAL
@@ -169,13 +183,20 @@ class Admission:
         return grant
 
     def _choose_cluster(self) -> None:
-        """Adopt the cluster id of the first leader that responds, in case the peer list spans two clusters."""
+        """Adopt the cluster id of the first leader that responds, and discard the reports from other clusters.
+
+        This matters if the peer list names peers of two clusters by mistake.
+        """
         identities = self._identities
         reports = self._poller.reports
+        # The cluster ids of the peers that are permanently bound to a cluster.
         bound = {peer_id: report.record.cluster_id for peer_id, report in reports.items() if report.is_bound}
-        identities.adopt(identities.cluster_id or bound.get(self.leader_id or "", ""))
+        if not identities.cluster_id:
+            leader_id = self.leader_id
+            if leader_id in bound:
+                identities.adopt(bound[leader_id])
         for peer_id, cluster_id in bound.items():
-            if identities.cluster_id not in ("", cluster_id):
+            if identities.cluster_id and cluster_id != identities.cluster_id:
                 del reports[peer_id]
 
     def complete(self, grant: Grant) -> None:
@@ -188,7 +209,10 @@ class Admission:
     # --- bootstrap ----------------------------------------------------------------------------------------------------
 
     def _admit_as_initial_member(self) -> Grant | None:
-        """Admit this peer if an initial member has recorded its incarnation. The first election may need its vote."""
+        """Admit this peer if another peer has bootstrapped the cluster with this incarnation as an initial member.
+
+        This peer cannot wait for a leader in that case, because the first election may need its vote.
+        """
         for report in self._poller.reports.values():
             founders = report.record.founders
             if founders.get(self._raft.id) == self._record.incarnation and founders.keys() == self._listed.urls.keys():
@@ -196,25 +220,34 @@ class Admission:
         return None
 
     def _admit_by_bootstrap(self, now: float) -> Grant | None:
+        """Admit this peer as an initial member of a new cluster, if all listed peers are empty."""
         reports = self._poller.reports
         if self._state != "bootstrapping" or self._conflicting_peers() or self._awaited_spares(now):
             return None
         if now < self._override_until:
+            # An operator has allowed a bootstrap without the unreachable peers.
             reports = self._poller.recent(now)
         elif self._other_members(self._listed, exclude=reports):
+            # Some listed peers have not responded.
             return None
         reports = {peer_id: report for peer_id, report in reports.items() if peer_id not in self._spares}
-        founders = dict.fromkeys(self._listed.urls, "") | {self._raft.id: self._record.incarnation}
-        founders |= {peer_id: report.record.incarnation for peer_id, report in reports.items() if peer_id in founders}
+        # A peer that was skipped by an override has "" as its incarnation.
+        founders = dict.fromkeys(self._listed.urls, "")
+        founders[self._raft.id] = self._record.incarnation
+        for peer_id, report in reports.items():
+            if peer_id in founders:
+                founders[peer_id] = report.record.incarnation
         if founders != self._founders:
-            # Between two reports, the other peers may have founded the cluster and one of them lost its disk again. So
-            # each must report an empty log once more, after all incarnations are known.
+            # The reports are from different times. In between, the other peers may have founded the cluster, and one of
+            # them may have lost its disk again. So each peer must report an empty log once more, after all incarnations
+            # are known.
             self._founders = founders
             self._founders_round = self._poller.round
             self._poller.poll_now()
         if any(report.round <= self._founders_round for report in reports.values()):
             return None
-        return Grant(max((report.term for report in reports.values()), default=0), self._listed, founders)
+        term = max((report.term for report in reports.values()), default=0)
+        return Grant(term, self._listed, founders)
 
     def override(self, now: float) -> str | None:
         """Allow a bootstrap without the unreachable listed peers. Return None, or the reason for rejection."""
@@ -242,7 +275,10 @@ class Admission:
         return sorted(different - self._spares.keys())
 
     def _awaited_spares(self, now: float) -> list[str]:
-        """Return the spares that may yet report data. A cluster that has grown into them must not be founded again."""
+        """Return the spares that have not responded yet, until `_SPARE_TIMEOUT`.
+
+        A spare may be a member of an existing cluster, which must not be founded a second time.
+        """
         if now >= self._started_at + _SPARE_TIMEOUT:
             return []
         return sorted(self._spares.keys() - self._poller.reports.keys())
@@ -250,29 +286,35 @@ class Admission:
     # --- joining ------------------------------------------------------------------------------------------------------
 
     def _admit_by_joining(self) -> Grant | None:
+        """Admit this peer to an existing cluster, if it has copied enough of the leader's log."""
         raft = self._raft
-        leader = self._poller.reports.get(self.leader_id or "")
-        if leader is None:
+        leader_id = self.leader_id
+        if leader_id is None:
             return None
+        leader = self._poller.reports[leader_id]
         if self._first_report is None or self._first_report.term != leader.term:
             self._first_report = leader
-            # After a long wait for a leader, the polls have backed off.
+            # The interval between polls may have grown during the wait for a leader, so reset it.
             self._poller.poll_now()
         first = self._first_report
         if leader.is_zmqraft:
-            # The leader itself must report the commit. A later leader could commit the same entry without its quorum.
+            # This leader must report the commit itself. A later leader could commit the same entry, which would not
+            # prove that this leader still had a quorum.
             is_current = min(leader.commit_index, raft.commit_index) > first.last_index
         else:
             is_current = raft.commit_index >= first.last_index and not self._unconfirmed(leader)
         # An entry of a later term means that another leader may have replaced the end of this leader's log.
-        if not is_current or raft.log.last_term > leader.term or self._catch_up.matched_term < leader.term:
+        has_later_entry = raft.log.last_term > leader.term
+        is_log_verified = self._catch_up.matched_term >= leader.term
+        if not is_current or has_later_entry or not is_log_verified:
             return None
-        return Grant(leader.term, first.configuration, {})
+        return Grant(leader.term, first.configuration, founders={})
 
     def _unconfirmed(self, leader: PollResponse) -> list[str]:
         """Return the members that must still confirm that no term later than a zmq-raft leader's exists.
 
-        Any member may hold a lost vote of another member. A peer that is not a member needs only a majority.
+        If this peer is a member, all other members must confirm, because any of them may be a candidate that got this
+        peer's forgotten vote. If it is not a member, a majority is enough.
         """
         members = leader.configuration
         confirmed = {peer_id: report for peer_id, report in self._poller.reports.items() if report.term <= leader.term}
@@ -299,6 +341,7 @@ class Admission:
 
     @property
     def _state(self) -> str:
+        """The path to admission: "bootstrapping" if this peer is listed and no peer has data, otherwise "joining"."""
         is_founder = self._members is None and self._raft.id in self._listed
         return "bootstrapping" if is_founder else "joining"
 
@@ -319,6 +362,7 @@ class Admission:
         recent = self._poller.recent(now)
         leader = recent.get(self.leader_id or "")
         unreachable = self._other_members(self._members or self._listed, exclude=recent)
+        # The first case that matches applies. `awaited` lists the peers that this peer is waiting for in that case.
         if awaited := self._identities.mismatched_peers(now):
             reason = self._identities.explain_mismatch(awaited)
         elif state == "bootstrapping" and (awaited := self._conflicting_peers()):
@@ -337,7 +381,7 @@ class Admission:
             if awaited:
                 reason += f"; no response from {', '.join(awaited)}"
             reason += self._explain_spares()
-        elif self._catch_up.matched_term < leader.term == self._catch_up.diverged_term:
+        elif self._catch_up.diverged_term == leader.term and self._catch_up.matched_term < leader.term:
             awaited = []
             reason = DIVERGED
         elif not leader.is_zmqraft and (awaited := self._unconfirmed(leader)):

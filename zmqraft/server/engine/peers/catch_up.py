@@ -1,11 +1,13 @@
 """Copies the log to a learner through the client protocol, until a leader starts replicating to it.
 
-The learner reads from the known peers with RequestEntries, which zmq-raft peers also serve. A snapshot, if any, comes
-first. After an interruption, it resumes at the end of its log. All returned entries are committed and are appended
-through the Raft core, so they can safely interleave with AppendEntries from a leader.
+A *learner* is a peer that is not a voting member yet. It reads from one of the known peers, the *source*, with
+RequestEntries, which zmq-raft peers also serve. If the source has compacted the entries, its snapshot comes first.
+After an interruption, the learner resumes at the end of its own log. All returned entries are committed, and are
+appended through the Raft core, so they can safely interleave with AppendEntries from a leader.
 
-RequestEntries has no consistency check, and ``zmqraft data recover`` can discard committed entries. So the learner
-reads its last committed entry again from each new leader, and continues only if the terms match.
+A new leader may lack entries that the learner has already copied, because ``zmqraft data recover`` can discard
+committed entries. RequestEntries would not notice that. So the learner reads its last committed entry again from each
+new leader, and continues only if the terms match.
 
 See docs/protocol.md, "Joining".
 """
@@ -41,7 +43,7 @@ _POLL_DELAY = 0.5
 _TRANSFER_TIMEOUT = 120.0
 #: Seconds between progress messages in the log.
 _LOG_INTERVAL = 5.0
-#: How long a learner may stay caught up without becoming a member before it logs that, in seconds.
+#: Seconds after which a learner that has caught up warns that it is still not a member.
 _PROMOTION_DELAY_MAX = 3.0
 #: A message id starts with a counter and ends with one of these tags. `RemotePeer` uses shorter ids.
 _ENTRIES_TAG = 0xF0
@@ -50,6 +52,7 @@ _CONFIG_TAG = 0xF2
 _REQUESTS_TAG = 0xF3
 _PROBE_TAG = 0xF4
 _ID_SIZE = 4
+#: The explanation for operators if the learner's log does not match the leader's.
 DIVERGED = (
     "this peer has committed entries that the leader lacks (possibly after zmqraft data recover). If this persists, "
     f"check that the leader has the data that you want to keep. Then, {RESYNC_REMEDY}"
@@ -59,7 +62,8 @@ DIVERGED = (
 class CatchUp:
     """The log download of a learner. Times are in seconds.
 
-    ``incoming`` and ``install`` are shared with `InboundRpcs`.
+    ``incoming`` assembles a snapshot from its chunks, and ``install`` replaces the log with the complete snapshot. Both
+    are shared with `InboundRpcs`.
     """
 
     def __init__(
@@ -76,16 +80,19 @@ class CatchUp:
         self._install = install
         self._incoming = incoming
         self._flow = EntriesFlow(0)
+        # The position of the source in the list of peers, which are tried in turn. The first attempt advances it to 0.
         self._rotation = -1
         self._source_id = ""
         # The leader according to the last response.
         self._leader_hint: str | None = None
+        # The number of the current attempt, modulo 256. It is part of each message id, to recognize late responses.
         self._counter = 0
         self._message_id = b""
         self._outbox: list[list[bytes]] = []
+        # When to start the next attempt, or to probe the peers if a response is overdue.
         self._request_at = -math.inf
         self._log_at = -math.inf
-        # The deadline for an overdue response.
+        # Until this time, an overdue response is assumed to be still on its way over a slow link.
         self._transfer_until = -math.inf
         # The time at which a leader last responded to a request for entries.
         self._served_at = -math.inf
@@ -98,9 +105,9 @@ class CatchUp:
         self._warn_at: float | None = None
         #: Bytes received so far.
         self.copied_size = 0
-        #: The latest leader term in which the local log matched the leader's log.
+        #: The term of the latest leader whose log matched the local log, or -1.
         self.matched_term = -1
-        #: The latest leader term in which the local log diverged from the leader's log.
+        #: The term of the latest leader whose log did not match the local log, or -1.
         self.diverged_term = -1
         # The term and last index of the source peer.
         self._source_term = 0
@@ -109,11 +116,13 @@ class CatchUp:
         self.learned_urls: dict[str, str] = {}
         # The source's configuration, configuration index and commit index. zmq-raft peers omit them.
         self._configuration: list[Any] = []
+        # For `progress`: the source's commit index, and the (received, total) bytes of a snapshot download.
         self._target_index: int | None = None
         self._snapshot_progress: tuple[int, int] | None = None
         # Whether to fetch the request ids covered by the snapshot, which RequestEntries omits.
         self._needs_request_ids = False
-        # The fetched snapshot index, followed by the result of `requests_up_to` for that index.
+        # The fetched request ids: (snapshot index, time up to which ids have expired, packed ids); see
+        # `requests_up_to`.
         self._requests: tuple[int, int, bytes] | None = None
 
     def is_needed(self, now: float) -> bool:
@@ -174,7 +183,8 @@ class CatchUp:
         if now >= self._request_at and peer_ids:
             self._request_at = now + _TIMEOUT
             if now < self._transfer_until and self._source_id in peer_ids:
-                # A retry could transfer a large entry twice. Probe instead whether it was lost or the leader changed.
+                # A large response may still be on its way, and a retry would transfer it twice. So only send a small
+                # probe to each peer, to find out whether the response was lost or the leader has changed.
                 probe = Protocols.REQUEST_LOG_INFO.encode_request(constants.REQUEST_LOG_INFO, self._settings.secret)
                 return [(peer_id, [self._probe_id, *probe]) for peer_id in peer_ids]
             self._begin(peer_ids)
@@ -199,6 +209,7 @@ class CatchUp:
         self._leader_hint = None
         self._counter = (self._counter + 1) % 256
         self._message_id = self._id(_ENTRIES_TAG)
+        # A snapshot download can be resumed only from the same source.
         offset = self._incoming.offset if previous_id == self._source_id else 0
         self._flow = EntriesFlow(self._raft.commit_index, snapshot_offset=offset or None)
 
@@ -209,8 +220,8 @@ class CatchUp:
     def _metadata_requests(self) -> list[list[bytes]]:
         """Request the source's log info, its configuration and, if needed, the request ids of its snapshot.
 
-        Entries are requested only after the responses. A snapshot may come first, and must not replace the log without
-        its configuration and request ids.
+        The entries are requested only after these responses have arrived. The source may respond with a snapshot, and a
+        snapshot must not replace the log without its configuration and request ids.
         """
         secret = self._settings.secret
         log_info = Protocols.REQUEST_LOG_INFO.encode_request(constants.REQUEST_LOG_INFO, secret)
@@ -218,7 +229,8 @@ class CatchUp:
         if self._needs_request_ids:
             requests = Protocols.SNAPSHOT_REQUESTS.encode_request(constants.SNAPSHOT_REQUESTS, secret)
             messages.append([self._id(_REQUESTS_TAG), *requests])
-        config = Protocols.REQUEST_CONFIGURATION.encode_request(constants.REQUEST_CONFIG, secret, True)
+        is_peer = True  # Asks for the configuration's index and the commit index, too.
+        config = Protocols.REQUEST_CONFIGURATION.encode_request(constants.REQUEST_CONFIG, secret, is_peer)
         messages.append([self._id(_CONFIG_TAG), *config])
         return messages
 
@@ -227,7 +239,11 @@ class CatchUp:
 
     @property
     def _probe_id(self) -> bytes:
-        """A message id that changes with each response, so a probe counts only if no response arrived before it."""
+        """The message id of a probe.
+
+        The id changes with each response from the source. So the reply to a probe is ignored if the overdue response
+        has arrived in the meantime.
+        """
         return bytes((self._counter, self._response_count % 256, 0, _PROBE_TAG))
 
     def receive(self, peer_id: str, frames: Sequence[bytes], now: float, wall_seconds: float) -> None:
@@ -241,6 +257,7 @@ class CatchUp:
         if tag == _PROBE_TAG:
             is_leader, *_ = Protocols.REQUEST_LOG_INFO.decode_response(frames[1:])
             if message_id == self._probe_id and (is_leader or peer_id == self._source_id):
+                # Either the source has replied to the probe first, so its response was lost, or the leader has changed.
                 self._schedule_restart(peer_id, now)
             return
         # The first byte of a message id is the counter, which changes with each restart.
@@ -264,7 +281,9 @@ class CatchUp:
 
     def _learn_peers(self, peer_id: str, frames: Sequence[bytes]) -> None:
         _, _, value, cluster_id, *configuration = Protocols.REQUEST_CONFIGURATION.decode_response(frames)
-        self._identities.observe(peer_id, None if cluster_id is None else b"", is_response=True)
+        # Only zmqraft sends a cluster id. The response has no run id, so pass an empty one, or None for zmq-raft.
+        run_id = None if cluster_id is None else b""
+        self._identities.observe(peer_id, run_id, is_response=True)
         try:
             urls = ClusterConfiguration.from_value(value).urls
         except ValueError as error:
@@ -273,13 +292,16 @@ class CatchUp:
             self.learned_urls = urls
         self._configuration = configuration
         if self._source_term != self.matched_term:
+            # This is a new leader, so read the last committed entry again for `_check_log`.
             self._flow.previous_index = max(self._raft.commit_index - 1, 0)
         self._outbox.append(self._request(self._flow.position))
 
     def _receive_entries(self, peer_id: str, frames: Sequence[bytes], now: float, wall_seconds: float) -> None:
         status, value, last_index, rest = Protocols.REQUEST_ENTRIES.decode_response(frames[1:])
         if status == constants.ENTRIES_NOT_LEADER:
-            self._raft.leader_hint = value if isinstance(value, str) and value != peer_id else None
+            # ``value`` is the id of the leader, if the source knows one.
+            names_other_peer = isinstance(value, str) and value != peer_id
+            self._raft.leader_hint = value if names_other_peer else None
             self._schedule_restart(self._raft.leader_hint, now + _SEARCH_DELAY)
             return
         self._raft.leader_hint = peer_id
@@ -292,6 +314,7 @@ class CatchUp:
         except OutOfOrderError as error:
             raise RemoteProtocolError(str(error)) from error
         if self._source_term != self.matched_term and not self._check_log(received.item):
+            # Try again later. Clearing the message id makes `receive` ignore the rest of this stream.
             self._schedule_restart(peer_id, now + _POLL_DELAY)
             self._message_id = b""
             return
@@ -319,7 +342,7 @@ class CatchUp:
         term = self._raft.log.term_at(index)
         if isinstance(item, SnapshotChunk):
             if item.index > index:
-                return True  # It replaces the whole log.
+                return True  # The snapshot replaces the whole log.
             matches = (item.index, item.term) == (index, term)
         elif index == 0:
             matches = True
@@ -335,6 +358,7 @@ class CatchUp:
         elif self.diverged_term != self._source_term:
             self.diverged_term = self._source_term
             logger.error("%s: cannot copy the log of %s: %s", self._settings.id, self._source_id, DIVERGED)
+        # A matching snapshot is not processed, because this peer already has its entries.
         return matches and not isinstance(item, SnapshotChunk)
 
     def _append_entries(self, batch: EntryBatch, now: float) -> None:
@@ -351,6 +375,7 @@ class CatchUp:
         self._check_term(chunk.term)
         self._snapshot_progress = (chunk.offset + len(chunk.data), chunk.size)
         peers, peers_index, commit_index = self._configuration
+        # A configuration that was fetched before the snapshot's last entry was committed may be outdated.
         if commit_index is not None and commit_index < chunk.index:
             return False
         requests = None
@@ -363,17 +388,18 @@ class CatchUp:
             self._needs_request_ids = commit_index is not None and requests is None
             if self._needs_request_ids:
                 return False
-        # A later configuration follows the snapshot as an entry.
+        # The fetched configuration belongs to the snapshot only if the snapshot covers its entry. A later configuration
+        # arrives with the entries.
         is_known = commit_index is not None and peers_index <= chunk.index
         # RequestEntries carries no leader term, so use the snapshot's term.
         part = Chunk(
-            self._source_id,
-            chunk.term,
-            chunk.index,
-            chunk.term,
-            chunk.offset,
-            chunk.size,
-            chunk.data,
+            leader_id=self._source_id,
+            term=chunk.term,
+            index=chunk.index,
+            index_term=chunk.term,
+            offset=chunk.offset,
+            size=chunk.size,
+            data=chunk.data,
             configuration=(peers_index, peers) if is_known else None,
             requests=requests,
         )
@@ -385,10 +411,11 @@ class CatchUp:
                 self._install(result)
                 self.matched_term = self._source_term
             return True
+        # The snapshot is incomplete, and the result is the offset of the next chunk that it needs.
         return result == chunk.offset + len(chunk.data)
 
     def _log_non_member(self, now: float) -> None:
-        """Log once that this peer only follows the cluster. It serves its application, so it looks like a member."""
+        """Warn once that this peer is not a member. That is easy to miss, because it serves its application anyway."""
         if self._settings.id in self.learned_urls:
             self._warn_at = None
         elif self._warn_at is None:

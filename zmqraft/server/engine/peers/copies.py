@@ -1,4 +1,7 @@
-"""The responses with which any member, running or not, helps another to repair its log (docs/protocol.md, "Repair")."""
+"""The responses that copy entries and snapshots to a peer that repairs its log (docs/protocol.md, "Repair").
+
+Both a running member and a member that is repairing its own log send them.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +19,19 @@ COPY_SIZE_MAX: Final = 256 << 10
 
 
 def encode_copy(entries: EntryBatch | None, snapshot: SnapshotBase) -> list[bytes]:
-    """Return the response to a `Protocols.COPY_ENTRIES` request."""
-    if entries is None:
-        return Protocols.COPY_ENTRIES.encode_response(snapshot.index, 0, b"", b"")
-    return Protocols.COPY_ENTRIES.encode_response(snapshot.index, entries.first_index, *pack(entries))
+    """Return the response to a `Protocols.COPY_ENTRIES` request. ``entries`` is None if this peer has none of them."""
+    first_index = 0
+    table = b""
+    data = b""
+    if entries is not None:
+        first_index = entries.first_index
+        table, data = pack(entries)
+    return Protocols.COPY_ENTRIES.encode_response(snapshot.index, first_index, table, data)
 
 
 def encode_snapshot_copy(snapshot: SnapshotBase, offset: int, removed: Collection[str]) -> list[bytes]:
-    """Return the response to a `Protocols.COPY_SNAPSHOT` request."""
+    """Return the response to a `Protocols.COPY_SNAPSHOT` request. ``removed`` has the ids of all former members."""
+    # Only the first chunk carries the snapshot's metadata.
     context = b""
     if offset == 0:
         context = encode_context(replace(snapshot.context, requests_expired_until=snapshot.requests_expired_until))

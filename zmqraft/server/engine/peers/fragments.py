@@ -1,8 +1,8 @@
 """Fragmentation and reassembly of large requests to followers.
 
 A large message on a slow link causes head-of-line blocking: the follower receives no heartbeats and the leader no
-responses. Each fragment counts as a heartbeat and is acknowledged, and only two are in flight, so network queues stay
-short. See docs/protocol.md, "Slow links".
+responses. So a large request is sent in small fragments. Each fragment counts as a heartbeat and is acknowledged. Only
+two fragments are in flight at a time, so network queues stay short. See docs/protocol.md, "Slow links".
 """
 
 from __future__ import annotations
@@ -12,9 +12,11 @@ from collections.abc import Sequence
 
 from zmqraft.errors import RemoteProtocolError
 
+#: Maximum number of fragments in flight.
 _WINDOW = 2
 #: Size in bytes of the length prefix of each frame in the serialized request.
 _LENGTH_SIZE = 4
+#: Maximum number of frames in a reassembled request.
 _FRAMES_MAX = 65536
 
 
@@ -49,7 +51,10 @@ class OutgoingFragments:
         return start, self._data[start:end]
 
     def acknowledge(self, offset: int) -> tuple[int, float] | None:
-        """Acknowledge all data before ``offset``. Return the size and send time of the last fragment covered."""
+        """Acknowledge all data before ``offset``. Return the size and send time of the last fragment covered.
+
+        Returns None if the acknowledgment covers no fragment in flight.
+        """
         last = None
         while self._in_flight:
             start, end, sent_at = self._in_flight[0]

@@ -2,8 +2,10 @@
 
 An address proves nothing: DNS records go stale, and machines swap IP addresses. So a peer encodes the intended receiver
 and its own cluster id in the ZeroMQ routing id of each connection. The routing id accompanies every message, also after
-libzmq reconnects, and the receiver rejects misdirected requests. zmq-raft treats routing ids as opaque, so it is
-compatible but performs no check. See docs/protocol.md, "Identities".
+libzmq reconnects, and the receiver rejects misdirected requests. zmq-raft, the Node.js implementation, treats routing
+ids as opaque, so it is compatible but performs no check. See docs/protocol.md, "Identities".
+
+This module also detects two processes that run under the same peer id, by the random *run id* of each process.
 """
 
 from __future__ import annotations
@@ -22,11 +24,13 @@ logger = get_logger(__name__)
 
 #: A routing id consists of this prefix, a nonce, a digest of the receiver's id, and the sender's cluster id, if any.
 _PREFIX = b"\xffzqr"
-#: The prefix of a sender whose state machine is exclusive: the only writer of its log, as with replicated objects.
-#: See docs/protocol.md, "Exclusive state machines".
+#: The prefix of a sender whose state machine is *exclusive*, which means that it is the only writer of its log. Such
+#: peers cannot share a cluster with other peers. See docs/protocol.md, "Exclusive state machines".
 _EXCLUSIVE_PREFIX = b"\xffzqx"
 NONCE_SIZE = 8
+#: The position of the receiver's digest in a routing id.
 _RECEIVER = slice(12, 20)
+#: The size of a routing id that includes a cluster id.
 _SIZE_MAX = 28
 #: Limit on the combined length of a peer id and run id, which are untrusted input.
 _NAMES_SIZE_MAX = 1000
@@ -41,6 +45,7 @@ class Rejection(enum.StrEnum):
 
     WRONG_PEER = "wrong peer"
     WRONG_CLUSTER = "wrong cluster"
+    #: The receiver has started without data, and may not take part in Raft yet; see `Admission`.
     NOT_ADMITTED = "not admitted"
     #: Only one of the two peers has an exclusive state machine.
     WRONG_STATE_MACHINE = "wrong state machine"
@@ -79,7 +84,7 @@ def cluster_of(identity: bytes) -> str:
 class _ObservedProcess:
     """Observations about the process that runs under another peer's id."""
 
-    #: None until the first message from the peer.
+    #: Whether the peer runs zmqraft, as opposed to zmq-raft. None until its first message.
     is_zmqraft: bool | None = None
     run_id: bytes = b""
     previous_run_id: bytes = b""
@@ -105,13 +110,13 @@ class Identities:
     def __init__(self, peer_id: str, cluster_id: str | None, run_id: bytes, *, is_exclusive: bool = False) -> None:
         self.peer_id = peer_id
         self.is_exclusive = is_exclusive
-        #: Empty while unknown, and in a cluster founded by zmq-raft.
+        #: The id of this peer's cluster. It is empty while it is unknown, and in a cluster that zmq-raft has founded.
         self.cluster_id = cluster_id or ""
         #: Whether the id is *binding*: permanent, and enforced on requests. It becomes binding with the first commit
         #: that this peer sees. Until then, initial members may disagree on it.
         self.is_bound = cluster_id is not None
         self.run_id = run_id
-        #: The id and URL of the last leader that contacted this peer while this peer was not yet admitted to a cluster.
+        #: The (id, URL) of the last leader that contacted this peer before this peer was admitted; see `Admission`.
         self.calling_leader: tuple[str, str] | None = None
         self._digest = _digest(peer_id)
         self._peers: OrderedDict[str, _ObservedProcess] = OrderedDict()
@@ -161,7 +166,7 @@ class Identities:
             logger.error("%s: %s", self.peer_id, self.explain_mismatch([peer_id]))
 
     def mismatched_peers(self, now: float) -> list[str]:
-        """Return the peers that were recently found to have the other kind of state machine."""
+        """Return the peers for which `Rejection.WRONG_STATE_MACHINE` was recently recorded."""
         rejections = self.rejections(now).items()
         return sorted(peer_id for peer_id, (reason, _) in rejections if reason is Rejection.WRONG_STATE_MACHINE)
 
@@ -169,11 +174,12 @@ class Identities:
         """Explain why this peer cannot share a cluster with these `mismatched_peers`, and name the remedy."""
         own = self.peer_id
         others = ", ".join(peer_ids)
-        with_objects, without = (own, others) if self.is_exclusive else (others, own)
-        return f"replicated objects are served by {with_objects}, but not by {without}. {STATE_MACHINE_REMEDY}"
+        exclusive = own if self.is_exclusive else others
+        ordinary = others if self.is_exclusive else own
+        return f"replicated objects are served by {exclusive}, but not by {ordinary}. {STATE_MACHINE_REMEDY}"
 
     def rejections(self, now: float) -> dict[str, tuple[Rejection, str]]:
-        """Return the unexpired rejections and their senders, by the id of the intended receiver."""
+        """Return each recent rejection as (reason, id of the responder), by the id of the intended receiver."""
         return {
             peer_id: peer.rejection
             for peer_id, peer in self._peers.items()
@@ -181,7 +187,7 @@ class Identities:
         }
 
     def observe(self, peer_id: str, run_id: bytes | None, *, is_response: bool) -> None:
-        """Record the run id from a peer's request or response. It is None for zmq-raft peers."""
+        """Record the run id from a peer's message: None from zmq-raft, and empty if a zmqraft peer has sent none."""
         if len(peer_id) + len(run_id or b"") > _NAMES_SIZE_MAX:
             return
         peer = self._peer(peer_id)
@@ -199,6 +205,7 @@ class Identities:
             raise RemoteProtocolError(f"the leader's url is invalid: {shown(url)}") from None
 
     def _peer(self, peer_id: str) -> _ObservedProcess:
+        """Return the observations about a peer, creating them if necessary. This may evict the least recent peer."""
         peer = self._peers.setdefault(peer_id, _ObservedProcess())
         self._peers.move_to_end(peer_id)
         if len(self._peers) > _PEERS_MAX:
@@ -236,6 +243,9 @@ class Identities:
         return None if peer is None else peer.is_zmqraft
 
     def is_new_run(self, peer_id: str) -> bool:
-        """Return whether a peer has an unconfirmed run id. Its next response distinguishes restart from duplicate."""
+        """Return whether a peer's run id has changed, and no response has confirmed the new id yet.
+
+        The next response from the peer's address shows whether it has restarted, or runs twice.
+        """
         peer = self._peers.get(peer_id)
         return peer is not None and peer.is_new_run

@@ -2,6 +2,9 @@
 
 Every value is validated here before it reaches the Raft core. So a contradiction found by the core means a violated
 invariant, not a malformed message. See docs/protocol.md, "Peer RPCs".
+
+``identity`` is the ZeroMQ routing id of the sender's connection. It shows whether the sender runs zmqraft or zmq-raft,
+the Node.js implementation; see `is_peer_connection`.
 """
 
 from __future__ import annotations
@@ -35,7 +38,9 @@ _TYPES = (
 )
 #: The longest message id of a Raft RPC. Queries such as Capabilities use longer ids.
 MESSAGE_ID_SIZE_MAX = 3
+#: The requests that change the log.
 _LOG_TYPES = (constants.APPEND_ENTRIES, constants.INSTALL_SNAPSHOT, constants.EXTENDED_INSTALL_SNAPSHOT)
+#: Maximum length of the reason for an election, in characters.
 _REASON_SIZE_MAX = 500
 
 
@@ -65,7 +70,8 @@ def configurations_of(batch: EntryBatch) -> list[tuple[int, ClusterConfiguration
 def unpack_append(frames: Sequence[bytes]) -> tuple[list[bytes], EntryBatch]:
     """Convert a PackedAppend to the header frames of an AppendEntries and a batch with first index 0."""
     *_, table, data = Protocols.PACKED_APPEND.decode_request(frames)
-    return [constants.APPEND_ENTRIES, *frames[1:7]], unpack(0, table, data)
+    header = frames[1:7]  # secret, leader id, term, previous index, previous term, commit index
+    return [constants.APPEND_ENTRIES, *header], unpack(0, table, data)
 
 
 class InboundRpcs:
@@ -93,7 +99,8 @@ class InboundRpcs:
         self._identities = identities
         self._snapshot = incoming
         self._install = install
-        # The key and reply of the last request that changes the log. A retransmission gets the cached reply.
+        # The (key, reply) of the last request that changed the log, from which a retransmission is answered. The key is
+        # (identity, message id, type, secret, leader id, term), or empty before the first request.
         self._last: tuple[tuple[bytes, ...], list[bytes]] = ((), [])
         self._limits = limits
         self._fragments = IncomingFragments(message_size_max)
@@ -124,6 +131,7 @@ class InboundRpcs:
                 return None
             if end < size:
                 return [message_id, *Protocols.FRAGMENT.encode_response(term, request_id, end)]
+            # The request is complete. Handle it as if it had arrived in one piece.
             message_id = request_id
             frames = self._fragments.finish()
             if not message_id or frames[0] not in (*_LOG_TYPES, constants.PACKED_APPEND):
@@ -144,7 +152,9 @@ class InboundRpcs:
             return self._capabilities(frames)
         if frames[0] == constants.PING:
             _, _, leader_id, term, token = Protocols.PING.decode_request(frames)
-            if not self._heartbeat(identity, leader_id, term, now) and leader_id not in self._raft.configuration:
+            is_accepted = self._heartbeat(identity, leader_id, term, now)
+            # A member gets a reply even if it is not accepted as the leader, so that it learns the current term.
+            if not is_accepted and leader_id not in self._raft.configuration:
                 return None
             return Protocols.PING.encode_response(self._raft.current_term, token)
         if len(message_id) > MESSAGE_ID_SIZE_MAX:
@@ -179,9 +189,12 @@ class InboundRpcs:
         key = (identity, message_id, *frames[:4])
         last_key, last_reply = self._last
         if key == last_key:
-            # A zmq-raft leader that receives no replies retries forever. That must not suppress elections.
+            # A retransmission counts as a heartbeat only if it is from a zmqraft leader. A zmq-raft leader that
+            # receives no replies retries forever, which would prevent the election of a new leader.
             if is_peer_connection(identity):
-                self._raft.step_heartbeat(frames[2].decode(), decode_uint(frames[3]), now)
+                leader_id = frames[2].decode()
+                term = decode_uint(frames[3])
+                self._raft.step_heartbeat(leader_id, term, now)
             return last_reply
         if frames[0] == constants.APPEND_ENTRIES:
             reply = self._append_entries(identity, frames, entries, now)
@@ -194,7 +207,8 @@ class InboundRpcs:
     def leader_connection(self) -> tuple[bytes, bytes] | None:
         """Return the routing id and message id of the last append, if it succeeded and came from the current leader.
 
-        The commit loop accepts further appends only on this connection, which must be from a zmqraft peer.
+        The compiled commit loop, which replicates in place of the engine in a steady cluster, accepts further appends
+        only on this connection. Returns None unless the leader runs zmqraft.
         """
         key, reply = self._last
         if not key:
@@ -205,7 +219,7 @@ class InboundRpcs:
         if leader_id != str(self._raft.leader_id).encode() or term != encode_uint(self._raft.current_term):
             return None
         is_trusted = is_peer_connection(identity) and self._identities.check(identity) is None
-        has_succeeded = reply == [term, b"\1"]
+        has_succeeded = reply == [term, b"\1"]  # the encoding of success=True
         if is_trusted and has_succeeded:
             return identity, message_id
         return None
@@ -232,6 +246,7 @@ class InboundRpcs:
         if reply is None:
             return None
         if is_pre_vote:
+            # The fields are (term, vote granted, pre-vote granted). A pre-vote never grants the actual vote.
             return Protocols.PRE_VOTE.encode_response(reply.term, False, reply.granted)
         return Protocols.REQUEST_VOTE.encode_response(reply.term, reply.granted)
 
@@ -269,11 +284,13 @@ class InboundRpcs:
         chunk = Chunk.decode(frames)
         self._check_leader(identity, chunk.leader_id, chunk.term, now)
         if chunk.context_size is None and is_peer_connection(identity):
-            # The leader has not detected yet that this peer runs zmqraft. Wait for a snapshot with request ids.
+            # A zmqraft leader has sent a snapshot without request ids, because it does not know yet that this peer runs
+            # zmqraft too. Ignore the chunk: the leader restarts the transfer once it knows.
             return None
         outcome = self._raft.step_install_snapshot(chunk.leader_id, chunk.term, chunk.index, now)
         if outcome is None:
             return None
+        # The response has an offset only if the leader must not simply continue with the next chunk.
         offset: tuple[int, ...] = ()
         if outcome is SnapshotReply.NEEDED:
             result = self._snapshot.receive(chunk, int(wall_seconds))
@@ -289,10 +306,12 @@ class InboundRpcs:
         return Protocols.INSTALL_SNAPSHOT.encode_response(self._raft.current_term, *offset)
 
     def _heartbeat(self, identity: bytes, leader_id: str, term: int, now: float) -> bool:
+        """Treat a message as a heartbeat, and return whether its sender is accepted as the leader."""
         self._check_leader(identity, leader_id, term, now)
         return self._raft.step_heartbeat(leader_id, term, now)
 
     def _capabilities(self, frames: Sequence[bytes]) -> list[bytes]:
+        """Return the response to a Capabilities request, which identifies this peer as zmqraft."""
         _, _, peer_id, run_id, url = Protocols.CAPABILITIES.decode_request(frames)
         encode = Protocols.CAPABILITIES.encode_response
         if peer_id is None:
@@ -306,9 +325,10 @@ class InboundRpcs:
     def _check_sender(self, identity: bytes, peer_id: str) -> None:
         """Raise `RemoteProtocolError` unless the sender is a member or a zmqraft peer of this cluster.
 
-        The configuration that adds the sender may not have been replicated to this peer yet.
+        A zmqraft peer need not be a member, because the configuration that adds it may not have arrived here yet.
         """
-        if peer_id == self._raft.id or not (peer_id in self._raft.configuration or is_peer_connection(identity)):
+        is_allowed = peer_id in self._raft.configuration or is_peer_connection(identity)
+        if peer_id == self._raft.id or not is_allowed:
             raise RemoteProtocolError(f"the sender {peer_id[:100]!r} is not a member")
         try:
             check_name(peer_id)
@@ -322,8 +342,8 @@ class InboundRpcs:
     def _check_term(self, peer_id: str, term: int, now: float, *, from_leader: bool) -> None:
         """Reject a request whose term is far ahead, but advance the local term by one bounded step.
 
-        This peer still converges on the cluster's term, because pre-vote responses carry it. See docs/protocol.md,
-        "Term overflow".
+        The bound keeps a few malicious requests from using up the range of terms. If the cluster really is that far
+        ahead, this peer learns the term from the responses to its pre-votes. See docs/protocol.md, "Term overflow".
         """
         term_max = self._raft.current_term + constants.TERM_STEP_MAX
         if term > term_max:

@@ -1,7 +1,11 @@
 """Sends RPCs to other peers: vote requests as a candidate, entries and snapshots as the leader.
 
-A message is built only when the peer's window has capacity, so it always reflects the latest state. Extensions are sent
-only to peers that have identified themselves as zmqraft.
+A peer's *window* is the number of requests that may be outstanding to it. A message is built only when the window has
+capacity, so the message always reflects the latest state.
+
+The other peer runs either zmqraft or zmq-raft, the Node.js implementation. A peer identifies itself as zmqraft by
+responding to a Capabilities request, and only then receives protocol extensions. In this module, a *query* is a request
+for a peer's capabilities or configuration.
 
 An overdue response usually means a slow link or disk, and a retry would add to the load. So a zmqraft follower is
 pinged instead, and a request is retransmitted only once it is known to be lost. zmq-raft peers get retries with
@@ -40,12 +44,12 @@ _FRAGMENT_ID = b"\xff\xff\xff\xfc"
 _NOTICE_ID = b"\0"
 #: Seconds between configuration requests.
 _CONFIG_INTERVAL = 1.0
-#: Lifetime of a member list that a leaderless peer received from another peer, in seconds; see `reported_members`.
+#: Seconds for which a peer without a leader trusts the member list of another peer; see `reported_members`.
 _REPORTED_MEMBERS_TTL = 60.0
 #: Maximum wait for the Capabilities response before a snapshot transfer starts, in seconds.
 _CAPABILITIES_TIMEOUT = 0.15
-#: Seconds that responses may be overdue before the connection is reset. The kernel detects most dead connections, but
-#: not connections through a proxy.
+#: Seconds that responses may be overdue before the connection is reset. The kernel detects most dead connections by
+#: itself, but cannot see beyond a proxy.
 _SILENCE_TIMEOUT = 2.5
 #: Minimum seconds between resets of a connection that reaches the wrong peer.
 _RECONNECT_INTERVAL = 0.5
@@ -53,6 +57,7 @@ _RECONNECT_INTERVAL = 0.5
 _BANDWIDTH_MIN = 1_000_000
 #: Maximum retries before a snapshot transfer restarts, because another process may be serving the peer's URL by now.
 _CHUNK_RETRIES_MAX = 20
+#: The value of `OutboundRpcs._append` while nothing is cached.
 _NO_APPEND: tuple[None, list[bytes], EntryBatch, None] = (None, [], EntryBatch.empty(1), None)
 
 
@@ -61,7 +66,8 @@ class LinkAction(NamedTuple):
 
     Attributes:
         peer_id: The receiver.
-        message: The message. None means reconnect, which discards everything queued for the peer.
+        message: The header frames and the entries, if any. None instead of a message means reconnect, which discards
+            everything queued for the peer.
         keep: Whether to queue the message if the socket is busy. False for retries, and for messages that a later
             message supersedes.
     """
@@ -94,7 +100,8 @@ class OutboundRpcs:
         self._limits = limits
         #: The other peers, by id.
         self.peers: dict[str, RemotePeer] = {}
-        # Message ids continue across terms and memberships, as connections do. A late response must match no new id.
+        # The source of message ids. Connections outlive terms and memberships, so the ids do not restart either.
+        # Otherwise, a late response could match a new request.
         self._message_counts: Counter[str] = Counter()
         #: The peers to reconnect to in the next iteration.
         self.resets: list[str] = []
@@ -103,7 +110,8 @@ class OutboundRpcs:
         self._reconnect_at: dict[str, float] = {}
         #: Whether to request the capabilities of all unidentified peers, even when this peer is not the leader.
         self.queries_all = False
-        # The last append of this iteration, which most followers share: the key, then the result of `_encode_append`.
+        # A cache of the last encoded append in this iteration, because most followers get the same one. It holds (cache
+        # key, header frames, entries, packed frames); see `_encode_append`.
         self._append: tuple[object, list[bytes], EntryBatch, list[bytes] | None] = _NO_APPEND
         self._query_config_at = -math.inf
         # The members reported by another peer, valid until `_reported_until`.
@@ -111,11 +119,8 @@ class OutboundRpcs:
         self._reported_until = -math.inf
         self._vote_timeout = settings.rpc_timeout
         self._ping_interval = settings.append_entries_heartbeat_interval
-        # The timeouts of an AppendEntries: without entries, then with entries.
-        self._append_timeouts = (
-            settings.append_entries_rpc_timeout_min,
-            settings.append_entries_rpc_timeout_max,
-        )
+        self._heartbeat_timeout = settings.append_entries_rpc_timeout_min
+        self._entries_timeout = settings.append_entries_rpc_timeout_max
 
     def can_send(self, now: float) -> bool:
         """Return whether new entries could be sent now: some peer's window has capacity, or there are no peers."""
@@ -132,11 +137,12 @@ class OutboundRpcs:
     def reported_members(self, now: float) -> Sequence[tuple[str, str]]:
         """Return the members recently reported by another peer, if this peer uses keys and has no leader.
 
-        This peer may have missed a key rotation, and would then reject a leader with a new key. Call this often: the
-        report is discarded as soon as the log contains the same members.
+        This peer may have missed a key rotation. Without the report, it would reject a leader that has a new key. Call
+        this often, because the report is discarded here, as soon as the log contains the same members.
         """
         current = self._raft.configuration
-        if now >= self._reported_until or {*self._reported_members} <= {*(current.old or ()), *current.peers}:
+        known_members = {*(current.old or ()), *current.peers}
+        if now >= self._reported_until or known_members.issuperset(self._reported_members):
             self._reported_members = ()
         return self._reported_members
 
@@ -144,13 +150,13 @@ class OutboundRpcs:
 
     def set_peers(self, peer_ids: Collection[str]) -> None:
         """Set the ids of the other peers, and reset the state of peers that the core has added again."""
-        for peer_id in [peer_id for peer_id in self.peers if peer_id not in peer_ids]:
+        for peer_id in self.peers.keys() - set(peer_ids):
             del self.peers[peer_id]
         for peer_id in peer_ids:
             peer = self.peers.get(peer_id)
             progress = self._raft.progress.get(peer_id)
             if peer is None:
-                self._add(peer_id, None)
+                self._add(peer_id, previous=None)
             elif peer.progress is not progress:
                 self._reset_peer(peer)
 
@@ -198,8 +204,8 @@ class OutboundRpcs:
             if (peer := self.peers.get(peer_id)) is not None:
                 peer.overdue_since = math.inf
                 peer.is_unadmitted = self._raft.is_leader and len(peer.outstanding) > 0
-        elif now >= self._reconnect_at.get(peer_id, now):
-            # The name may resolve to another address by now.
+        elif now >= self._reconnect_at.get(peer_id, -math.inf):
+            # The connection leads to the wrong process. Reconnect, because the host name may have a new address by now.
             self._reconnect_at[peer_id] = now + _RECONNECT_INTERVAL
             self.resets.append(peer_id)
             self.link_lost(peer_id, now)
@@ -244,9 +250,13 @@ class OutboundRpcs:
         if self._raft.role is Role.CANDIDATE:
             term, granted, would_grant = Protocols.PRE_VOTE.decode_response(frames)
             if self._raft.in_pre_vote:
-                # zmq-raft has no pre-vote. As in its own elections, any response counts as a grant (docs/protocol.md,
-                # "Elections and commits", difference 2), but only after a timeout: it does not confirm a suspicion.
-                granted = not self._raft.in_early_election(now) if would_grant is None else would_grant
+                granted = would_grant
+                if would_grant is None:
+                    # The peer runs zmq-raft, which has no pre-vote. As in its own elections, any response counts as a
+                    # grant (docs/protocol.md, "Elections and commits", difference 2). The exception is an early
+                    # election, which begins before the timeout: a mere response does not confirm that the leader is
+                    # down.
+                    granted = not self._raft.in_early_election(now)
             vote = VoteReply(self._checked_term(term), granted)
             peer.close_requests(count, now)
             self._raft.step_vote_reply(peer.id, vote, now)
@@ -262,7 +272,9 @@ class OutboundRpcs:
             peer.abandon_requests()
 
     def _checked_term(self, term: int) -> int:
-        """Validate the term in a reply. Large jumps are trusted, because this peer opened the connection.
+        """Validate and return the term in a reply.
+
+        Unlike a request, a reply may raise the term by a large step, because this peer has chosen whom to connect to.
 
         Raises:
             RemoteProtocolError: The term leaves too few terms for elections. A single request can push a zmq-raft peer
@@ -289,10 +301,11 @@ class OutboundRpcs:
         append_size_max, _, run_id = Protocols.CAPABILITIES.decode_response(frames)
         self._identities.observe(peer.id, run_id, is_response=True)
         if peer.snapshot is not None and not peer.snapshot.is_extended:
-            # zmqraft peers ignore snapshots without request ids from each other, so restart the transfer.
+            # The transfer began in zmq-raft's format, which a zmqraft peer ignores from a zmqraft leader. Restart it.
             peer = self._reset_peer(peer, reconnects=False)
-        size_max = max(constants.PACKED_APPEND_SIZE_MAX, self._settings.peer_msg_data_size)
-        peer.append_size_max = max(self._settings.peer_msg_data_size, min(append_size_max, size_max))
+        # Limit the size that the peer advertises, but always allow the configured message size.
+        advertised_size = min(append_size_max, constants.PACKED_APPEND_SIZE_MAX)
+        peer.append_size_max = max(self._settings.peer_msg_data_size, advertised_size)
 
     def _receive_configuration(self, peer_id: str, frames: Sequence[bytes], now: float) -> None:
         is_leader, leader_id, value = Protocols.REQUEST_CONFIG.decode_response(frames)
@@ -310,13 +323,16 @@ class OutboundRpcs:
 
     def begin_iteration(self) -> list[LinkAction]:
         """Start a loop iteration, and return its connection resets."""
-        actions = [LinkAction(peer_id, None) for peer_id in self.resets]
+        actions = [LinkAction(peer_id, message=None) for peer_id in self.resets]
         self.resets = []
-        self.adopt(())
+        self.adopt(sent_to=())
         return actions
 
     def adopt(self, sent_to: Iterable[str]) -> None:
-        """Continue an iteration in which messages were sent to these peers."""
+        """Reset the per-iteration state, and record that these peers were already sent a message.
+
+        The compiled commit loop may have sent such messages before it returned to the engine in mid-iteration.
+        """
         self._sent_to = {*sent_to}
         self._append = _NO_APPEND
 
@@ -325,7 +341,8 @@ class OutboundRpcs:
     ) -> None:
         """Append the requests that are due to ``actions``. Only leaders and candidates send any.
 
-        ``unwritten`` holds the leader's newest entries if they are not in its log yet.
+        With ``entries_only``, skip the peers that need no entries. ``unwritten`` holds the leader's newest entries if
+        they are not written to its log yet.
         """
         if self._raft.role not in (Role.LEADER, Role.CANDIDATE):
             return
@@ -337,7 +354,8 @@ class OutboundRpcs:
                 is_first_request = peer.requests_lost or not peer.outstanding
                 if (action := self._message_to(peer, now, unwritten)) is not None:
                     if is_first_request and self._is_query_due(peer, now):
-                        # Query first, because a peer that is catching up always has a request outstanding.
+                        # Ask for the capabilities first. Later there may be no gap, because a peer that is catching up
+                        # always has a request outstanding.
                         actions.append(self._query_capabilities(peer, now, keep=True))
                     actions.append(action)
             while (fragment := peer.next_fragment(now)) is not None:
@@ -351,7 +369,7 @@ class OutboundRpcs:
     ) -> None:
         """Append a ping or a retry for a peer whose response is overdue. Reset its connection first if that is dead."""
         if self._is_dead(peer, now):
-            actions.append(LinkAction(peer.id, None))
+            actions.append(LinkAction(peer.id, message=None))
             self.link_lost(peer.id, now)
         is_first_request = peer.requests_lost or not peer.outstanding
         action = self._handle_overdue(peer, now, unwritten)
@@ -367,7 +385,8 @@ class OutboundRpcs:
     def _is_dead(self, peer: RemotePeer, now: float) -> bool:
         """Record an overdue response, and return whether to reset the connection.
 
-        A zmq-raft follower that is merely slow must not receive the same entries over a second connection.
+        A leader resets only its connections to zmqraft peers. A zmq-raft follower that is merely slow must not receive
+        the same entries again over a second connection.
         """
         peer.overdue_since = min(peer.overdue_since, now)
         if now < peer.overdue_since + _SILENCE_TIMEOUT:
@@ -387,6 +406,7 @@ class OutboundRpcs:
         raft = self._raft
         requests_lost = peer.requests_lost
         if peer.is_unadmitted:
+            # The peer has no data, and copies the log by itself (see `CatchUp`). Only probe whether it has finished.
             peer.snapshot = None
             peer.abandon_requests()
             raft.probe_at_end(peer.id)
@@ -413,7 +433,7 @@ class OutboundRpcs:
         return self._message_to(peer, now, unwritten)
 
     def send_queries(self, actions: list[LinkAction], now: float) -> None:
-        """Request capabilities and the configuration where they are unknown.
+        """Request the capabilities of unidentified peers, and the configuration if this peer's may be outdated.
 
         The Capabilities request skips peers that were sent a message in this iteration. The request would be dropped
         if the earlier message is still queued.
@@ -427,6 +447,7 @@ class OutboundRpcs:
         if self._raft.leader_id in self.peers and not self._raft.is_configuration_known:
             targets.append(self._raft.leader_id)
         elif self._settings.keys is not None and self._raft.role is Role.CANDIDATE:
+            # This peer may have missed a key rotation; see `reported_members`.
             targets += self.peers
         for peer_id in targets:
             self._query_config_at = now + _CONFIG_INTERVAL
@@ -434,14 +455,15 @@ class OutboundRpcs:
             actions.append(LinkAction(peer_id, (request, None), keep=self._raft.role is Role.CANDIDATE))
 
     def next_query_at(self) -> float:
-        """Return when `send_queries` is next due. Valid until a request times out, or gets an unusual reply."""
+        """Return when `send_queries` is next due. A timeout or an unusual reply can make it due earlier."""
         retry_times = [peer.capabilities_retry_at for peer in self.peers.values() if self._needs_query(peer)]
         return min(retry_times, default=math.inf)
 
     def _is_query_due(self, peer: RemotePeer, now: float) -> bool:
         """Return whether a Capabilities request to a peer is due.
 
-        The leader queries peers that are not known to run zmqraft. Every role queries a peer whose run id has changed.
+        The leader queries peers that are not known to run zmqraft. Any peer queries a peer that seems to have
+        restarted; see `Identities.is_new_run`.
         """
         return now >= peer.capabilities_retry_at and self._needs_query(peer)
 
@@ -470,7 +492,8 @@ class OutboundRpcs:
             if cached_key != key:
                 frames, entries, packed = self._encode_append(message, size_max, unwritten)
                 self._append = (key, frames, entries, packed)
-            if message.count_max is not None and not peer.can_send_unfragmented(entries.size, now):
+            is_probe = message.count_max is not None
+            if is_probe and not peer.can_send_unfragmented(entries.size, now):
                 # A probe is likely to be rejected, so do not attach a large entry.
                 entries = EntryBatch.empty(message.prev_index + 1)
                 packed = None
@@ -494,13 +517,12 @@ class OutboundRpcs:
         packed: list[bytes] | None,
         now: float,
     ) -> LinkAction | None:
-        """Register an append, given the result of `_encode_append`."""
+        """Register an append as sent, and return its action. The frames and entries are from `_encode_append`."""
         self._raft.append_sent(peer.id, message, entries.last_index)
         if len(entries):
             return self._transfer(peer, frames, entries, entries.size, now, packed)
         # Align the timeout with the next heartbeat to save a wakeup.
-        heartbeat_timeout, _ = self._append_timeouts
-        timeout = max(heartbeat_timeout, self._raft.heartbeat_deadline(now) - now)
+        timeout = max(self._heartbeat_timeout, self._raft.heartbeat_deadline(now) - now)
         return LinkAction(peer.id, peer.request(frames, entries, timeout, now), keep=True)
 
     def _transfer(
@@ -514,8 +536,8 @@ class OutboundRpcs:
     ) -> LinkAction | None:
         """Return a request with ``size`` bytes of payload, or None if `send` will send it in fragments."""
         if peer.append_size_max is None:
-            _, entries_timeout = self._append_timeouts
-            timeout = max(entries_timeout, size / _BANDWIDTH_MIN)
+            # The peer is not known to run zmqraft, so it gets the request unpacked and in one piece.
+            timeout = max(self._entries_timeout, size / _BANDWIDTH_MIN)
             return LinkAction(peer.id, peer.request(frames, entries, timeout, now, size), keep=True)
         # `RemotePeer` stores the unpacked form, because a retry may reach a zmq-raft process at the same URL.
         frames, entries = peer.request(frames, entries, self._ping_interval, now, size)
@@ -533,7 +555,10 @@ class OutboundRpcs:
     def _encode_append(
         self, message: SendAppend, size_max: int, unwritten: EntryBatch | None
     ) -> tuple[list[bytes], EntryBatch, list[bytes] | None]:
-        """Return the header frames of an AppendEntries, its entries, and its packed form if it has several entries."""
+        """Return the header frames of an AppendEntries, its entries, and its packed form.
+
+        The packed form is an extension that puts all entries into two frames. It is None for fewer than two entries.
+        """
         batch = self._read_entries(message, size_max, unwritten)
         values = (self._raft.id, message.term, message.prev_index, message.prev_term, message.commit_index)
         frames = self._encode(Protocols.APPEND_ENTRIES, *values)
@@ -584,7 +609,8 @@ class OutboundRpcs:
         raft = self._raft
         size_max = self._size_for(peer)
         frames = peer.snapshot.next_chunk(size_max, self._settings.secret, raft.id, term, raft.removed)
-        return self._transfer(peer, frames, None, min(size_max, sum(map(len, frames))), now)
+        size = min(size_max, sum(map(len, frames)))
+        return self._transfer(peer, frames, entries=None, size=size, now=now)
 
     def _encode(self, protocol: FramesProtocol, *values: object) -> list[bytes]:
         return protocol.encode_request(protocol.message_type, self._settings.secret, *values)
@@ -593,6 +619,7 @@ class OutboundRpcs:
         return self._encode(
             Protocols.PRE_VOTE,
             request.candidate_id,
+            # A pre-vote has term 0, so that a zmq-raft peer rejects it and only reports its own term.
             0 if request.is_pre_vote else request.term,
             request.last_index,
             request.last_term,

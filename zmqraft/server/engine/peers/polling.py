@@ -1,6 +1,8 @@
 """Polls other peers for their term, log position and configuration, as input for admission and promotion.
 
-A poll consists of RequestConfig and RequestLogInfo, which zmq-raft peers also serve.
+A peer without data polls the others to decide when it may vote (`Admission`). A leader polls new peers to decide when
+to add them (`Promotion`). A poll consists of RequestConfig and RequestLogInfo, which zmq-raft peers also serve. The two
+responses together are the peer's *report*. All peers are polled at the same time, in numbered *rounds*.
 """
 
 from __future__ import annotations
@@ -23,27 +25,32 @@ _INTERVAL_MIN = 0.05
 _INTERVAL_MAX = 0.5
 #: Maximum age of a recent report, in seconds.
 REPORT_TTL = 2.0
-#: A message id is the round number followed by one of these tags.
+#: The size of the round number at the start of a message id, in bytes.
 _ROUND_SIZE = 3
+#: The last byte of a message id, which tells the type of the response.
 _CONFIG_TAG = b"\xe0"
 _LOG_INFO_TAG = b"\xe1"
+#: A cluster id has 16 hexadecimal digits, or is empty while it is unknown.
 _CLUSTER_ID = re.compile(r"([0-9a-f]{16})?")
 
 
 @dataclass(frozen=True, slots=True)
 class AdmissionRecord:
-    """A peer's persistent admission state, also sent in poll responses. The defaults apply to zmq-raft's data."""
+    """A peer's persistent admission state, which it also sends in poll responses.
+
+    zmq-raft stores and sends no record. The defaults describe such a peer.
+    """
 
     #: A random id, generated when the peer starts with an empty data directory.
     incarnation: str = ""
     is_admitted: bool = True
     #: The incarnations of the initial members (the peers that were empty at bootstrap), by id.
     founders: dict[str, str] = field(default_factory=dict)
-    #: The cluster id, even if it is not binding yet.
+    #: The cluster id, even if it is not permanent yet; see `Identities.is_bound`.
     cluster_id: str = ""
     #: The ids of all peers that were ever removed, sorted. Only an operator can add them again.
     removed: list[str] = field(default_factory=list)
-    #: Whether the log belongs to an exclusive state machine. It cannot change once the log has an entry.
+    #: Whether the state machine is exclusive: the only writer of the log. This is fixed once the log has an entry.
     is_exclusive: bool = False
 
     def encode(self) -> str:
@@ -61,7 +68,8 @@ class AdmissionRecord:
             return cls()
         try:
             value = json.loads(text)
-            # JSON can escape lone surrogates, which could not be encoded in any other message.
+            # Refuse lone surrogates, for which this raises a ValueError. JSON can escape them, but other messages could
+            # not encode them.
             json.dumps(value, ensure_ascii=False).encode()
         except (ValueError, RecursionError):
             value = None
@@ -72,14 +80,17 @@ class AdmissionRecord:
                 "founders": dict(founders),
                 "cluster_id": str(cluster_id),
                 "removed": list(removed),
-            } if _CLUSTER_ID.fullmatch(cluster_id) and {*map(type, [*founders.values(), *removed])} <= {str}:
-                return cls(incarnation, is_admitted, founders, cluster_id, removed, value.get("is_exclusive") is True)
+            }:
+                has_only_strings = all(isinstance(item, str) for item in [*founders.values(), *removed])
+                if _CLUSTER_ID.fullmatch(cluster_id) and has_only_strings:
+                    is_exclusive = value.get("is_exclusive") is True
+                    return cls(incarnation, is_admitted, founders, cluster_id, removed, is_exclusive)
         raise RemoteProtocolError(f"invalid admission record: {shown(text)}")
 
 
 @dataclass(frozen=True, slots=True)
 class PollResponse:
-    """A peer's response to a poll."""
+    """A peer's report: its combined responses to one poll."""
 
     round: int
     received_at: float
@@ -91,11 +102,11 @@ class PollResponse:
     last_index: int
     configuration: ClusterConfiguration
     record: AdmissionRecord
-    #: Whether the cluster id in the record is binding.
+    #: Whether the cluster id in the record is permanent.
     is_bound: bool
-    #: The bytes of log that a learner has downloaded.
+    #: The bytes of log that the peer has downloaded while catching up; see `CatchUp`.
     copied_size: int
-    #: Whether a learner has caught up with the leader.
+    #: Whether that download has reached the end of the leader's log.
     is_caught_up: bool
 
 
@@ -112,7 +123,8 @@ class Poller:
     """Polls in rounds, and keeps the latest report of each peer. Times are in seconds."""
 
     def __init__(self, peer_id: str, secret: bytes) -> None:
-        self._config_request = Protocols.REQUEST_CONFIGURATION.encode_request(constants.REQUEST_CONFIG, secret, True)
+        is_peer = True  # Asks for the complete configuration, too.
+        self._config_request = Protocols.REQUEST_CONFIGURATION.encode_request(constants.REQUEST_CONFIG, secret, is_peer)
         self._log_request = Protocols.POLL.encode_request(constants.REQUEST_LOG_INFO, secret, peer_id)
         self.reports: dict[str, PollResponse] = {}
         #: The number of the latest round.
@@ -144,9 +156,14 @@ class Poller:
         self.deadline = now + self._interval
         self._interval = min(1.2 * self._interval, _INTERVAL_MAX)
         number = (self.round % 256**_ROUND_SIZE).to_bytes(_ROUND_SIZE, "little")
-        # In this order, the reported last index includes the configuration's entry.
-        requests = [number + _CONFIG_TAG, *self._config_request], [number + _LOG_INFO_TAG, *self._log_request]
-        return [LinkAction(peer_id, (request, None), keep=True) for peer_id in peer_ids for request in requests]
+        # The configuration is requested first, so that the last index in the report includes the configuration's entry.
+        config_request = [number + _CONFIG_TAG, *self._config_request]
+        log_request = [number + _LOG_INFO_TAG, *self._log_request]
+        actions = []
+        for peer_id in peer_ids:
+            actions.append(LinkAction(peer_id, (config_request, None), keep=True))
+            actions.append(LinkAction(peer_id, (log_request, None), keep=True))
+        return actions
 
     @staticmethod
     def is_response(message_id: bytes) -> bool:
@@ -168,6 +185,7 @@ class Poller:
         if frames[0].endswith(_CONFIG_TAG):
             is_leader, _, peers, cluster_id, value, *_ = Protocols.REQUEST_CONFIGURATION.decode_response(frames[1:])
             try:
+                # zmq-raft sends only the plain list of peers.
                 configuration = ClusterConfiguration.from_value(value or peers)
             except ValueError as error:
                 raise RemoteProtocolError(f"invalid configuration: {error}") from None
@@ -179,6 +197,7 @@ class Poller:
         if term > constants.TERM_JUMP_MAX:
             raise RemoteProtocolError(f"the peer is in term {term}, which leaves too few terms for elections")
         partial = self._partial.pop(peer_id, None)
+        # The two responses form a report only if they are from the same round, and agree on the peer's role.
         if partial is not None and partial.round == number and partial.is_leader == is_leader:
             self.reports[peer_id] = PollResponse(
                 round=number,

@@ -1,7 +1,10 @@
 """Per-peer RPC state: outstanding requests, timeouts, capabilities and the bandwidth estimate.
 
-The object is replaced when the local role or term changes and when a member is added again, so stale state never has to
-be cleared.
+A `RemotePeer` is replaced when the local role or term changes, and when a member is added again. So stale state never
+has to be cleared.
+
+The other peer runs either zmqraft or zmq-raft, the Node.js implementation. Only zmqraft responds to a Capabilities
+request, and supports extensions such as pings and *fragments*, the pieces of a large request (see `OutgoingFragments`).
 """
 
 from __future__ import annotations
@@ -20,14 +23,15 @@ from zmqraft.server.engine.peers.snapshot_transfer import OutgoingSnapshot
 #: The header frames of a message, and the entries that follow them.
 Message: TypeAlias = "tuple[list[bytes], EntryBatch | None]"
 
-#: Maximum outstanding requests to a zmqraft peer. The peer receives the second request while syncing the first.
+#: Maximum outstanding requests to a zmqraft peer. With two, the peer receives a request while it syncs the last one.
 _WINDOW = 2
 #: Target transfer time of a message, in seconds. The message size grows if a transfer takes less than half of this
 #: time, and shrinks if it takes longer than this time.
 TRANSFER_TIME = 0.07
-#: Minimum message size after a slow response to an unfragmented request, in bytes. The delay may be disk latency.
+#: A slow response to an unfragmented request does not shrink the message size below this many bytes, because the delay
+#: may come from the follower's disk instead of the link.
 BATCH_SIZE_MIN = 64 * 1024
-#: Lifetime of the bandwidth estimate after the last large message, in seconds. It then resets, as in TCP slow start.
+#: The message size returns to its minimum after this many seconds without a large message, as in TCP slow start.
 BANDWIDTH_TTL = 10.0
 #: Maximum backoff between retries of a large request to a zmq-raft peer, in seconds.
 _BACKOFF_MAX = 5.0
@@ -57,7 +61,8 @@ class RemotePeer:
     Args:
         peer_id: The id of the other peer.
         size_min: The initial and smallest `append_size`, in bytes.
-        message_counts: The number of requests to each peer, from which their ids are taken. It outlives this object.
+        message_counts: The number of requests sent to each peer, which provides the message ids. The counter outlives
+            this object, so that ids are not reused.
         progress: The peer's replication progress, if the local peer is the leader. Owned by the Raft core.
         previous: The replaced `RemotePeer` with the same id, if any.
     """
@@ -73,7 +78,7 @@ class RemotePeer:
         self.id = peer_id
         self.progress = progress
         self.message_counts = message_counts
-        #: The time at which responses became overdue; infinity if any message has arrived since.
+        #: The time at which responses became overdue. Infinity if none is overdue, or if any message has arrived since.
         self.overdue_since: float = math.inf if previous is None else previous.overdue_since
         #: Unacknowledged requests, oldest first.
         self.outstanding: deque[SentRequest] = deque()
@@ -83,7 +88,7 @@ class RemotePeer:
         self.send_seq: int = 0 if previous is None else previous.send_seq + 1
         #: Whether the outstanding requests are known to be lost.
         self.requests_lost = False
-        #: Whether the peer has rejected the outstanding requests, because it is not admitted.
+        #: Whether the peer has rejected the outstanding requests, because it has no data yet; see `Admission`.
         self.is_unadmitted = False
         self._size_min = size_min
         #: The round-trip time of an empty message.
@@ -96,7 +101,7 @@ class RemotePeer:
         self.deadline = math.inf
         #: The snapshot that is being sent. All outstanding requests are chunks of it.
         self.snapshot: OutgoingSnapshot | None = None
-        #: A pending snapshot transfer waits for the Capabilities response until this time. Otherwise infinity.
+        #: When a snapshot transfer stops waiting for the Capabilities response. Infinity if no transfer is waiting.
         self.snapshot_at = math.inf
         #: A recent round-trip time, including the peer's sync. None before the first reply.
         self.round_trip: float | None = None
@@ -137,6 +142,7 @@ class RemotePeer:
             return True
         if outstanding >= _WINDOW or self.fragments is not None:
             return False
+        # Only zmqraft peers accept a second request. During a snapshot transfer, that needs the extended protocol.
         return self.is_zmqraft and (self.snapshot is None or self.snapshot.is_extended)
 
     @property
@@ -156,7 +162,9 @@ class RemotePeer:
     def is_blocked(self) -> bool:
         """Whether a leader sends nothing to this follower before its next reply or `deadline`."""
         progress = self.progress
-        if progress is None or not (progress.pending or progress.state is ProgressState.SNAPSHOT):
+        if progress is None:
+            return False
+        if not progress.pending and progress.state is not ProgressState.SNAPSHOT:
             return False
         return not self.has_capacity or progress.state is ProgressState.PROBE
 
@@ -180,18 +188,25 @@ class RemotePeer:
         return message
 
     def adopt_request(self, message_id: bytes, message: Message, timeout: float, size: int, sent_at: float) -> None:
-        """Register a request that the commit loop has sent."""
+        """Register a request that the compiled commit loop has sent while it ran in place of the engine."""
         self.outstanding.append(SentRequest(message_id, message, timeout, size, sent_at))
 
     @property
     def can_resend(self) -> bool:
-        """Whether a retry can retransmit the same message. A large request that was lost restarts with a probe."""
-        return len(self.outstanding) == 1 and not (self.requests_lost and self.outstanding[0].size > self._size_min)
+        """Whether a retry can retransmit the same message.
+
+        That requires a single outstanding request. If a large request was lost, replication restarts with a probe.
+        """
+        if len(self.outstanding) != 1:
+            return False
+        is_large = self.outstanding[0].size > self._size_min
+        return not (self.requests_lost and is_large)
 
     def resend(self, now: float) -> Message:
         """Restart the timeout of the oldest outstanding request, and return it for retransmission."""
         _, message, timeout, size, sent_at = self.outstanding[0]
         if size > self._size_min:
+            # Back off: wait as long again as this large request has been outstanding.
             timeout = max(timeout, min(now - sent_at, _BACKOFF_MAX))
         self.send_seq += 1
         self.deadline = now + timeout
@@ -205,7 +220,10 @@ class RemotePeer:
             self.requests_lost = True
 
     def receive_ping_reply(self, send_seq: int, now: float) -> None:
-        """Handle a ping reply. Replies are ordered, so requests that preceded the ping and have no reply are lost."""
+        """Handle the reply to a ping, which echoes the value that `send_seq` had when the ping was sent.
+
+        Replies arrive in order. So if nothing was sent after the ping, the requests that still have no reply are lost.
+        """
         if send_seq == self.send_seq:
             self.mark_lost(now)
 
@@ -240,8 +258,13 @@ class RemotePeer:
         self._adapt(size, sent_at, now, self._size_min)
 
     def _adapt(self, size: int, sent_at: float, now: float, size_min: int) -> None:
-        """Adapt `append_size` to the bandwidth, after a reply to a message of ``size`` bytes."""
+        """Adapt `append_size` to the bandwidth, after a reply to a message of ``size`` bytes.
+
+        `append_size` is halved only while it exceeds ``size_min``.
+        """
+        # Only a message of more than half the current size says anything about that size.
         if 2 * size > self.append_size:
+            # The transfer time excludes the latency, and the wait behind the previous message.
             seconds = now - max(sent_at + self.latency, self.replied_at)
             if seconds < TRANSFER_TIME / 2:
                 self.append_size = min(2 * self.append_size, PACKED_APPEND_SIZE_MAX)

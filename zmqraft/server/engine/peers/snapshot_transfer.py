@@ -1,7 +1,8 @@
 """Resumable, chunked transfer of a snapshot from the leader to a follower.
 
-Between zmqraft peers, the extended InstallSnapshot also carries metadata: the transferred bytes are the metadata
-(`SnapshotContext`, encoded by `zmqraft.storage.snapshot.context`) followed by the data.
+Between zmqraft peers, the *extended* InstallSnapshot also carries the snapshot's *context*: the configuration and the
+request ids of the entries that the snapshot replaces (`SnapshotContext`). The transferred bytes are then the encoded
+context, followed by the data. zmq-raft, the Node.js implementation, supports only the plain form.
 
 A transfer is identified by its leader, term, index and size. A chunk of a different transfer is accepted only at offset
 0; otherwise the reply requests offset 0.
@@ -29,13 +30,16 @@ _CONTEXT_SIZE_MAX = 1 << 30
 def requests_up_to(log: LogBase, index: int, *, in_full: bool) -> tuple[int, bytes]:
     """Return ``requests_expired_until`` and ``request_ids`` of the `SnapshotContext` for a snapshot at ``index``.
 
-    If ``in_full`` is false, the ids are omitted to save space, and ``requests_expired_until`` is raised to cover them.
-    Ids with future timestamps are always listed: otherwise the receiver would reject every update until that time.
+    A peer rejects updates whose request ids have timestamps up to ``requests_expired_until``, because it cannot tell
+    whether they are duplicates. If ``in_full`` is false, the ids are omitted to save space, and that time is raised to
+    cover them. It is not raised beyond the present, because the receiver would reject every update until then. So ids
+    with future timestamps are always listed.
     """
     requests = log.request_index
     if in_full:
         return requests.expired_until, requests.packed(index)
-    expired_until = max(requests.expired_until, min(requests.latest_seconds(index), int(requests.clock())))
+    omitted_until = min(requests.latest_seconds(index), int(requests.clock()))
+    expired_until = max(requests.expired_until, omitted_until)
     return expired_until, requests.packed(index, expired_until)
 
 
@@ -108,6 +112,7 @@ class OutgoingSnapshot:
         return protocol.encode_request(protocol.message_type, secret, *values, *extension)
 
     def _read(self, offset: int, size_max: int) -> bytes:
+        """Read from the concatenation of the encoded context and the snapshot's data."""
         data_offset = offset - len(self._context)
         if data_offset >= 0:
             return self._snapshot.read(data_offset, size_max)
@@ -119,9 +124,9 @@ class OutgoingSnapshot:
 
         ``offset`` is where the follower expects the next chunk; None means directly after these chunks.
 
-        A zmq-raft follower resumes another leader's transfer if index, term and size are equal, although the bytes may
-        differ (tests/faults.md, row W5). So it is forced to discard its partial data. The same applies to a zmqraft
-        follower that has more data than this transfer has sent.
+        If the follower is further than this transfer has sent, its data comes from another transfer, and it is forced
+        to discard that data. This matters because a zmq-raft follower resumes another leader's transfer if index, term
+        and size are equal, although the bytes may differ (tests/faults.md, row W5).
 
         Raises:
             InvariantError: Fewer than ``count`` chunks are outstanding.
@@ -145,9 +150,11 @@ class OutgoingSnapshot:
             # The later chunks in flight will be rejected too.
             self._seek(offset)
         elif self.is_extended and offset >= self._size:
+            # The follower does not need the snapshot.
             self._ends.clear()
             return True
-        elif not (self.is_extended and offset <= self._sent):
+        elif not self.is_extended or offset > self._sent:
+            # The follower may have data from another transfer.
             self._seek(0)
             self._needs_reset = True
         elif offset > self._next:
@@ -169,19 +176,23 @@ class OutgoingSnapshot:
 class Chunk:
     """A decoded InstallSnapshot request, plain or extended.
 
-    The plain form has no `context_size`. A learner supplies `configuration` and `requests` from separate RPCs instead.
+    The plain form has no `context_size`. A peer that fetches a snapshot itself (see `CatchUp`) gets no context either,
+    and fills in `configuration` and `requests` from separate RPCs.
     """
 
     leader_id: str
     term: int
+    #: The index and the term of the last entry that the snapshot covers.
     index: int
     index_term: int
     offset: int
     size: int
     data: bytes
     context_size: int | None = None
-    #: See `Raft.removed`. Sent explicitly, because the snapshot replaces the entries that record the removals.
+    #: The ids of all former members. They are sent separately, because the snapshot replaces the entries that removed
+    #: them.
     removed: Sequence[str] = ()
+    #: The index and the serialized form of the snapshot's configuration, if it is known without a context.
     configuration: tuple[int, Any] | None = None
     #: The result of `requests_up_to` for the snapshot, if it is known without a context.
     requests: tuple[int, bytes] | None = None
@@ -195,7 +206,8 @@ class Chunk:
         """
         is_extended = frames[0] == constants.EXTENDED_INSTALL_SNAPSHOT
         protocol = Protocols.EXTENDED_INSTALL_SNAPSHOT if is_extended else Protocols.INSTALL_SNAPSHOT
-        chunk = cls(*protocol.decode_request(frames)[2:])
+        _type, _secret, *fields = protocol.decode_request(frames)
+        chunk = cls(*fields)
         if not (chunk.index >= 1 and 1 <= chunk.index_term <= chunk.term):
             raise RemoteProtocolError(
                 f"a snapshot cannot have index {chunk.index} and term {chunk.index_term} in a message of term "
@@ -251,6 +263,7 @@ class IncomingSnapshot:
     def _write(self, chunk: Chunk, now_seconds: int) -> int | SnapshotBase:
         data = memoryview(chunk.data)
         context_size = chunk.context_size or 0
+        # The first bytes of the transfer are the context. Writing to disk begins once the context is complete.
         missing = context_size - len(self._context)
         self._context += data[:missing]
         if self._receiver is None and len(self._context) == context_size:
@@ -271,10 +284,12 @@ class IncomingSnapshot:
 
     def _fallback_context(self, chunk: Chunk, now_seconds: int) -> SnapshotContext:
         """Build a partial context for a snapshot that was sent without one."""
-        context = SnapshotContext.unknown(max(now_seconds, self._log.request_index.newest_seconds or 0))
+        newest_seconds = self._log.request_index.newest_seconds or 0
+        context = SnapshotContext.unknown(max(now_seconds, newest_seconds))
         if chunk.requests is not None:
             expired_until, request_ids = chunk.requests
-            # At least 1: on startup, a context without peers counts as an unknown configuration only if this is not 0.
+            # The time must be at least 1. At startup, a nonzero time in a context without peers is what marks the
+            # configuration as unknown.
             context = SnapshotContext(request_ids=request_ids, requests_expired_until=max(expired_until, 1))
         if chunk.configuration is not None:
             index, peers = chunk.configuration
