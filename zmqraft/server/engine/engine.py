@@ -460,8 +460,8 @@ class Engine:
         """Handle a message from the ROUTER socket, identity frame first."""
         reader = self.open_reader(now, wall_seconds)
         if not reader.offer(frames):
-            header, entries = split_entries([*frames])
-            self.receive_request(header, entries, now)
+            request, entries = split_entries([*frames])
+            self.receive_request(request, entries, now)
 
     def accept_proposals(self) -> bool:
         """Append the proposals in `commands` to this leader's log, each with all of its entries or none.
