@@ -133,7 +133,7 @@ class ApplyQueue:
         self._taken_size = 0
 
     def put(self, job: EntryBatch | Callable[[], object]) -> None:
-        """Add a job. Batches must have consecutive indexes, unless a function is queued between them."""
+        """Add a job. Entries must follow those that were added before, unless a function comes in between."""
         with self._lock:
             self._jobs.append(job)
             self.size += _JOB_SIZE + (job.size if isinstance(job, EntryBatch) else 0)
@@ -212,7 +212,7 @@ def _limit_for(size: int, size_max: int) -> int:
 
 
 class CommandQueue:
-    """The commands that a leader has received during one term, and the entries that the executor proposes for them.
+    """The requests for the executor of an exclusive state machine during one term, and its proposals.
 
     Args:
         term: The leader's term.
@@ -264,7 +264,7 @@ class CommandQueue:
     def add_local(self, message_id: bytes, now: float) -> bool:
         """Add a request of this process, and return whether there was room. Any thread may call this.
 
-        The executor receives the message id as the request's body. `release` returns no reply for the request.
+        Its body is the message id, and its reply is never released.
         """
         if len(self._calls) + len(self._local) >= self._count_max + _LOCAL_COUNT_MAX:
             return False
@@ -316,7 +316,7 @@ class CommandQueue:
             self._taken = next(unaccepted, self._next_number)
 
     def release(self, commit_index: int) -> list[list[bytes]]:
-        """Remove the committed requests, and return their replies, each ending with its index as MessagePack."""
+        """Remove the committed requests, and return their replies. The index is appended as a MessagePack uint64."""
         replies = []
         with self._lock:
             while self._calls:
@@ -330,10 +330,7 @@ class CommandQueue:
         return replies
 
     def withdraw(self, *, keeps_accepted: bool) -> list[tuple[bytes, bytes]]:
-        """Remove the requests without replying, and return their identities and message ids.
-
-        Call `refuse` first. With ``keeps_accepted``, the requests whose entries are in the log stay in the queue.
-        """
+        """After `refuse`, remove requests without replying, and return their identities and message ids."""
         with self._lock:
             self._number_local()
             numbers = [number for number, call in self._calls.items() if not (keeps_accepted and call.index)]
@@ -348,10 +345,7 @@ class CommandQueue:
     # --- other threads ------------------------------------------------------------------------------------------------
 
     def take(self, generation: int) -> list[tuple[int, bytes | None, bytes, bytes, float]]:
-        """Return the waiting requests as (number, key, header, body, time of arrival).
-
-        An executor whose ``generation`` has ended gets an empty list.
-        """
+        """Return the waiting requests as (number, key, header, body, time of arrival); none to an old generation."""
         with self._lock:
             if generation != self.generation:
                 return []
@@ -372,10 +366,10 @@ class CommandQueue:
         """Queue entries for the log. Return False if the generation has ended.
 
         Args:
-            generation: The generation of the executor.
+            generation: That of the executor.
             payloads: The data of consecutive entries.
-            member_ids: The UTF-8 ids of the members that must be notified of the commit at once.
-            replies: The (number, reply) of the oldest taken requests. `release` appends the index to each reply.
+            member_ids: The members that must be notified of the commit at once, in UTF-8.
+            replies: For the oldest taken requests, their numbers and their replies without the index.
         """
         with self._lock:
             if generation != self.generation:
@@ -399,11 +393,11 @@ class ReadQueue:
     """The linearizable reads of a state machine during one term, from their arrival until their replies.
 
     Args:
-        term: The leader's term. An entry of this term must be committed already.
+        term: The leader's term. One of its entries must be committed.
         peer: Set when there is a new reply, or a read to stamp.
-        headers: (the prefix that the header of every query has, the complete header of a refresh).
-        limits: (number of reads per key, bytes of reads per key, bytes of unsent replies at which `is_full` is set).
-            All keys together may have twice as many reads and bytes as one key.
+        headers: The start of the header of every query, and the whole header of a refresh.
+        limits: For each key, the number of reads and their bytes. Then the bytes of replies at which `is_full` is set.
+            All keys together may have twice as much as one.
     """
 
     def __init__(self, term: int, peer: Wakeup, headers: tuple[bytes, bytes], limits: tuple[int, int, int]) -> None:
@@ -508,7 +502,7 @@ class ReadQueue:
             self.worker.set()
 
     def release(self, confirmed: int) -> list[list[bytes]]:
-        """Remove the answered reads whose read numbers are at most ``confirmed``, and return their replies."""
+        """Remove the answered reads up to a read number that a quorum has confirmed, and return their replies."""
         replies = []
         was_full = self.is_full
         with self._lock:
@@ -547,7 +541,7 @@ class ReadQueue:
     def take(self) -> list[tuple[int, int, bytes | None, bytes, bytes, float]]:
         """Return the new queries as (serial number, read index, key, header, body, time of arrival).
 
-        Queries are taken in order of arrival. So a local query that is not stamped yet holds back the later ones.
+        They are taken in order of arrival, so those behind a local query wait for its stamp.
         """
         queries = []
         with self._lock:
@@ -561,7 +555,7 @@ class ReadQueue:
         return queries
 
     def answer(self, serial: int, reply: bytes | None) -> None:
-        """Set the reply of a taken query. If ``reply`` is None, remove the query without replying."""
+        """Give a taken query its reply, or with None, remove it."""
         with self._lock:
             read = self._reads.get(serial)
             if read is None or read.reply is not None:

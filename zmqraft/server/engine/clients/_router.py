@@ -5,7 +5,8 @@
 connection, only the latest connection gets the reply. `ReplyQueue` holds the replies until they may be sent. See
 docs/protocol.md, "Updates".
 
-A message is *authenticated* if it has the cluster's secret. ``identity`` is the socket identity of a connection.
+A message is *authenticated* if it has the cluster's secret. ``identity`` is the socket identity of a connection. A
+message is *consumed* if the reader adds its updates to the batch itself, instead of returning the message.
 
 Import this module through `zmqraft.server.engine.clients.router`.
 """
@@ -80,10 +81,10 @@ class ReplyQueue:
         socket: zmq.Socket[bytes],
         send: Callable[[zmq.Socket[bytes], Sequence[bytes], EntryBatch | None], object],
     ) -> None:
-        """Send all replies, and clear the queue.
+        """Send all replies. Those that are not update acknowledgments go through ``send``.
 
-        ``send`` has the signature of `send_message`. The compiled module sends the acknowledgments of updates without
-        it. A reply is dropped if its client has disconnected or has reached the high-water mark.
+        ``send`` has the signature of `send_message`. A reply is dropped if its client has disconnected or has reached
+        the high-water mark.
         """
         for frames, entries in self._replies:
             send(socket, frames, entries)
@@ -107,10 +108,8 @@ class WaitingUpdates:
     def add(self, index: int, identity: bytes, request_id: bytes, size: int, result_count: int = 0) -> None:
         """Register a client for the entry at ``index``, which has ``size`` bytes.
 
-        The client replaces any earlier client for this index, but the original size is kept.
-
-        If ``result_count`` is not 0, the client wants the state machine's results for that many entries, ending at
-        ``index``. Such a client is not acknowledged by `applied`, but returned by `take_due`.
+        It replaces any earlier client for this index, but the original size is kept. With a ``result_count``, it waits
+        for the results of that many entries up to ``index``, and is passed to `take_due` instead of being acknowledged.
         """
         if len(request_id) != REQUEST_ID_SIZE:
             raise LocalProtocolError(f"a request id must have {REQUEST_ID_SIZE} bytes, not {len(request_id)}")
@@ -169,9 +168,8 @@ class RequestReader:
     """Reads messages from the ROUTER socket, and batches the leader's new updates between `open` and `close`.
 
     Each new update becomes the next entry of the batch, and its client is registered in ``waiting``. `ClientRequests`
-    decides which updates are new. As an optimization, the compiled module *consumes* updates that cannot be duplicates:
-    it adds them to the batch without returning them to Python. Only the compiled module uses ``data_size_max`` and
-    ``find_request``, which returns the log index of a request id or None.
+    decides which updates are new. As an optimization, the compiled module directly consumes updates that cannot
+    be duplicates. It uses ``find_request``, which returns the log index of a request id or None.
     """
 
     #: The number of frames that the compiled commit loop has read and left for the next `drain`. It is always 0 here,
@@ -238,7 +236,7 @@ class RequestReader:
         return self._ids.get(request_id)
 
     def offer(self, frames: Sequence[bytes]) -> bool:
-        """Consume a message if its updates are certainly new, and within the limits. Return whether it was consumed.
+        """Consume a message if its updates cannot be duplicates and are within the limits. Return whether it was.
 
         The fallback never consumes any. The compiled module returns False if it consumed only some of the updates.
         """
