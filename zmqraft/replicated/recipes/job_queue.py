@@ -1,4 +1,11 @@
-"""A durable job queue, and the loop of its workers."""
+"""A durable job queue, and the loop of its workers.
+
+`JobQueue` is the replicated object, whose commands run on the leader. `Consumer` is the loop of a worker, which calls
+those commands. A worker holds a *lease*, which ends if the worker dies, and then the cluster retries the worker's job.
+
+A *dead letter* is a job that has no attempts left. If a worker cannot decode the payload of a job, for example during a
+deploy, it *sets the job aside*: the job keeps its attempts, and waits in a separate table for a worker that can.
+"""
 
 from __future__ import annotations
 
@@ -66,22 +73,21 @@ logger = get_logger(__name__)
 
 #: The longest delay between two attempts, in seconds.
 _BACKOFF_MAX: Final = 3600
-#: The stored characters of a traceback.
+#: The maximum number of characters that are stored of a traceback, of an error, and of a worker's label.
 _TRACEBACK_LENGTH: Final = 3000
-#: The stored characters of an error.
 _ERROR_LENGTH: Final = 200
-#: The stored characters of a worker's label.
 _LABEL_LENGTH: Final = 100
 #: A queue keeps this many tracebacks.
 _TRACEBACK_COUNT: Final = 1000
 #: Beyond this fraction of the quota, a failure stores only the type of its exception. Otherwise, an outage that fails a
 #: whole backlog would fill the quota.
 _DETAILS_USAGE_MAX: Final = 0.8
-#: The stored characters of that type.
+#: The maximum number of characters that are stored of the type of an exception.
 _ERROR_TYPE_LENGTH: Final = 30
 #: The number of delayed jobs that become ready in one transaction.
 _ENQUEUE_COUNT_MAX: Final = 100
-#: Seconds after which an idle worker calls `take` again. A call that has timed out may have given it a job since.
+#: Seconds after which an idle worker calls `take` again. An earlier call that has timed out may have taken a job for
+#: this worker's lease after all, and the new call returns that job.
 _TAKE_INTERVAL: Final = 60.0
 #: The errors after which a worker retries a call.
 _OUTAGES: Final = (RequestTimeoutError, DiskFullError)
@@ -89,16 +95,18 @@ _OUTAGES: Final = (RequestTimeoutError, DiskFullError)
 _RETRY_DELAY: Final = 1.0
 #: The longest pause after a version mismatch inside a job's block, in seconds.
 _PAUSE_MAX: Final = 30.0
-#: The shortest delay, in seconds, before a job's timeout is checked again. The uptime may be standing still.
+#: The shortest delay, in seconds, before a job's timeout is checked again. The timeout is measured by the cluster's
+#: uptime, which may stand still, so the remaining time alone could make the timer fire again and again.
 _TIMEOUT_RECHECK_MIN: Final = 0.05
-#: After a pass over the jobs that are set aside, a worker skips them for this multiple of the time that it has wasted.
+#: A *pass* is one try at each job that is set aside; see `_SetAsidePass`. After a pass, a worker skips those jobs for
+#: this multiple of the time that it has spent on the ones that it could not decode.
 _SET_ASIDE_FACTOR: Final = 10
-#: The limits of that time, in seconds.
+#: The shortest and the longest time for which a worker skips those jobs, in seconds.
 _SET_ASIDE_SECONDS_MIN: Final = 5.0
 _SET_ASIDE_SECONDS_MAX: Final = 60.0
 #: The number of undecodable jobs after which a pass ends early. The next one continues from there.
 _PASS_LENGTH_MAX: Final = 10_000
-#: A loop that has asked for a job within this many seconds of finishing one takes the next one early.
+#: A worker counts as busy if it asks for a job within this many seconds of finishing one. A busy worker prefetches.
 _BUSY_SECONDS: Final = 0.1
 
 
@@ -139,21 +147,26 @@ class JobQueue(Replicated, Generic[_T]):
     """
 
     def __init__(self) -> None:
-        # `zmqraft.replicated.node.jobs` reads these tables by name.
-        #: By job id. They are separate, so that a job can fail even if its payload cannot be decoded.
+        #: The payloads by job id. They are separate from `_jobs`, so that a job can fail even if its payload cannot be
+        #: decoded.
         self._payloads: Table[int, _T] = Table()
-        #: All jobs but the dead letters.
+        #: The records of all jobs but the dead letters, by job id.
         self._jobs: Table[int, JobRecord] = Table()
+        #: The records of the dead letters, by job id.
         self._dead: Table[int, JobRecord] = Table()
-        #: By job id, oldest first.
+        #: The latest tracebacks by job id, oldest first.
         self._tracebacks: Table[int, str] = Table()
-        #: The jobs that are not due yet, that a worker can take, and that one could not decode, by ``(ready_us, id)``.
+        # The next three tables are sorted sets of ``(ready_us, job id)``.
+        #: The jobs that are not due yet.
         self._delayed: Table[tuple[int, int], None] = Table()
+        #: The jobs that a worker can take.
         self._ready: Table[tuple[int, int], None] = Table()
+        #: The jobs that are set aside, because a worker could not decode them.
         self._undecodable: Table[tuple[int, int], None] = Table()
         #: By lease: the id of its job, and the timer that retries the job if the lease ends.
         self._running: Table[int, tuple[int, Timer]] = Table()
-        #: For the first delayed job. With a timer each, a backlog would grow when its jobs fail.
+        #: The timer for the first delayed job. With a timer for each job, the state would grow whenever a backlog of
+        #: jobs fails.
         self._timer: Timer | None = None
         self._last_id = 0
 
@@ -162,7 +175,8 @@ class JobQueue(Replicated, Generic[_T]):
         @classmethod
         @functools.cache
         def __class_getitem__(cls, payload):
-            # A real subclass, because the codec finds value classes in annotations.
+            # Create a real subclass with the type of the payload in an annotation, because the codec finds classes
+            # there.
             return type(cls.__name__, (cls,), {"__module__": cls.__module__, "__annotations__": {"_payload": payload}})
 
     @with_traits(Trait.ADDS_WORK)
@@ -202,7 +216,8 @@ class JobQueue(Replicated, Generic[_T]):
             raise ValueError(f"backoff must be a number of seconds from 0 to {_BACKOFF_MAX}, not {backoff!r}")
         if timeout is not None and not microseconds("timeout", timeout):
             raise ValueError(f"timeout must be None or a positive number of seconds, not {timeout!r}")
-        # Revisions do not repeat after a restore, but one transaction can add several jobs.
+        # Base the id on the revision, because revisions never repeat, not even after a restore from a backup. One
+        # transaction can add several jobs, so the id must also exceed the previous one.
         job_id = max(self._last_id + 1, self.revision)
         self._last_id = job_id
         self._payloads[job_id] = payload
@@ -223,8 +238,8 @@ class JobQueue(Replicated, Generic[_T]):
         """Iterate over jobs as a worker: ``jobs.consume(peer)``, or ``JobQueue.consume(client)``.
 
         Run each job in a ``with job:`` block, which reports its outcome; see `Delivery`. The worker waits for jobs
-        without polling, and continues after an outage. It pauses while its code has another version than the data,
-        and sets a job that it cannot decode aside for other workers. Neither uses up an attempt.
+        without polling, and continues after an outage. It pauses while its code has another version than the data.
+        If it cannot decode a job, it leaves that job to other workers. Neither case uses up an attempt.
 
         Args:
             caller: The `Peer` or `Observer` of this queue, or a `Client`. It may be blocking or for asyncio.
@@ -236,8 +251,8 @@ class JobQueue(Replicated, Generic[_T]):
             label: The name of this worker in ``zmqraft jobs list``. Defaults to ``host:pid``.
 
         Returns:
-            An iterable for ``for`` or ``async for``. It raises the errors of ``apply``, but those of an outage or a
-            pause only if ``wait`` or ``stop`` ends the loop during one.
+            An iterable for ``for`` or ``async for``. It raises the errors of ``apply``. The error that has caused an
+            outage or a pause is only raised if ``wait`` or ``stop`` ends the loop before that is over.
 
         Raises:
             TypeError: An instance was combined with a client, or the class with a peer.
@@ -287,7 +302,10 @@ class JobQueue(Replicated, Generic[_T]):
         Returns:
             False if the lease does not hold the job, in which case nothing changes.
         """
-        if lease not in self._running or self._running[lease][0] != job_id:
+        if lease not in self._running:
+            return False
+        held_id, _ = self._running[lease]
+        if held_id != job_id:
             return False
         job = self._withdraw(job_id)
         self._tracebacks.pop(job_id, None)
@@ -297,6 +315,7 @@ class JobQueue(Replicated, Generic[_T]):
         job.error = str(error)[:_ERROR_LENGTH]
         transaction = source_of(self)
         if isinstance(transaction, Transaction) and transaction.context.usage >= _DETAILS_USAGE_MAX:
+            # Space is short, so keep only the type of the exception: "Error" of "module.Error: message".
             summary = job.error.partition(":")[0]
             class_name = summary.rpartition(".")[2]
             error_type = class_name if class_name.isidentifier() else summary
@@ -306,7 +325,9 @@ class JobQueue(Replicated, Generic[_T]):
             if len(self._tracebacks) > _TRACEBACK_COUNT:
                 del self._tracebacks[next(iter(self._tracebacks))]
         if job.attempts < job.attempts_max:
-            self._schedule(job_id, min(job.backoff * 2 ** min(job.attempts - 1, 64), _BACKOFF_MAX))
+            doublings = min(job.attempts - 1, 64)
+            delay = min(job.backoff * 2**doublings, _BACKOFF_MAX)
+            self._schedule(job_id, delay)
         else:
             job.state = "dead"
             job.ready_us = steady_time_us(self)
@@ -329,7 +350,8 @@ class JobQueue(Replicated, Generic[_T]):
             after: Skip the jobs up to this id.
             limit: The maximum number of jobs. Through a `Client`, they must fit in one result of 8 MiB.
         """
-        return [self._describe(*item) for item in islice(self._dead.range(after + 1), limit)]
+        dead = islice(self._dead.range(start=after + 1), limit)
+        return [self._describe(job_id, job) for job_id, job in dead]
 
     @with_traits(Trait.IGNORES_SHORTAGE)
     @command
@@ -346,7 +368,7 @@ class JobQueue(Replicated, Generic[_T]):
             return False
         job = self._withdraw(job_id)
         job.attempts = 0
-        self._schedule(job_id, 0)
+        self._schedule(job_id, delay=0)
         return True
 
     @command
@@ -373,7 +395,7 @@ class JobQueue(Replicated, Generic[_T]):
             convert: Takes a payload, and returns the new one.
 
         Raises:
-            ValueError: It has returned None for a payload that was not None.
+            ValueError: ``convert`` has returned None for a payload that was not None.
         """
         for job_id, old in self._payloads.range():
             new = convert(old)
@@ -382,6 +404,7 @@ class JobQueue(Replicated, Generic[_T]):
             self._payloads[job_id] = new
 
     def _is_idle(self, job_id: int) -> bool:
+        """Return whether a job exists and is not running."""
         return job_id in self._dead or (job_id in self._jobs and self._jobs[job_id].state != "running")
 
     def _describe(self, job_id: int, job: JobRecord) -> Job[_T]:
@@ -428,7 +451,8 @@ class JobQueue(Replicated, Generic[_T]):
         job.lease = lease
         job.worker = str(label)[:_LABEL_LENGTH]
         error = "worker lost: it has died, lost its lease, or left its loop during the job"
-        self._running[lease] = (job_id, self.call_on_lease_end(lease, self.done, lease, job_id, error))
+        on_lease_end = self.call_on_lease_end(lease, self.done, lease, job_id, error)
+        self._running[lease] = (job_id, on_lease_end)
         if job.timeout is not None:
             deadline_us = self._context().uptime_us + microseconds("timeout", job.timeout)
             job.timer = self.call_later(job.timeout, self._time_out, lease, job_id, deadline_us)
@@ -437,8 +461,16 @@ class JobQueue(Replicated, Generic[_T]):
     @with_traits(Trait.UNGATED | Trait.IGNORES_SHORTAGE)
     @command
     def _time_out(self, lease: int, job_id: int, deadline_us: int) -> None:
-        """Fail an attempt once the uptime has reached a deadline, since no worker can report during an outage."""
-        if lease not in self._running or self._running[lease][0] != job_id:
+        """Fail an attempt that has exceeded its timeout.
+
+        The deadline is by the *uptime*, which only advances while the cluster has a leader, because no worker can
+        report a result during an outage. Timers use the cluster time, so this may run too early, and then sets a new
+        timer.
+        """
+        if lease not in self._running:
+            return
+        held_id, _ = self._running[lease]
+        if held_id != job_id:
             return
         job = self._jobs[job_id]
         context = self._context()
@@ -458,16 +490,24 @@ class JobQueue(Replicated, Generic[_T]):
     def _advance(
         self, lease: int, job_id: int, error: str | None, traceback: str | None, label: str
     ) -> tuple[bool, Job[_T] | None]:
-        """Return the result of `done`, and take the next job in the same transaction, if it is safe to take early."""
+        """Call `done`, and prefetch the next job in the same transaction, if that is safe.
+
+        Returns:
+            The result of `done`, and the next job or None.
+        """
         next_id = _first_id(self._ready)
         was_held = self.done(lease, job_id, error, traceback)
-        if was_held and next_id is not None and next_id == _first_id(self._undecodable, self._ready):
-            # A worker that exits between two jobs may fail to give this one back, which must not make it a dead letter.
-            # Nor must a timeout start before its job.
-            upcoming = self._jobs[next_id]
-            if upcoming.attempts + 1 < upcoming.attempts_max and upcoming.timeout is None:
-                return True, self.take(lease, label=label)
-        return was_held, None
+        if not was_held or next_id is None:
+            return was_held, None
+        if next_id != _first_id(self._undecodable, self._ready):
+            return True, None  # `take` would return another job, such as one that is set aside.
+        upcoming = self._jobs[next_id]
+        # A worker that exits between two jobs may fail to give the prefetched one back. That costs an attempt, so it
+        # must not be the job's last one. A job with a timeout is not prefetched either, because its time would start
+        # too early.
+        if upcoming.attempts + 1 < upcoming.attempts_max and upcoming.timeout is None:
+            return True, self.take(lease, label=label)
+        return True, None
 
     @with_traits(Trait.UNGATED | Trait.IGNORES_SHORTAGE)
     @command
@@ -478,7 +518,7 @@ class JobQueue(Replicated, Generic[_T]):
             job = self._withdraw(job_id)
             job.attempts -= 1
             if is_undecodable:
-                # It goes last, because this worker may be able to decode the others.
+                # Put the job behind the other jobs that are set aside, because this worker may be able to decode those.
                 last_us, _ = next(reversed(self._undecodable), (0, 0))
                 job.state = "undecodable"
                 job.ready_us = max(steady_time_us(self), last_us + 1)
@@ -500,17 +540,20 @@ class JobQueue(Replicated, Generic[_T]):
             self._ready[job.ready_us, job_id] = None
 
     def _reset_timer(self) -> None:
+        """Cancel the timer of the sweep, and set a new one for the first delayed job, if there is any."""
         if self._timer is not None:
             self._timer.cancel()
         self._timer = None
         for (ready_us, _), _ in islice(self._delayed.range(), 1):
-            self._timer = self.call_later((ready_us - steady_time_us(self)) / 1e6, self._zmqraft_sweep)
+            delay = (ready_us - steady_time_us(self)) / 1e6
+            self._timer = self.call_later(delay, self._zmqraft_sweep)
 
     @with_traits(Trait.IGNORES_SHORTAGE)
     @command
     def _zmqraft_sweep(self) -> None:
         """Move the jobs that are due from `_delayed` to `_ready`."""
-        for (ready_us, job_id), _ in islice(self._delayed.range(None, (steady_time_us(self) + 1,)), _ENQUEUE_COUNT_MAX):
+        due = self._delayed.range(stop=(steady_time_us(self) + 1,))
+        for (ready_us, job_id), _ in islice(due, _ENQUEUE_COUNT_MAX):
             del self._delayed[ready_us, job_id]
             self._jobs[job_id].state = "ready"
             self._ready[ready_us, job_id] = None
@@ -518,7 +561,11 @@ class JobQueue(Replicated, Generic[_T]):
 
 
 def _first_id(*tables: Table[tuple[int, int], None]) -> int | None:
-    return next((job_id for table in tables for (_, job_id), _ in table.range()), None)
+    """Return the id of the first job in the first table that is not empty, or None."""
+    for table in tables:
+        for (_, job_id), _ in table.range():
+            return job_id
+    return None
 
 
 class Delivery(Generic[_T]):
@@ -565,7 +612,11 @@ class Delivery(Generic[_T]):
 
 
 def _find_mismatch(error: BaseException | None, ancestors: frozenset[int] = frozenset()) -> Exception | None:
-    """Return the version mismatch that has caused an exception, or all exceptions of a group, if any."""
+    """Return the version mismatch in an exception or its chain of causes, or None.
+
+    An exception group only counts if each of its exceptions has a mismatch. ``ancestors`` holds the ids of the
+    exceptions that lead to this one, in case they form a cycle.
+    """
     seen = {*ancestors}
     while isinstance(error, Exception) and id(error) not in seen:
         seen.add(id(error))
@@ -579,17 +630,19 @@ def _find_mismatch(error: BaseException | None, ancestors: frozenset[int] = froz
 
 
 class _SetAsidePass:
-    """When one worker tries the jobs that are set aside.
+    """Decides when one worker tries the jobs that are set aside.
 
-    A job that it cannot decode goes last. Once it meets one again, it has tried all, and skips them for a while.
+    A job that the worker cannot decode moves behind the other such jobs. So once the worker meets a job for the second
+    time, it has tried them all. That ends the *pass*, and the worker skips those jobs for a while.
     """
 
     def __init__(self) -> None:
-        #: The ids of the jobs that it could not decode in this pass.
+        #: The ids of the jobs that the worker could not decode in this pass.
         self.job_ids: set[int] = set()
         #: When the next pass begins.
         self.skips_until = -math.inf
-        #: Whether a ready job goes first. The two kinds take turns, so that a long pass delays neither.
+        #: Whether the next call should first try to take a ready job. Ready jobs and jobs that are set aside take
+        #: turns, so that a long pass does not delay the ready ones.
         self.prefers_ready = False
         self._wasted_seconds = 0.0
 
@@ -627,7 +680,7 @@ class Consumer(Generic[_T]):
         self._wait = wait
         self._ttl = float(ttl)
         self._label = label or process_label()
-        self._is_stopped: Callable[[], bool] = bool if stop is None else stop.is_set
+        self._is_stopped: Callable[[], bool] = (lambda: False) if stop is None else stop.is_set
         self._channel, self._timeout = channel_of(caller)
         self._lease: LeaseKeeper | None = None
         # The job that was yielded and has not ended.
@@ -639,12 +692,12 @@ class Consumer(Generic[_T]):
         self._prefetched: Job[_T] | None = None
         # When `wait` ends the loop.
         self._deadline = math.inf
-        # Why the last job was given back, if it was.
+        # The version mismatch for which the last job was given back, or None.
         self._mismatch: Exception | None = None
         # The length of the next pause after a mismatch.
         self._pause_seconds = _RETRY_DELAY
         self._set_aside = _SetAsidePass()
-        # The last problem with the code that was logged.
+        # The last message of `_log_once`.
         self._logged = ""
 
     def __iter__(self) -> Iterator[Delivery[_T]]:
@@ -672,7 +725,7 @@ class Consumer(Generic[_T]):
                         "each job in a `with job:` block, and give each thread or task a loop of its own"
                     )
         finally:
-            # Even a prefetch that has timed out may have taken a job.
+            # Do not test `_prefetched`: a call that has timed out may have taken a job, too.
             may_have_prefetched = self._prefetches and self._current_job is None
             self._current_job = None
             if lease := self._held_lease():
@@ -698,7 +751,8 @@ class Consumer(Generic[_T]):
                 job = self._prefetched or await self._take(deadline)
                 self._prefetched = None
                 if job is not None and self._held_lease():
-                    # After `break`, an event loop closes the generator too late for it to give a job back.
+                    # Do not prefetch in an event loop. After `break`, the event loop closes this worker's generator too
+                    # late for the generator to give a prefetched job back.
                     self._prefetches = is_busy and running_loop() is None
                     return job
             except IndexError as error:
@@ -722,6 +776,7 @@ class Consumer(Generic[_T]):
             self._lease = await acquire(self._channel, Terms(self._ttl, self._timeout), weakref.ref(self))
 
     async def _on_schema_error(self, error: SchemaError, deadline: float) -> None:
+        """Give back any job of the lease, and wait before the next call, because the leader has refused this code."""
         # A call that has timed out may have given the lease a job.
         with contextlib.suppress(SchemaError, *_OUTAGES):
             await self._call(self._queue._give_back, is_undecodable=False)
@@ -729,7 +784,10 @@ class Consumer(Generic[_T]):
             await self._back_off(error, deadline)
 
     async def _pause(self, mismatch: Exception) -> None:
-        """Leave the jobs to other workers. Only running one shows whether the mismatch is over, so the pauses grow."""
+        """Wait for a while after a job has hit a version mismatch, and leave the jobs to other workers.
+
+        Only running another job shows whether the mismatch is over, so each pause is twice as long as the previous one.
+        """
         resume_at = self._now() + self._pause_seconds
         self._pause_seconds = min(2 * self._pause_seconds, _PAUSE_MAX)
         while self._now() < resume_at and not self._is_stopped():
@@ -737,7 +795,7 @@ class Consumer(Generic[_T]):
             await self._back_off(mismatch, self._deadline)
 
     async def _take(self, deadline: float) -> Any:
-        """Return the next job, or None to be called again."""
+        """Return the next job, or None if the caller should try again. Raises IndexError if no job became ready."""
         set_aside = self._set_aside
         if set_aside.prefers_ready:
             set_aside.prefers_ready = False
@@ -753,14 +811,15 @@ class Consumer(Generic[_T]):
         return await self._take_or_set_aside(wait=wait, skips=skips)
 
     async def _take_or_set_aside(self, *, wait: float, skips: bool) -> Any:
-        """Return the next job, or None if its payload cannot be delivered."""
+        """Return the next job, or None if its payload cannot be delivered. ``skips`` ignores the jobs set aside."""
         try:
             return await self._call_taking(self._queue.take, wait=wait, skip_undecodable=skips)
         except SchemaError:
             raise
         except CommandError:
             started_at = self._now()
-            # Such a job would block the queue. Another one may be first by now, so claim it before blaming it.
+            # The first job could not be delivered, and would block the queue. Another job may be first by now. So claim
+            # a job without its payload, and then call `take` again: if that fails, the claimed job is the cause.
             job_id = await self._call_taking(self._queue._claim, skip_undecodable=skips)
         try:
             return await self._call_taking(self._queue.take, skip_undecodable=skips)
@@ -782,7 +841,8 @@ class Consumer(Generic[_T]):
         """Handle the end of a ``with job:`` block, and return whether to suppress its exception."""
         if error is not None and self._is_interrupted_by(error):
             assert self._lease is not None
-            # Without waiting for the end of the loop, whose iterator may stay referenced.
+            # Release the lease now. The cleanup in `_deliveries` may run much later, if something still refers to the
+            # iterator.
             await self._lease.release(error)
             return False
         self._mismatch = _find_mismatch(error)
@@ -796,8 +856,10 @@ class Consumer(Generic[_T]):
         return True
 
     def _is_interrupted_by(self, error: BaseException) -> bool:
+        """Return whether an exception interrupts the worker, as KeyboardInterrupt does, instead of failing its job."""
         if isinstance(error, asyncio.CancelledError):
-            # It may come from a task that the job has awaited.
+            # This only counts if the worker's own task is being cancelled. The error may instead come from another task
+            # that the job has awaited.
             if self._channel.driver.is_blocking:
                 return False
             task = asyncio.current_task()
@@ -811,7 +873,7 @@ class Consumer(Generic[_T]):
         if failure is not None:
             logger.error("job %d has failed", job_id, exc_info=failure)
             reason = "".join(traceback.format_exception_only(failure)).strip()[:_ERROR_LENGTH]
-            # A long message must not displace the frames.
+            # Shorten each part separately, so that a long message cannot push the frames out of the stored traceback.
             trace = "".join(each[: _TRACEBACK_LENGTH // 3] for each in traceback.format_exception(failure))
         was_held = False
         is_reported = False
@@ -820,10 +882,12 @@ class Consumer(Generic[_T]):
                 was_held, self._prefetched = await self._call_taking(self._queue._advance, job_id, reason, trace)
                 is_reported = True
             except DecodeError:
-                was_held = True  # Otherwise, nobody would have decoded the next job.
+                # Only the next job can be undecodable, and `_advance` only takes that job if the lease held this one.
+                was_held = True
             except (CommandError, LeaseLostError, *_OUTAGES) as error:
                 self._drop_lease_if_lagging(error)
-        # `done` passes the version gate, needs no payload, and is harmless if the prefetch has taken effect after all.
+        # `done` accepts callers of any version, and decodes no payload. It is harmless even if `_advance` has taken
+        # effect after all.
         if not is_reported:
             was_held |= await self._call_through_outages(self._queue.done, job_id, reason, trace)
         if not was_held:
@@ -834,7 +898,7 @@ class Consumer(Generic[_T]):
     # --- calls and the lease ------------------------------------------------------------------------------------------
 
     async def _call(self, method: object, *args: Any, timeout: float = 0, wait: float = 0, **kwargs: Any) -> Any:
-        """Run a command of the queue, with the lease as its first argument."""
+        """Run a command of the queue, with the lease as its first argument. A ``timeout`` of 0 means the caller's."""
         assert self._lease is not None
         callee = callee_of(self._caller, method)
         args = (self._lease.id, *args)
@@ -852,7 +916,8 @@ class Consumer(Generic[_T]):
 
     async def _call_taking(self, method: object, *args: Any, **kwargs: Any) -> Any:
         """Like `_call`, for a command that takes a job."""
-        # A job only starts once local reads include it. This limits how long a stalled replica can hold one up.
+        # On a peer, a call only returns once the local replica has applied it. So this timeout limits how long a
+        # stalled replica can hold up a job that the worker has taken.
         timeout = min(max(self._timeout, self._ttl), _TAKE_INTERVAL)
         return await self._call(method, *args, timeout=timeout, label=self._label, **kwargs)
 
@@ -866,17 +931,20 @@ class Consumer(Generic[_T]):
             self._lease.stop()
 
     def _drop_lease_if_lagging(self, error: Exception) -> None:
-        # The lease may hold a job that cannot start here, and its renewals would still succeed.
+        # If the local replica lags, the lease may hold a job that cannot start here. The renewals of the lease would
+        # still succeed, so stop them. The lease then expires, and another worker gets the job.
         if isinstance(error, RequestTimeoutError) and error.problem == REPLICA_LAG and self._held_lease():
             self._drop_lease()
 
     async def _back_off(self, error: Exception, deadline: float) -> None:
+        """Log an error, and sleep before the retry. If the deadline has passed or ``stop`` is set, raise the error."""
         if self._now() >= deadline or self._is_stopped():
             raise error
         if isinstance(error, SchemaError) or is_version_mismatch(error):
             self._log_once(f"a worker is paused: {error}")
         else:
             logger.warning("a worker is waiting for the cluster: %s", error)
+        # Nothing ever sets this signal, so this is a sleep that works in both blocking and asyncio code.
         await self._channel.driver.new_signal().wait(self._now() + _RETRY_DELAY)
 
     def _log_once(self, problem: str) -> None:

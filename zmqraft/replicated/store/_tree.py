@@ -3,9 +3,10 @@
 An update copies the path to one leaf and shares all other nodes with the previous version. So a snapshot is just a
 reference, and any thread can read any version without locks.
 
-- A leaf is a bytes object of **packed** items, in key order: each key and then its value, each after its size. A size
-  is one byte, or 255 and four bytes (big-endian). With an object per key and value, a large tree would take twice the
-  memory, each update would miss the CPU cache at every neighbor, and freeing it would hold the GIL for too long.
+- A leaf is a single bytes object of **packed** items, in key order. An item consists of the size of its key, the key,
+  the size of its value, and the value. A size is one byte, or the byte 255 followed by four bytes (big-endian).
+  Leaves are packed because an object per key and value has three costs: a large tree would take twice the memory,
+  each update would miss the CPU cache at every neighbor, and freeing the tree would hold the GIL for too long.
 - An inner node is ``(keys, children)``, with one more child than keys, and at least two. ``keys[i]`` is greater than
   all keys in ``children[i]``, and less than or equal to all keys in ``children[i + 1]``. It consists of plain tuples,
   because the garbage collector stops tracking tuples that contain nothing it tracks.
@@ -28,8 +29,8 @@ EMPTY: Final[Tree] = b""
 
 #: The maximum number of children of an inner node.
 _FANOUT: Final = 32
-#: A leaf of several items is split beyond this many bytes. Larger objects come from malloc instead of Python's own
-#: allocator, and memory that malloc has given to one thread is not reused by the others.
+#: A leaf of several items is split when it exceeds this many bytes. Python allocates a larger bytes object with malloc
+#: instead of its own allocator, and malloc does not reuse the memory of one thread for other threads.
 _LEAF_SIZE: Final = 479
 #: The first byte of a size that does not fit in one.
 _LONG: Final = 255
@@ -46,7 +47,7 @@ def get(tree: Tree, key: bytes) -> bytes | None:
 
 def put(tree: Tree, key: bytes, value: bytes) -> tuple[Tree, bytes | None]:
     """Return a tree in which the key has this value, and the previous value or None."""
-    root, old, appended = _put(tree, key, value, True)
+    root, old, appended = _put(tree, key, value, rightmost=True)
     if _is_overfull(root):
         root = _split(root, appended)
     return root, old
@@ -73,7 +74,7 @@ def items(
 
 def leaves(tree: Tree, start: bytes | None = None) -> Iterator[bytes]:
     """Iterate lazily over the items with ``start <= key``, in key order, as non-empty chunks of packed items."""
-    return _walk(tree, start, None, False)
+    return _walk(tree, start, stop=None, reverse=False)
 
 
 def cut(data: bytes) -> tuple[list[bytes], list[bytes]]:
@@ -96,8 +97,10 @@ def summarize(data: bytes) -> tuple[int, int]:
 def build(keys: Sequence[bytes], nodes: Sequence[Tree]) -> Tree:
     """Return a tree of the results of `cut`. The keys must be strictly ascending, which is not checked."""
     while len(nodes) > 1:
-        count = -(-len(nodes) // _FANOUT)
-        bounds = list(pairwise(len(nodes) * number // count for number in range(count + 1)))
+        # Build the next level: spread the nodes evenly over as few parents as possible.
+        parent_count = (len(nodes) + _FANOUT - 1) // _FANOUT
+        offsets = [len(nodes) * number // parent_count for number in range(parent_count + 1)]
+        bounds = list(pairwise(offsets))
         nodes = [(tuple(keys[low + 1 : high]), tuple(nodes[low:high])) for low, high in bounds]
         keys = [keys[low] for low, _ in bounds]
     return nodes[0] if nodes else EMPTY
@@ -111,7 +114,7 @@ def _pack(field: bytes) -> bytes:
 
 def _read(leaf: bytes, offset: int) -> tuple[bytes, int]:
     """Return the key or value at an offset, and its end."""
-    size = leaf[offset] if offset < len(leaf) else 0
+    size = leaf[offset] if offset < len(leaf) else 0  # If the size is missing, the check below raises.
     if size == _LONG:
         size = int.from_bytes(leaf[offset + 1 : offset + 5])
         offset += 4
@@ -132,7 +135,10 @@ def _scan(leaf: bytes) -> Iterator[tuple[int, int, bytes, bytes]]:
 
 
 def _find(leaf: bytes, key: bytes) -> tuple[int, int, bytes | None]:
-    """Return the start, the end and the value of an item. If it is missing, return its place twice, and None."""
+    """Return the start, the end and the value of an item.
+
+    For a missing key, both offsets are the position at which it would be inserted, and the value is None.
+    """
     for low, high, other, value in _scan(leaf):
         if other >= key:
             return (low, high, value) if other == key else (low, low, None)
@@ -141,7 +147,11 @@ def _find(leaf: bytes, key: bytes) -> tuple[int, int, bytes | None]:
 
 def _is_overfull(node: Tree) -> bool:
     if isinstance(node, bytes):
-        return len(node) > _LEAF_SIZE and next(_scan(node))[1] < len(node)
+        if len(node) <= _LEAF_SIZE:
+            return False
+        # A leaf with a single item cannot be split, however large it is.
+        _, first_item_end, _, _ = next(_scan(node))
+        return first_item_end < len(node)
     _, children = node
     return len(children) > _FANOUT
 
@@ -154,7 +164,11 @@ def _is_underfull(node: Tree) -> bool:
 
 
 def _put(node: Tree, key: bytes, value: bytes, rightmost: bool) -> tuple[Tree, bytes | None, bool]:
-    """Return the new node, which may be overfull, the previous value, and whether the key is a new maximum."""
+    """Return the new node, which may be overfull, the previous value, and whether the key was appended.
+
+    A key is appended if it is greater than all others in the tree. ``rightmost`` says whether the node is the last one
+    of its level.
+    """
     if isinstance(node, bytes):
         low, high, old = _find(node, key)
         leaf = b"".join((node[:low], _pack(key), _pack(value), node[high:]))
@@ -182,16 +196,21 @@ def _delete(node: Tree, key: bytes) -> tuple[Tree, bytes | None]:
     children = (*children[:index], child, *children[index + 1 :])
     if not _is_underfull(child):
         return (keys, children), old
-    index = max(index - 1, 0)
-    return _splice(node, index, index + 2, _merge(children[index], keys[index], children[index + 1])), old
+    # Merge the child with its left sibling. The first child has none, so it merges with its right sibling.
+    left = max(index - 1, 0)
+    merged = _merge(children[left], keys[left], children[left + 1])
+    return _splice(node, left, left + 2, merged), old
 
 
 def _split(node: Tree, appended: bool) -> _Inner:
-    """Return a parent of the two parts of an overfull node. After an append, the left part stays (almost) full."""
+    """Split an overfull node in two, and return a parent of both parts."""
+    # After an append, the left part stays (almost) full, so that ascending keys do not leave half-empty nodes behind.
     if isinstance(node, bytes):
-        # Cut before the first item that is mostly beyond the middle, or else before the last one.
         for low, high, key, _ in _scan(node):
-            if high == len(node) or (low and not appended and low + high >= len(node)):
+            is_last = high == len(node)
+            # Unless the key was appended, cut before the first item whose center is in the second half of the leaf.
+            starts_second_half = low > 0 and low + high >= len(node)
+            if is_last or (starts_second_half and not appended):
                 return (key,), (node[:low], node[low:])
         raise AssertionError("an empty leaf is not overfull")
     keys, children = node
@@ -211,7 +230,7 @@ def _merge(left: Any, separator: bytes, right: Any) -> _Inner:
         right_keys, right_children = right
         node = ((*left_keys, separator, *right_keys), left_children + right_children)
     if _is_overfull(node):
-        return _split(node, False)
+        return _split(node, appended=False)
     return (), (node,)
 
 
@@ -225,8 +244,12 @@ def _splice(node: _Inner, low: int, high: int, parent: _Inner) -> _Inner:
 def _walk(node: Tree, start: bytes | None, stop: bytes | None, reverse: bool) -> Iterator[bytes]:
     """Yield the non-empty parts of leaves within the bounds. ``reverse`` does not affect the order within a part."""
     if isinstance(node, bytes):
-        low = 0 if start is None else _find(node, start)[0]
-        high = len(node) if stop is None else _find(node, stop)[0]
+        low = 0
+        high = len(node)
+        if start is not None:
+            low, _, _ = _find(node, start)
+        if stop is not None:
+            high, _, _ = _find(node, stop)
         if low < high:
             yield node[low:high]
         return

@@ -1,6 +1,9 @@
 """`Table` and `Queue`: collections with one record per item, so that a command pays only for the items that it touches.
 
 They do not subclass dict and deque, because C code such as `json` and `heapq` would bypass the overridden methods.
+
+Both keep their items in an `Items` object, by encoded key. The methods first try `simple_key`, a fast path for common
+keys. It returns None for other keys, which then go to `encode_key` for a write, or to `lookup_key` for a read.
 """
 
 from __future__ import annotations
@@ -32,7 +35,8 @@ _V = TypeVar("_V")
 _T = TypeVar("_T")
 
 _MISSING: Final[Any] = object()
-#: An attribute of an IndexError, which reaches the caller with it.
+#: The name of the attribute in which an IndexError lists the empty queues that the caller may wait for. The attributes
+#: of an exception are sent to the caller along with it.
 _AWAITED_QUEUES: Final = "_zmqraft_queues"
 _NOT_A_LIST: Final = "keys(), values() and items() return a view of the Table; copy it with list()"
 
@@ -50,6 +54,7 @@ def checked_range(items: Items, keys: KeyRange) -> KeyRange:
     """Return a range, or raise TypeError if Python could not compare one of its bounds with all keys."""
     space = items.space
     for each in keys.incomparable:
+        # The range must be empty, so its first key is an error.
         for key, _ in tree.items(space.records, each.start, each.stop):
             raise each.error(items.path, key)
     return keys
@@ -79,6 +84,7 @@ def _clear(items: Items) -> None:
 
 @functools.cache
 def _pydantic_serializer() -> Any:
+    """Return a serializer that converts a collection to a dict or a list, which pydantic can serialize."""
     core = sys.modules["pydantic_core"]
     schemas = core.core_schema
     copy = schemas.plain_serializer_function_ser_schema(as_result)
@@ -290,11 +296,12 @@ class Queue(MutableSequence[_V]):
     maxlen: None = None
 
     if not TYPE_CHECKING:
-        # Serializers such as FastAPI's try `dict(value)` for unknown classes, which would merge a queue of pairs.
+        # Make `isinstance(queue, deque)` true. For a class that they do not know, serializers such as FastAPI's try
+        # `dict(value)`, which would turn a queue of pairs into a dict.
         __class__ = property(lambda _: deque)
 
     def __init__(self, items: Iterable[_V] = (), /) -> None:
-        # The keys are consecutive integers from ``_first``.
+        # The items are stored under consecutive integer keys. `_first` is the key of the leftmost item.
         self._items = Items(EMPTY)
         self._first = 0
         self.extend(items)
@@ -329,6 +336,7 @@ class Queue(MutableSequence[_V]):
     def __delitem__(self, index: int) -> None:  # type: ignore[override]
         self._key(index)  # Raises if the index is invalid.
         index %= len(self)
+        # Close the gap by shifting the items between the index and the nearer end. Then delete the item at that end.
         step = -1 if index < len(self) // 2 else 1
         end = 0 if step < 0 else len(self) - 1
         for position in range(index, end, step):
@@ -372,6 +380,7 @@ class Queue(MutableSequence[_V]):
 
     def insert(self, index: int, value: _V) -> None:
         """Insert an item before a position."""
+        # Add the value at the nearer end, and shift the items between that end and the index to make room.
         index = len(range(len(self))[:index])  # Clamps the index as `list.insert` does.
         if index < len(self) // 2:
             self.appendleft(value)
@@ -403,20 +412,22 @@ class Queue(MutableSequence[_V]):
 
 
 def _note_empty(items: Items) -> tuple[str, ...]:
+    """Call `Transaction.note_empty` for a collection. Outside a command, do nothing, and return no paths."""
     note = getattr(items.owner, "note_empty", None)
     return () if note is None else note(items.path)
 
 
 def empty_error(*collections: Table[Any, Any] | Queue[Any]) -> IndexError:
-    """Return the error with which a command lets its caller wait for an item in one of some empty collections."""
+    """Return the IndexError for empty collections. If a command raises it, the caller can wait for an item in them."""
     error = IndexError("the queue is empty")
     for each in collections:
+        # Each result includes the paths from the earlier calls, so the last one has all of them.
         setattr(error, _AWAITED_QUEUES, _note_empty(each._items))
     return error
 
 
 def awaited_queues(error: IndexError) -> tuple[str, ...]:
-    """Return the paths of the queues in which an item might let the command that has raised an error succeed."""
+    """Return the paths of the empty queues that an IndexError lists. An item in one may let the command succeed."""
     return getattr(error, _AWAITED_QUEUES, ())
 
 
@@ -435,7 +446,7 @@ def items_of(collection: Table[Any, Any] | Queue[Any]) -> Items:
 
 
 class Unreadable:
-    """Takes the place of the `Items` of a collection whose every use must raise ``error``."""
+    """Replaces the `Items` of a collection that must not be used. Every use raises ``error``."""
 
     def __init__(self, path: str, owner: object, error: Exception) -> None:
         self.path = path
@@ -445,17 +456,22 @@ class Unreadable:
     def __getattr__(self, _: object = None) -> NoReturn:
         raise self._error.with_traceback(None)
 
+    # Python does not look up special methods through `__getattr__`.
     __contains__ = __len__ = __getattr__
 
 
 def detach(collection: Table[Any, Any] | Queue[Any], path: str) -> Callable[[], None]:
-    """Let every use of a collection that ``__init__`` has created raise RuntimeError. The result undoes that."""
+    """Make every use of a collection that ``__init__`` has created raise RuntimeError, since a peer has its object.
+
+    Returns:
+        A function that undoes this.
+    """
     error = RuntimeError(
         f"this reference to {path} is from before the object was passed to a peer, so it is not replicated; "
         "read the attribute again"
     )
     items = collection._items
-    collection._items = Unreadable(path, None, error)  # type: ignore[assignment]
+    collection._items = Unreadable(path, owner=None, error=error)  # type: ignore[assignment]
     return lambda: setattr(collection, "_items", items)
 
 
@@ -464,5 +480,6 @@ def attach(cls: type[Table[Any, Any] | Queue[Any]], items: Items) -> Table[Any, 
     collection = object.__new__(cls)
     collection._items = items
     if type(collection) is Queue:
-        collection._first = next(map(decode_key, items.space.keys()), 0)
+        positions = map(decode_key, items.space.keys())
+        collection._first = next(positions, 0)
     return collection

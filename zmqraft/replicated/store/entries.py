@@ -1,7 +1,8 @@
 """The log entries of replicated objects. See docs/protocol.md, "Objects".
 
-An entry is `MAGIC`, a `Header` and its transactions, each one MessagePack value. An entry that exceeds the size limit
-of the log is split into fragments, and takes effect with the last one.
+An entry consists of `MAGIC`, a `Header` and its transactions. The header and each transaction are one MessagePack
+value. An entry that exceeds the size limit of the log is split into *fragments*, and takes effect with the last one.
+A *payload* is the data of one Raft entry: either a whole entry, or a fragment.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from zmqraft.replicated.store.kernel import checksum_of, pack_tuple
 from zmqraft.replicated.store.records import Store, Write, apply_writes
 
 MAGIC: Final = formats.PREFIX + b"e"
-#: Followed by one byte that says whether this is the first and whether it is the last fragment.
+#: The first bytes of a fragment. They are followed by one byte with the flags `_FIRST` and `_LAST`.
 FRAGMENT_MAGIC: Final = formats.PREFIX + b"f"
 
 _FIRST = 1
@@ -28,7 +29,11 @@ _HEADER_SIZE_MAX: Final = 128
 
 
 class Header(NamedTuple):
-    """The state that an entry was computed from, and the fields of the `Store` after it."""
+    """The header of an entry.
+
+    ``term`` and ``previous_id`` identify the state that the entry was computed from. The other fields are those of the
+    `Store` after the entry.
+    """
 
     term: int
     previous_id: bytes
@@ -42,7 +47,7 @@ class Header(NamedTuple):
 class Committed(NamedTuple):
     """A transaction as the log records it."""
 
-    #: 0 for the library's bookkeeping, such as sessions.
+    #: The number of the transaction, or 0 for the library's bookkeeping, such as sessions.
     revision: int
     #: The name of the caller's key, if any.
     caller: str
@@ -58,7 +63,7 @@ def encode(term: int, previous_id: bytes, store: Store, transactions: list[bytes
     data = b"".join([MAGIC, pack_tuple(header), *transactions])
     if len(data) <= size_max:
         return [data]
-    # The first fragment is the short one, because a peer chooses the thread for an entry by its size.
+    # The fragments are cut from the end, so the first one has the remainder.
     step = size_max - _FRAGMENT_HEADER_SIZE
     fragments = []
     for end in reversed(range(len(data), 0, -step)):
@@ -101,6 +106,7 @@ def assemble(fragments: tuple[bytes, ...], data: bytes) -> tuple[tuple[bytes, ..
 def decode(data: bytes) -> tuple[Header, Iterator[Committed]]:
     """Decode an entry that starts with `MAGIC`. Raises ValueError or TypeError if it is malformed."""
     header, transactions = _unpack(data)
+    # `tuple.__new__` is faster than the constructor of a NamedTuple.
     return header, (tuple.__new__(Committed, each) for each in transactions)
 
 
@@ -118,7 +124,8 @@ def apply(store: Store, term: int, data: bytes) -> Store:
 
     Raises:
         ReplicaFailedError: The entry was computed from another state, or has another result than on the leader.
-        NotSupportedError: The entry has another format. Unlike a failure, this must not be repaired.
+        NotSupportedError: The entry has a format that this version cannot read. The replica is not damaged in that
+            case, so it must not be repaired.
     """
     try:
         fragments, entry = assemble(store.fragments, data)
@@ -132,7 +139,7 @@ def apply(store: Store, term: int, data: bytes) -> Store:
             raise ReplicaFailedError("the entry was computed from another state than that of this replica")
         spaces = store.spaces.copy()
         for revision, _, _, writes in transactions:
-            apply_writes(spaces, writes, operator.index(revision))
+            apply_writes(spaces, writes, operator.index(revision))  # Raises TypeError unless the revision is an int.
         origin = store.origin or header.entry_id
         after = Store(spaces, origin, header.entry_id, header.revision, header.time_us, header.uptime_us, term)
         checksum = after.checksum

@@ -1,7 +1,7 @@
 """The one number that versions all data and messages of replicated objects. See docs/protocol.md, "Format number".
 
-Every entry, snapshot, request and response starts with the byte ``c1`` and the number of its format. No version may
-change that, so that each one can tell what it must not read.
+Every entry, snapshot, request and response starts with the byte ``c1`` and the number of its format. This prefix must
+never change, so that every version of zmqraft can recognize the data that it cannot read.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from typing import Final
 from zmqraft.constants import VERSION
 from zmqraft.errors import NotSupportedError
 
-#: The format that this version writes. Raise it for any change that the previous version would misread, including one
-#: to the tables of a recipe. Builds before the first release have used the lower numbers.
+#: The format that this version writes. Increase it for any change that the previous version would misread, including a
+#: change to the tables of a recipe such as `KeyValue`. The lower numbers were used before the first release.
 FORMAT: Final = 10
 #: The formats that this version reads. Members announce this range.
 SUPPORTED: Final = range(FORMAT, FORMAT + 1)
@@ -32,7 +32,7 @@ def check(data: bytes, subject: str, reader: str = "this process") -> None:
 
 
 def check_number(number: int, subject: str, reader: str = "this process") -> None:
-    """Raise NotSupportedError unless a format is supported. ``subject`` has that format, and ``reader`` needs it."""
+    """Raise NotSupportedError unless a format is supported. ``subject`` names the data, and ``reader`` its reader."""
     if number in SUPPORTED:
         return
     if number > SUPPORTED[-1]:

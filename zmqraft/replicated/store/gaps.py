@@ -1,7 +1,8 @@
 """The revisions that are skipped after a recovery or a restore, because the lost history may have used them.
 
-Revisions are fencing tokens, so they must never repeat. Both operations raise the term by `RECOVERY_TERM_MARGIN`, and
-the store knows the term of its latest entry. So whichever leader writes the next entry sees that it must jump.
+Revisions are fencing tokens, so they must never repeat. A recovery and a restore both raise the term by
+`RECOVERY_TERM_MARGIN`, and the store knows the term of its latest entry. So the leader that writes the next entry
+notices the large difference. It then *jumps*: it continues at a much higher revision, and records the gap.
 """
 
 from __future__ import annotations
@@ -11,14 +12,16 @@ from typing import Final
 from zmqraft.constants import RECOVERY_TERM_MARGIN
 from zmqraft.replicated.store.records import Store, WriteSet
 
-#: By the revision of each jump: the revision before it.
+#: The space of the gaps. The key is the revision after a jump, and the record is the revision before it.
 GAPS: Final = "#gaps"
 #: The name of the transaction that jumps.
 JUMP: Final = "#jump"
 
+#: A jump skips at least this many revisions.
 _MARGIN: Final = 10**9
 #: Keeps revisions below 2**53, where they are exact in JSON, even if a clock is centuries ahead.
 _TIME_MAX_US: Final = 2**52
+#: The size of an encoded revision, in bytes.
 _SIZE: Final = 8
 
 
@@ -26,9 +29,10 @@ def jump(store: Store, term: int, time_us: int) -> WriteSet | None:
     """Return the transaction with which the leader of ``term`` must begin, if any."""
     if term < store.term + RECOVERY_TERM_MARGIN:
         return None
-    # A margin alone would repeat revisions if one backup is restored twice. No cluster commits a transaction per
-    # microsecond, so the time is ahead of all revisions of any earlier cluster.
-    writes = WriteSet(store.spaces, max(store.revision + _MARGIN, min(time_us, _TIME_MAX_US)))
+    # Adding a margin alone would repeat revisions if one backup is restored twice. So also jump to at least the time in
+    # microseconds. No cluster commits a transaction per microsecond, so that exceeds the revisions of earlier clusters.
+    revision = max(store.revision + _MARGIN, min(time_us, _TIME_MAX_US))
+    writes = WriteSet(store.spaces, revision)
     writes.put(GAPS, writes.revision.to_bytes(_SIZE), store.revision.to_bytes(_SIZE))
     return writes
 

@@ -16,7 +16,7 @@ if sys.version_info >= (3, 14):
 
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
-    """Return the signature of a function whose annotations may name what is undefined."""
+    """Return the signature of a function, even if its annotations use undefined names."""
     if sys.version_info >= (3, 14):
         return inspect.signature(function, annotation_format=annotationlib.Format.FORWARDREF)
     return inspect.signature(function)
@@ -32,7 +32,8 @@ def annotations_of(definition: Any) -> dict[str, Any]:
 def parts_of(reference: ForwardRef) -> list[Any]:
     """Return the text of a forward reference, and the values for which that text has only placeholders.
 
-    In ``Sequence[Item]``, Python 3.14 replaces ``Item`` with a placeholder if only ``Sequence`` is undefined.
+    If Python 3.14 cannot evaluate ``Sequence[Item]`` because ``Sequence`` is undefined, it may replace ``Item`` in the
+    text with a generated name. The class ``Item`` is then only among the values.
 
     Returns:
         The text, followed by the values.

@@ -1,13 +1,14 @@
 """Order-preserving encoding of table keys, modeled on FoundationDB's tuple layer.
 
 Encoded keys sort as Python sorts the keys. Keys that Python cannot compare sort by their tags. Equal keys have the same
-encoding, and every key decodes to an equal value of the same type. That rules out float and bool: ``1``, ``1.0`` and
-``True`` are one key, so only one of these types can come back.
+encoding, and every key decodes to an equal value of the same type. That is why float and bool are not supported: ``1``,
+``1.0`` and ``True`` are equal, so they would have one encoding, which can only decode to one of the three types.
 
 A key is one tag byte and a body:
 
 - None has no body.
-- bytes and str (as UTF-8) follow as they are. Within a tuple, ``00`` is escaped as ``00 ff``, and ``00`` ends them.
+- The body of bytes is the bytes, and that of a str is its UTF-8. Within a tuple, each ``00`` in such a body is escaped
+  as ``00 ff``, and the body ends with ``00``.
 - An int has a length byte (``0x80 + n``, or ``0x7f - n`` if negative) and the low n bytes of its two's complement,
   big-endian, with n as small as possible.
 - A UUID, date, datetime or timedelta is mapped to an int, and has the body of that int.
@@ -31,7 +32,8 @@ from zmqraft.errors import shown
 #: The maximum size of an encoded key.
 KEY_BYTES_MAX: Final = 64 * 1024
 _DEPTH_MAX: Final = 32
-#: Checking the types in a bound takes its size in memory for each of its elements.
+#: The maximum number of elements in a bound of a range. For each element, `_incomparable` copies the bound up to that
+#: element, so the memory grows quadratically.
 _BOUND_ELEMENTS_MAX: Final = 64
 _INT_BYTES_MAX: Final = 127
 _INT_LIMIT: Final = 1 << 8 * _INT_BYTES_MAX
@@ -53,6 +55,7 @@ _ESCAPED_END: Final = b"\x00\xff"
 _MICROSECOND: Final = timedelta(microseconds=1)
 _NAIVE_EPOCH: Final = datetime(1970, 1, 1)
 _UTC_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+#: For each type that is stored as an int, by its tag: the function that converts the int back.
 _FROM_INT: Final[dict[bytes, Callable[[int], Any]]] = {
     _INT: int,
     _UUID: lambda number: UUID(int=number),
@@ -63,7 +66,7 @@ _FROM_INT: Final[dict[bytes, Callable[[int], Any]]] = {
 }
 
 _SUPPORTED: Final = (str, bytes, int, UUID, datetime, date, timedelta, tuple)
-#: The first match applies.
+#: What the error message advises for an unsupported key, by the type of the key. The first match applies.
 _REMEDIES: Final = (
     (Enum, "use member.name, because a deploy can renumber the member"),
     (bool, "use int(x), because True and 1 would be the same key"),
@@ -89,7 +92,7 @@ def encode_key(key: object) -> bytes:
     elif type(key) is bytes:
         data = _BYTES + key
     else:
-        data = _encode(key, 0)
+        data = _encode(key, depth=0)
     if len(data) > KEY_BYTES_MAX:
         raise ValueError(f"a table key has {len(data)} bytes, but the limit is {KEY_BYTES_MAX}: use a hash of it")
     return data
@@ -103,7 +106,7 @@ def decode_key(data: bytes) -> Any:
     if tag == _BYTES:
         return data[1:]
     try:
-        key, end = _decode(data, 0, 0)
+        key, end = _decode(data, offset=0, depth=0)
     except (LookupError, OverflowError, ValueError) as error:
         raise ValueError(f"malformed table key {data[:40]!r}") from error
     if end != len(data):
@@ -112,19 +115,20 @@ def decode_key(data: bytes) -> Any:
 
 
 def lookup_key(key: object) -> bytes | None:
-    """Return the encoding of the plain key that equals this one, or None if there is none.
+    """Return the encoding of the supported key that equals ``key``, or None if there is none.
 
-    This is for reads. As in a dict, ``2.0`` finds ``2``, and a NamedTuple finds its plain equal.
+    This is for reads, which accept more types than writes. As in a dict, ``2.0`` finds ``2``, and a NamedTuple finds
+    the equal tuple.
 
     Raises:
         TypeError: The key is unhashable, or has an enum member.
     """
     with suppress(TypeError, ValueError):
         return encode_key(key)
-    hash(key)
-    _refuse_enums(key, 0)
+    hash(key)  # Raises TypeError for an unhashable key, as a dict does.
+    _refuse_enums(key, depth=0)
     try:
-        plain = _to_plain(key, 0)
+        plain = _to_plain(key, depth=0)
         return encode_key(plain) if plain == key else None
     except (ArithmeticError, TypeError, ValueError):
         return None
@@ -154,7 +158,11 @@ class Incomparable(NamedTuple):
 
 
 class KeyRange(NamedTuple):
-    """The keys with ``start <= encoded < stop``. It is only valid for a table that has no ``incomparable`` keys."""
+    """The keys with ``start <= encoded < stop``.
+
+    Python refuses to compare keys of different types, and so does a range. So it is only valid for a table that has no
+    key in any of the ``incomparable`` ranges.
+    """
 
     start: bytes
     stop: bytes | None
@@ -169,6 +177,7 @@ def key_range(start: object, stop: object) -> KeyRange:
 
 
 def _encode_bound(bound: object) -> bytes:
+    """Return the encoding of a bound, or empty bytes if there is no bound."""
     if bound is None:
         return b""
     return lookup_key(bound) or encode_key(bound)
@@ -190,14 +199,25 @@ def prefix_range(prefix: str | bytes | tuple[Any, ...]) -> KeyRange:
     start = lookup_key(prefix) or encode_key(prefix)
     incomparable = [*_incomparable(prefix, start, is_prefix=True)]
     if isinstance(prefix, tuple):
-        # This also excludes keys in which the last string of the prefix continues with an escaped 00.
-        return KeyRange(start[:-1], start[:-1] + b"\xff", incomparable)
+        # Drop the terminator of the tuple. Each further element starts with a tag below ff. A key that continues with
+        # ff is no match: there, the last string of the prefix goes on with an escaped 00.
+        elements = start[:-1]
+        return KeyRange(elements, elements + b"\xff", incomparable)
+    # The range ends at the prefix with its last byte incremented. Trailing ff bytes cannot be incremented.
     stem = start.rstrip(b"\xff")
-    return KeyRange(start, stem[:-1] + bytes([stem[-1] + 1]), incomparable)
+    stop = stem[:-1] + bytes([stem[-1] + 1])
+    return KeyRange(start, stop, incomparable)
 
 
 def _incomparable(bound: object, data: bytes, *, is_prefix: bool = False) -> Iterator[Incomparable]:
-    """Yield the keys that equal an encoded bound up to one of its tags, and have another tag there."""
+    """Yield the ranges of the keys that Python could not compare with a bound. ``data`` is the encoded bound.
+
+    A comparison fails if the first difference is one of type. So for each tag in the bound, this yields the keys that
+    have the same bytes before that tag, and then a lower or a higher tag.
+
+    Raises:
+        ValueError: The bound has too many elements.
+    """
     offset = 0
     count = 0
     while offset < len(data):
@@ -207,17 +227,20 @@ def _incomparable(bound: object, data: bytes, *, is_prefix: bool = False) -> Ite
             count += 1
         if count > 1 + _BOUND_ELEMENTS_MAX:
             raise ValueError(f"a bound or prefix has more than {_BOUND_ELEMENTS_MAX} elements: shorten it")
-        # The elements of a prefix are only tested for equality, so an index may have an optional one.
+        # The elements of a prefix are only tested for equality, so None is compatible with every type there. This lets
+        # the tuple keys of a table have an optional element.
         allows_none = is_prefix and offset > 0
         if tag != _END and not (allows_none and tag == _NONE):
-            yield Incomparable(head + (_BYTES if allows_none else _NONE), head + tag, bound)
-            yield Incomparable(head + bytes([tag[0] + 1]), head + b"\xff", bound)
+            lowest_tag = _BYTES if allows_none else _NONE  # `_BYTES` is the next tag after `_NONE`.
+            next_tag = bytes([tag[0] + 1])
+            yield Incomparable(head + lowest_tag, head + tag, bound)
+            yield Incomparable(head + next_tag, head + b"\xff", bound)
         if not data.startswith(_TUPLE):
             return
         if tag in (_TUPLE, _END):
             offset += 1
         else:
-            _, offset = _decode(data, offset, 0)
+            _, offset = _decode(data, offset, depth=0)
 
 
 def _encode(key: Any, depth: int) -> bytes:
@@ -247,7 +270,8 @@ def _encode(key: Any, depth: int) -> bytes:
 
 
 def _encode_int(number: int) -> bytes:
-    size = ((~number if number < 0 else number).bit_length() + 7) // 8
+    magnitude = ~number if number < 0 else number
+    size = (magnitude.bit_length() + 7) // 8
     if size > _INT_BYTES_MAX:
         raise ValueError(f"an int in a table key has more than {8 * _INT_BYTES_MAX} bits: use bytes")
     # Adding a negative number borrows from the length byte, which makes it 0x7f - size.
@@ -268,7 +292,10 @@ def _encode_temporal(key: date | timedelta) -> bytes:
 
 
 def _decode(data: bytes, offset: int, depth: int) -> tuple[Any, int]:
-    """Return the self-delimiting key at an offset, and the offset of its end, which is too large if it is truncated."""
+    """Return the self-delimiting key at an offset, and the offset of its end.
+
+    If the data is truncated, the returned offset may be beyond its end, so the caller must check that.
+    """
     tag = data[offset : offset + 1]
     offset += 1
     if tag in (_STR, _BYTES):
@@ -281,7 +308,7 @@ def _decode(data: bytes, offset: int, depth: int) -> tuple[Any, int]:
         return body, end + 1
     if tag == _TUPLE and depth < _DEPTH_MAX:
         elements = []
-        while data[offset]:
+        while data[offset] != _END[0]:
             element, offset = _decode(data, offset, depth + 1)
             elements.append(element)
         return tuple(elements), offset + 1
@@ -299,6 +326,7 @@ def _decode(data: bytes, offset: int, depth: int) -> tuple[Any, int]:
 def _to_plain(key: Any, depth: int) -> Any:
     """Return the only supported key that might equal this one, or else the key itself."""
     if isinstance(key, str):
+        # This returns an exact str, and bypasses any method that a subclass overrides. So does `int.__int__` below.
         return str.__str__(key)
     if isinstance(key, int):
         return int.__int__(key)
@@ -317,5 +345,7 @@ def _to_plain(key: Any, depth: int) -> Any:
     if isinstance(key, timedelta):
         return timedelta(key.days, key.seconds, key.microseconds)
     real = getattr(key, "real", None) if isinstance(key, Number) else None
-    # Without the bounds, int(Decimal("1e999999999")) would take hours.
-    return int(real) if real is not None and -_INT_LIMIT <= real < _INT_LIMIT else key
+    # Check the size first, because int(Decimal("1e999999999")) would take hours.
+    if real is not None and -_INT_LIMIT <= real < _INT_LIMIT:
+        return int(real)
+    return key

@@ -1,7 +1,8 @@
 """The cluster's side of leases, locks and ``zmqraft timers``: an object that every peer hosts.
 
-Each attempt to acquire a lock has a lease of its own, whose id the caller chooses. So the caller can withdraw an
-attempt by releasing that lease, even if it never learned the outcome.
+A *lease* ends unless its owner renews it within its ttl. Each attempt to acquire a lock has a lease of its own, and
+the caller chooses the id of that lease. So the caller can withdraw an attempt by releasing the lease, even if it never
+learned the outcome.
 """
 
 from __future__ import annotations
@@ -91,9 +92,11 @@ class Locks(Replicated):
     """Grants leases, and queues the requests for each lock. Any writer can call these commands with any arguments."""
 
     def __init__(self) -> None:
-        #: By lease id. Each waiter watches its own item, so a handoff wakes only the next one.
+        #: The holders and waiters of all locks, by lease id. Each waiter watches only its own item, so passing a lock
+        #: on wakes only the next waiter.
         self.requests: Table[int, LockRequest] = Table()
-        #: Lease ids by lock name and token. The first one of each name is the holder.
+        #: The lease id of each request, by the name of its lock and its token. The first request of a lock is its
+        #: holder.
         self.queues: Table[tuple[str, int], int] = Table()
 
     @with_traits(Trait.IGNORES_SHORTAGE)
@@ -107,6 +110,7 @@ class Locks(Replicated):
         if self._own_lease(lease) is not None:
             self.renew(lease)
         elif lease in self.requests or timers.has_timers(transaction.space(timers.BINDINGS), lease):
+            # An ended lease has had this id, and its request or its timers are still there. So the id is not free yet.
             raise LeaseLostError(f"lease {lease} has expired or was released")
         else:
             self._extend(lease, timers.microseconds("ttl", ttl))
@@ -127,11 +131,12 @@ class Locks(Replicated):
             return 0, self.requests[holder]
         self.grant(lease, ttl)
         if lease not in self.requests:
-            # A lease that was granted earlier has kept its own ttl.
+            # If the lease already existed, `grant` has renewed it with its original ttl. So check that ttl.
             ttl = cast(timers.LeaseRecord, self._lease(lease)).ttl_us / 1e6
             check_ttl(ttl, LOCK_TTL_MAX)
             key_name = self._transaction().context.caller_name
-            self.requests[lease] = LockRequest(name, self.revision, label, key_name, ttl, self.now, holder is None)
+            is_held = holder is None
+            self.requests[lease] = LockRequest(name, self.revision, label, key_name, ttl, self.now, is_held)
             self.queues[name, self.revision] = lease
             self.call_on_lease_end(lease, self.dequeue, lease)
         return self.revision, self.requests[lease]
@@ -160,29 +165,36 @@ class Locks(Replicated):
     @command
     def dequeue(self, lease: int) -> None:
         """Remove the request of a lease that has ended, and hand the lock to the next waiter."""
-        # A float would match a key of the table, but no lease.
+        # Ignore a lease that has not ended. Also ignore a float: it would match a key of `requests`, but `_lease` would
+        # not find the lease, even if that is alive.
         if type(lease) is not int or self._lease(lease) is not None:
             return
-        if (request := self.requests.pop(lease, None)) is not None:
-            del self.queues[request.name, request.token]
-            if request.is_held and (successor := self._holder(request.name)) is not None:
-                self.requests[successor] = replace(self.requests[successor], is_held=True, since=self.now)
+        request = self.requests.pop(lease, None)
+        if request is None:
+            return
+        del self.queues[request.name, request.token]
+        if not request.is_held:
+            return
+        if (successor := self._holder(request.name)) is not None:
+            self.requests[successor] = replace(self.requests[successor], is_held=True, since=self.now)
 
     @with_traits(Trait.IGNORES_SHORTAGE)
     @command
     def break_lock(self, name: str, force: bool = False) -> LockRequest | None:
-        """Refuse further renewals by the holder of a lock, and return that holder. Requires the admin role."""
+        """Refuse further renewals by the holder of a lock. Requires the admin role.
+
+        With ``force``, also end the holder's lease at once, instead of waiting until it expires.
+
+        Returns:
+            The holder, or None if the lock is free.
+        """
         self._require_admin("break a lock")
         if (holder := self._holder(name)) is None:
             return None
         request = replace(self.requests[holder], is_broken=True)
         self.requests[holder] = request
         if force:
-            # Otherwise, a revoked key's next request would take over. A live waiter simply queues again.
-            if (record := self._lease(holder)) is not None and record.owner:
-                for _, waiter in [*islice(self.queues.prefix((name,)), 1, 1 + _FORCED_WAITERS_MAX)]:
-                    if (other := self._lease(waiter)) is not None and other.owner == record.owner:
-                        self._end(waiter)
+            self._end_waiters_with_key_of(holder, name)
             self._end(holder)
         return request
 
@@ -213,8 +225,11 @@ class Locks(Replicated):
     def describe(self, name: str | None) -> dict[str, LockInfo]:
         """Return one lock, or all locks, by name."""
         items = self.queues.range() if name is None else self.queues.prefix((name,))
-        queues = groupby((self.requests[lease] for _, lease in items), lambda request: request.name)
-        return {key: LockInfo(holder, tuple(waiters)) for key, (holder, *waiters) in queues}
+        requests = (self.requests[lease] for _, lease in items)
+        locks = {}
+        for lock_name, (holder, *waiters) in groupby(requests, key=lambda request: request.name):
+            locks[lock_name] = LockInfo(holder, tuple(waiters))
+        return locks
 
     def _transaction(self) -> Transaction:
         return cast(Transaction, source_of(self))
@@ -225,6 +240,7 @@ class Locks(Replicated):
             raise AccessDeniedError(f"the key {context.caller_name} needs the role admin to {action}")
 
     def _holder(self, name: str) -> int | None:
+        """Return the lease id of the holder of a lock, or None if the lock is free."""
         return next((lease for _, lease in self.queues.prefix((name,))), None)
 
     def _lease(self, lease: int) -> timers.LeaseRecord | None:
@@ -232,11 +248,28 @@ class Locks(Replicated):
 
     def _end(self, lease: int) -> None:
         if self._lease(lease) is not None:
-            timers.write_lease(self._transaction(), lease, None)
-        # The timer would do this too, but it may have to wait for others.
+            timers.write_lease(self._transaction(), lease_id=lease, lease=None)
+        # The timer that `acquire` has set would call `dequeue`, too, but it may have to wait for other timers.
         self.dequeue(lease)
 
+    def _end_waiters_with_key_of(self, holder: int, name: str) -> None:
+        """End the leases of the waiters for a lock that use the same key as its holder.
+
+        If that key was revoked, one of its other requests would otherwise get the lock. A waiter that is still alive
+        simply queues again.
+        """
+        record = self._lease(holder)
+        if record is None or not record.owner:
+            return
+        # The first request is the holder's.
+        waiters = [*islice(self.queues.prefix((name,)), 1, 1 + _FORCED_WAITERS_MAX)]
+        for _, waiter in waiters:
+            other = self._lease(waiter)
+            if other is not None and other.owner == record.owner:
+                self._end(waiter)
+
     def _own_lease(self, lease: int) -> timers.LeaseRecord | None:
+        """Return a lease of the caller, or None if it has ended. Raises AccessDeniedError if another key owns it."""
         transaction = self._transaction()
         record = self._lease(lease)
         if record is not None and record.owner != transaction.context.caller_key:
@@ -246,6 +279,5 @@ class Locks(Replicated):
     def _extend(self, lease: int, ttl_us: int) -> None:
         transaction = self._transaction()
         context = transaction.context
-        timers.write_lease(
-            transaction, lease, timers.LeaseRecord(context.caller_key, ttl_us, context.uptime_us + ttl_us)
-        )
+        record = timers.LeaseRecord(context.caller_key, ttl_us, expires_us=context.uptime_us + ttl_us)
+        timers.write_lease(transaction, lease, record)

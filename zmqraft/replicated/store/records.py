@@ -22,7 +22,8 @@ from zmqraft.errors import CorruptionError
 from zmqraft.replicated.store import formats, tree
 from zmqraft.replicated.store.kernel import NUMBER_SIZE, SPLICE_SIZE_MIN, checksum_of, read_record, write_record
 
-#: The records of attributes that have a space of their own. No encoded value starts with 0xc1.
+#: The *markers*. If an attribute is a `Table`, a `Queue` or a nested object, its data is in a space of its own, and its
+#: record is just one of these. No encoded value starts with 0xc1.
 TABLE: Final = b"\xc1table"
 QUEUE: Final = b"\xc1queue"
 NESTED: Final = b"\xc1object"
@@ -31,18 +32,23 @@ MARKERS: Final = (TABLE, QUEUE, NESTED)
 #: The first bytes of a snapshot.
 SNAPSHOT_MAGIC: Final = formats.PREFIX + b"s"
 
-#: A change to a large record: its new head, the size of the unchanged bytes after the head, the new bytes after those,
-#: and the size of the unchanged tail.
+#: A change to a large record, as ``(head, front, middle, back)``. The new record consists of ``head``, the ``front``
+#: bytes that follow the head in the old record, ``middle``, and the last ``back`` bytes of the old record.
 Splice: TypeAlias = tuple[bytes, int, bytes, int]
-#: ``(space, key, data)``, where the data None deletes the record. Without a key, the write drops the space, and if the
-#: data is True, creates an empty one that keeps the insertion order. Other spaces are created by their first record.
+#: One change to the store, in one of these forms:
+#:
+#: - ``(space, key, data)`` sets a record to bytes, or changes it by a `Splice`. A missing space is created.
+#: - ``(space, key, None)`` deletes a record.
+#: - ``(space, None, None)`` and ``(space, None, False)`` drop a space.
+#: - ``(space, None, True)`` replaces a space with an empty one that keeps the insertion order.
 Write: TypeAlias = tuple[str, bytes | None, bytes | Splice | bool | None]
 
-#: The head of a record contains lengths, which change with any insertion.
+#: A `Splice` always includes this many leading bytes, the *head*. The head contains the length of the value, so it
+#: changes with any insertion, even if the bytes after it do not.
 _HEAD_SIZE: Final = 32
 #: Approximate size of a part of a snapshot, in bytes. It just fits into one write of a `Compactor`.
 _PART_SIZE: Final = 255 * 1024
-#: In a snapshot, this and the name of an ordered space name the keys by sequence number.
+#: A snapshot stores `Space.order` like a separate space, whose name is this prefix and the name of the ordered space.
 _ORDER: Final = "#order."
 _MASK: Final = 2**32 - 1
 
@@ -53,7 +59,9 @@ class Space(NamedTuple):
     records: tree.Tree = tree.EMPTY
     #: The keys by sequence number, if the space keeps the insertion order.
     order: tree.Tree | None = None
+    #: The sequence number that the next new key gets.
     next_number: int = 0
+    #: The number of records.
     length: int = 0
     #: The total size of the keys and records, in bytes.
     size: int = 0
@@ -102,7 +110,7 @@ def apply_writes(spaces: dict[str, Space], writes: Iterable[Write], revision: in
         if type(data) is tuple:
             old = space.get(key) or b""
             head, front, middle, back = data
-            # Overlapping parts would let a few bytes double the record.
+            # The parts that are copied must not overlap. Otherwise, a tiny splice could double the size of the record.
             if front < 0 or back < 0 or _HEAD_SIZE + front + back > len(old):
                 raise ValueError(f"a splice does not fit its record of {len(old)} bytes")
             data = b"".join((head, old[_HEAD_SIZE : _HEAD_SIZE + front], middle, old[len(old) - back :]))
@@ -111,12 +119,24 @@ def apply_writes(spaces: dict[str, Space], writes: Iterable[Write], revision: in
 
 def splice(old: bytes | None, new: bytes) -> bytes | Splice:
     """Return ``new``, or a `Splice` if the records are large, so that a small change makes a small entry."""
-    if old is None or (limit := min(len(old), len(new))) < SPLICE_SIZE_MIN:
+    if old is None:
+        return new
+    limit = min(len(old), len(new))
+    if limit < SPLICE_SIZE_MIN:
         return new
     view = memoryview(new)
+
+    def differs_after_head(size: int) -> bool:
+        return not old.startswith(view[_HEAD_SIZE:][:size], _HEAD_SIZE)
+
+    def differs_at_end(size: int) -> bool:
+        return not old.endswith(view[-size:])
+
+    # Search for the first size at which the records differ. The sizes start at 1, so its index is the number of equal
+    # bytes. The equal bytes at the end must not overlap those at the front.
     sizes = range(1, limit - _HEAD_SIZE + 1)
-    front = bisect_left(sizes, True, key=lambda size: not old.startswith(view[_HEAD_SIZE:][:size], _HEAD_SIZE))
-    back = bisect_left(sizes[: len(sizes) - front], True, key=lambda size: not old.endswith(view[-size:]))
+    front = bisect_left(sizes, True, key=differs_after_head)
+    back = bisect_left(sizes[: len(sizes) - front], True, key=differs_at_end)
     return new[:_HEAD_SIZE], front, new[_HEAD_SIZE + front : len(new) - back], back
 
 
@@ -157,10 +177,11 @@ class WriteSet:
 class Store(NamedTuple):
     """The state after a log entry."""
 
-    #: Never modified.
+    #: The spaces by name. This dict is never modified.
     spaces: dict[str, Space]
-    #: The random ids of the first and the latest entry. Clusters that were created separately differ in the first.
+    #: The random id of the first entry. It tells apart clusters that were created separately.
     origin: bytes = b""
+    #: The random id of the latest entry.
     entry_id: bytes = b""
     #: The number of the latest transaction.
     revision: int = 0
@@ -202,19 +223,22 @@ class Store(NamedTuple):
         """
         packer = msgpack.Packer()
         if after is None:
+            # The header has the fields of the store. For each space, it has whether that is ordered, and the fields of
+            # the `Space` that follow its two trees.
             spaces = {name: (space.order is not None, *space[2:]) for name, space in self.spaces.items()}
             yield packer.pack((spaces, *self[1:]))
         trees = {name: space.records for name, space in self.spaces.items()}
         trees |= {_ORDER + name: space.order for name, space in self.spaces.items() if space.order}
         first_name, last_key = after or ("", b"")
         for name in sorted(name for name in trees if name >= first_name):
-            start = last_key + b"\0" if name == first_name else None
+            start = last_key + b"\0" if name == first_name else None  # Appending a zero gives the next possible key.
             leaves = tree.leaves(trees[name], start)
             while data := _take_part(leaves):
                 yield packer.pack((name, data, crc32(data)))
 
 
 def _take_part(leaves: Iterator[bytes]) -> bytes:
+    """Join the next leaves until they reach `_PART_SIZE`. Return empty bytes if there are no more."""
     taken = []
     size = 0
     for leaf in leaves:
@@ -231,7 +255,10 @@ def changed_at_in_snapshot(chunks: Iterator[bytes], name: str) -> int:
     If the space does not exist, return the revision of the snapshot, since it may just have been dropped.
     """
     spaces, _, revision = snapshot_header(chunks)
-    return int(spaces[name][-1] if name in spaces else revision)
+    if name not in spaces:
+        return int(revision)
+    space_revision = spaces[name][-1]  # `Space.revision` is the last field in the header of a space.
+    return int(space_revision)
 
 
 def snapshot_header(chunks: Iterator[bytes]) -> tuple[dict[str, Any], bytes, int]:
@@ -289,7 +316,9 @@ class SnapshotLoader:
     def __init__(self) -> None:
         #: The space and key of the last record, or None before the header.
         self.cursor: tuple[str, bytes] | None = None
-        # An array is allocated before its items arrive, so a part is unpacked only once the scanner has found its end.
+        # Both unpackers get the same bytes. The scanner only skips values, and a part is unpacked once the scanner has
+        # found its end. msgpack allocates an array before its items arrive, so unpacking a corrupt length could waste
+        # memory. A `max_buffer_size` of 0 selects the highest limit.
         self._scanner = msgpack.Unpacker(max_buffer_size=0)
         self._unpacker = msgpack.Unpacker(use_list=False, max_buffer_size=0, max_array_len=_PART_SIZE)
         self._header: tuple[Any, ...] = ()
@@ -322,12 +351,17 @@ class SnapshotLoader:
             fragments = fields[-1]
             if any(type(fragment) is not bytes for fragment in fragments):
                 raise ValueError("invalid header")
-            return Store({name: self._build(name, *header) for name, header in spaces.items()}, *fields)
+            built = {name: self._build(name, *header) for name, header in spaces.items()}
+            return Store(built, *fields)
         except (ValueError, TypeError, AttributeError) as error:
             raise CorruptionError(f"the snapshot of the objects is malformed: {error!r}") from error
 
     def _build(self, name: str, is_ordered: bool, *fields: int) -> Space:
-        if [*map(type, (name, *fields))] != [str, int, int, int, int, int] or not 0 <= fields[0] < 256**NUMBER_SIZE:
+        """Return a space. ``fields`` are the fields of the `Space` that follow its two trees."""
+        if [*map(type, (name, *fields))] != [str, int, int, int, int, int]:
+            raise ValueError("invalid header of a space")
+        next_number = fields[0]
+        if not 0 <= next_number < 256**NUMBER_SIZE:
             raise ValueError("invalid header of a space")
         records = self._trees[name]
         order = self._trees[_ORDER + name]

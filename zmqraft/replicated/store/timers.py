@@ -1,15 +1,17 @@
 """Durable timers and leases, as records in the store.
 
-A timer is due at a cluster time, or when a lease ends. A lease expires by `Store.uptime_us`, so neither an outage nor a
-step of the wall clock ends it.
+A timer is due at a cluster time, or when a lease ends. A lease expires by `Store.uptime_us`, which only advances while
+the cluster has a leader. So neither an outage nor a step of the wall clock ends a lease.
 
-Four indexes hold *queues* of timers, so that one backlog does not delay the other timers. `SCHEDULE` has a queue for
-each command, and the others one for each top-level object. The keys of a queue are its name, a zero byte, a position
+The pending timers are divided into *queues*, so that a backlog in one queue does not delay the other timers. Four
+spaces, the *indexes*, hold these queues. `SCHEDULE` has a queue for each command. `ENDED`, `RETRYING` and `WAITING`
+have one for each top-level object. A key in an index consists of the name of the queue, a zero byte, a position
 (8 bytes), and the timer id.
 
-A pending timer is in exactly one queue, unless it is bound to a lease. Of those, only the first one for each object and
-ended lease is queued, and it queues the next one when it leaves. So a lease of any size ends at once, and ended leases
-take turns.
+A pending timer is in exactly one queue, unless it is *bound* to a lease, that is, due when the lease ends. Bound timers
+are in `BINDINGS`. When a lease ends, only its first timer for each object enters `ENDED`. When that timer is removed,
+the next one enters at the back of the queue. So ending a lease is quick even if it has many timers, and the timers of
+different leases take turns.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ SCHEDULE: Final = "#timers.schedule"
 ENDED: Final = "#timers.ended"
 #: The queues of the timers whose command has raised an exception, by the time of the next attempt.
 RETRYING: Final = "#timers.retrying"
-#: The queues of the timers that wait for other code or for space, by due time.
+#: The queues of the timers that cannot run until other code is deployed or storage is freed, by due time.
 WAITING: Final = "#timers.waiting"
 #: `TimerRecord` by timer id, for the timers that are no longer retried. Keeps the order in which they failed.
 FAILED: Final = "#timers.failed"
@@ -42,17 +44,19 @@ EVICTED: Final = "#timers.evicted"
 SET_BACK: Final = "#timers.set-back"
 #: `LeaseRecord` by lease id.
 LEASES: Final = "#leases"
-#: Keys: expiry time and lease id.
+#: An index of the leases. Each key consists of the expiry time and the lease id.
 EXPIRY: Final = "#leases.expiry"
-#: Keys: lease id, name of the object, a zero byte, and timer id. The record is the timer's key in `ENDED`, or empty.
+#: The timers that are bound to leases. Each key consists of the lease id, the name of the object, a zero byte, and the
+#: timer id. The record is the timer's key in `ENDED`, or empty if the timer is not queued there.
 BINDINGS: Final = "#leases.timers"
 
 #: The spaces of the timers that did not run when they were due, by the state that operators see.
 PROBLEMS: Final = {"retrying": RETRYING, "waiting": WAITING, "failed": FAILED}
-#: Ends the name of a *sweep*: the command with which an object handles all of its due items, under one timer. This is a
-#: reserved name and no `Trait`, because the timer must be recognized even while no member has the object's code.
+#: The end of the name of a *sweep*: a command with which an object handles all of its due items, under a single timer.
+#: A sweep is marked by its name instead of a `Trait`, because its timer must be recognized even while no member has the
+#: code of the object.
 SWEEP_SUFFIX: Final = "._zmqraft_sweep"
-#: With the backoff, this many attempts take about three minutes.
+#: The number of attempts after which a timer has failed. With the backoff, they take about three minutes.
 ATTEMPTS_MAX: Final = 11
 #: The limits of `FAILED`, in timers and in bytes.
 FAILED_COUNT_MAX: Final = 1000
@@ -73,14 +77,17 @@ _ERROR_LENGTH_MAX: Final = 500
 class TimerRecord(NamedTuple):
     """A call that is pending or has failed."""
 
+    #: The full name of the command, such as ``App.flags.put``.
     name: str
     arguments: bytes
     #: The cluster time at which the call is due, or None while it waits for the end of ``lease``.
     due_us: int | None
     lease: int | None = None
-    #: The number of failed attempts, and the error of the last one, with and without application data.
+    #: The number of failed attempts.
     attempts: int = 0
+    #: The error of the last attempt. It may contain application data.
     error: str = ""
+    #: The same error without application data.
     summary: str = ""
     #: The cluster time of the next attempt, if the timer is in `RETRYING`.
     retry_us: int | None = None
@@ -116,14 +123,16 @@ class LeaseRecord(NamedTuple):
 
 
 def microseconds(name: str, seconds: float) -> int:
-    """Convert a duration. Raises ValueError if it is not a reasonable number."""
+    """Convert a duration to microseconds, and a negative one to 0. Raises ValueError if it is no reasonable number."""
     if type(seconds) not in (int, float) or not abs(seconds) <= _DURATION_MAX:
         raise ValueError(f"{name} must be a finite number of seconds, not {shown(seconds)}")
     return max(round(seconds * 1e6), 0)
 
 
 def _first_key(index: Space, start: bytes, stop: bytes | None = None, *, reverse: bool = False) -> bytes | None:
-    return next(index.items(start, stop, reverse=reverse), (None,))[0]
+    for key, _ in index.items(start, stop, reverse=reverse):
+        return key
+    return None
 
 
 def _key_range(name: str, lease_key: bytes = b"") -> tuple[bytes, bytes]:
@@ -153,6 +162,7 @@ def queue_heads(index: Space, prefix: str = "") -> Iterator[QueueItem]:
     while (key := _first_key(index, start, stop)) is not None:
         item = _queue_item(key)
         yield item
+        # Continue after the end of this queue.
         _, start = _key_range(item.name)
 
 
@@ -167,12 +177,15 @@ def next_in_queue(index: Space, name: str, after: QueueItem | None = None) -> Qu
 
 def _queue_next_bound(writes: WriteSet, name: str, lease_key: bytes) -> None:
     """Append the first timer that an ended lease has for an object to that object's queue in `ENDED`."""
-    if (binding := _first_key(writes.space(BINDINGS), *_key_range(name, lease_key))) is not None:
-        last = _first_key(writes.space(ENDED), *_key_range(name), reverse=True)
-        position = 0 if last is None else _queue_item(last).position + 1
-        key = _queue_key(name, position, int.from_bytes(binding[-_TIMER_ID_SIZE:]))
-        writes.put(ENDED, key, b"")
-        writes.put(BINDINGS, binding, key)
+    binding = _first_key(writes.space(BINDINGS), *_key_range(name, lease_key))
+    if binding is None:
+        return
+    last = _first_key(writes.space(ENDED), *_key_range(name), reverse=True)
+    position = 0 if last is None else _queue_item(last).position + 1
+    timer_id = int.from_bytes(binding[-_TIMER_ID_SIZE:])
+    key = _queue_key(name, position, timer_id)
+    writes.put(ENDED, key, b"")
+    writes.put(BINDINGS, binding, key)
 
 
 # --- timers -----------------------------------------------------------------------------------------------------------
@@ -196,6 +209,7 @@ def list_timers(spaces: Mapping[str, Space], name: str) -> Iterator[tuple[int, T
 
 
 def _index_entry(timer_id: int, timer: TimerRecord) -> tuple[str, bytes]:
+    """Return the name of the space that indexes a pending timer, and the timer's key in that space."""
     if timer.due_us is None:
         assert timer.lease is not None
         prefix, _ = _key_range(timer.object_name, timer.lease.to_bytes(_SIZE))
@@ -212,7 +226,8 @@ def add_timer(writes: WriteSet, timer_id: int, timer: TimerRecord) -> None:
     if timer.lease is not None and read_lease(writes.space(LEASES), timer.lease) is None:
         raise LeaseLostError(f"lease {shown(timer.lease)} has expired or was released")
     writes.put(TIMERS, timer_id.to_bytes(_TIMER_ID_SIZE), msgpack.packb(timer))
-    writes.put(*_index_entry(timer_id, timer), b"")
+    index, key = _index_entry(timer_id, timer)
+    writes.put(index, key, b"")
 
 
 def remove_timer(writes: WriteSet, timer_id: int) -> TimerRecord | None:
@@ -223,8 +238,9 @@ def remove_timer(writes: WriteSet, timer_id: int) -> TimerRecord | None:
         writes.put(TIMERS, timer_id.to_bytes(_TIMER_ID_SIZE), None)
         writes.put(index, key, None)
         if queue_key:
+            # The timer was queued because its lease has ended. Queue the next timer of that lease in its place.
             writes.put(ENDED, queue_key, None)
-            _queue_next_bound(writes, timer.object_name, key[:_SIZE])
+            _queue_next_bound(writes, timer.object_name, lease_key=key[:_SIZE])
     elif (timer := read_timer(writes.space(FAILED), timer_id)) is not None:
         writes.put(FAILED, timer_id.to_bytes(_TIMER_ID_SIZE), None)
     return timer
@@ -263,6 +279,7 @@ def set_back_us(spaces: Mapping[str, Space]) -> int:
 def shift(writes: WriteSet, step_us: int) -> None:
     """Move the timers along with the cluster time when it is set back, so that each keeps its remaining delay."""
     writes.put(SET_BACK, b"", (set_back_us(writes.spaces) + step_us).to_bytes(_SIZE))
+    # Iterate over a copy of the spaces, because the loop changes them.
     for timer_id, timer in list_timers(dict(writes.spaces), TIMERS):
         if timer.due_us is not None:
             retry_us = None if timer.retry_us is None else max(timer.retry_us - step_us, 0)
@@ -271,7 +288,7 @@ def shift(writes: WriteSet, step_us: int) -> None:
 
 
 def _take(writes: WriteSet, timer_id: int, now_us: int) -> TimerRecord:
-    """Remove a timer that was due, and return it without a place in a queue or a lease."""
+    """Remove a timer that was due, and return its record as that of a plain timer: not bound, retrying or waiting."""
     timer = remove_timer(writes, timer_id)
     assert timer is not None
     due_us = now_us if timer.due_us is None else timer.due_us
@@ -279,17 +296,21 @@ def _take(writes: WriteSet, timer_id: int, now_us: int) -> TimerRecord:
 
 
 def keep_waiting(writes: WriteSet, timer_id: int, now_us: int, error: str, summary: str) -> None:
-    """Set a timer aside that cannot run for now. That is not a failed attempt."""
+    """Move a timer that cannot run for now to `WAITING`. That does not count as a failed attempt."""
     timer = read_timer(writes.space(TIMERS), timer_id)
-    if timer is not None and not (timer.is_waiting and timer == timer.with_error(error, summary)):
-        timer = _take(writes, timer_id, now_us).with_error(error, summary)
-        add_timer(writes, timer_id, timer._replace(is_waiting=True))
+    if timer is None:
+        return
+    if timer.is_waiting and timer == timer.with_error(error, summary):
+        return  # It is already waiting for the same reason.
+    timer = _take(writes, timer_id, now_us).with_error(error, summary)
+    add_timer(writes, timer_id, timer._replace(is_waiting=True))
 
 
 def retry_later(writes: WriteSet, timer_id: int, now_us: int, error: str, summary: str) -> None:
     """Record a failed attempt, and schedule the next one with exponential backoff."""
     timer = _take(writes, timer_id, now_us).with_error(error, summary)
-    retry_us = now_us + min(_BACKOFF_MIN_US << min(timer.attempts, 16), _BACKOFF_MAX_US)
+    doublings = min(timer.attempts, 16)
+    retry_us = now_us + min(_BACKOFF_MIN_US << doublings, _BACKOFF_MAX_US)
     add_timer(writes, timer_id, timer._replace(attempts=timer.attempts + 1, retry_us=retry_us))
 
 
@@ -297,14 +318,17 @@ def give_up(writes: WriteSet, timer_id: int, now_us: int, error: str, summary: s
     """Record the last failed attempt, and move the timer to `FAILED`. Return the timers that this evicts, by id."""
     timer = _take(writes, timer_id, now_us).with_error(error, summary)
     if FAILED not in writes.spaces:
-        writes.add((FAILED, None, True))
+        writes.add((FAILED, None, True))  # Creates a space that keeps the insertion order; see `Write`.
     writes.put(FAILED, timer_id.to_bytes(_TIMER_ID_SIZE), msgpack.packb(timer._replace(attempts=timer.attempts + 1)))
     evicted = {}
-    while (failed := writes.space(FAILED)).length > FAILED_COUNT_MAX or failed.size > FAILED_SIZE_MAX:
+    failed = writes.space(FAILED)
+    while failed.length > FAILED_COUNT_MAX or failed.size > FAILED_SIZE_MAX:
         oldest = int.from_bytes(next(failed.keys()))
         evicted[oldest] = _take(writes, oldest, now_us)
+        failed = writes.space(FAILED)
     if evicted:
-        writes.put(EVICTED, b"", (evicted_count(writes.space(EVICTED)) + len(evicted)).to_bytes(_SIZE))
+        total = evicted_count(writes.space(EVICTED)) + len(evicted)
+        writes.put(EVICTED, b"", total.to_bytes(_SIZE))
     return evicted
 
 
@@ -319,8 +343,9 @@ def retry_now(writes: WriteSet, timer_id: int, now_us: int) -> bool:
     if timer is None or not timer.error:
         return False
     remove_timer(writes, timer_id)
-    # The cluster time may have been set back since the timer failed.
-    add_timer(writes, timer_id, TimerRecord(timer.name, timer.arguments, min(timer.due_us or 0, now_us)))
+    # The old due time may be in the future now, if the cluster time was set back since the timer failed.
+    due_us = min(timer.due_us or 0, now_us)
+    add_timer(writes, timer_id, TimerRecord(timer.name, timer.arguments, due_us))
     return True
 
 
@@ -336,14 +361,15 @@ def read_lease(leases: Space, lease_id: int) -> LeaseRecord | None:
 
 
 def _next_binding(bindings: Space, lease_key: bytes, start: bytes) -> bytes | None:
-    # No name in UTF-8 contains this byte.
+    """Return the first key of a lease in `BINDINGS` that is not below ``start``, or None."""
+    # The name of an object follows the lease id, and no name in UTF-8 contains the byte 0xff.
     return _first_key(bindings, start, lease_key + b"\xff")
 
 
 def has_timers(bindings: Space, lease_id: int) -> bool:
     """Return whether timers are bound to a lease. The id of an ended lease must not be used again until they ran."""
     key = lease_id.to_bytes(_SIZE)
-    return _next_binding(bindings, key, key) is not None
+    return _next_binding(bindings, key, start=key) is not None
 
 
 def write_lease(writes: WriteSet, lease_id: int, lease: LeaseRecord | None) -> None:
@@ -356,6 +382,7 @@ def write_lease(writes: WriteSet, lease_id: int, lease: LeaseRecord | None) -> N
         writes.put(EXPIRY, lease.expires_us.to_bytes(_SIZE) + key, b"")
         return
     start = key
+    # Queue the first timer of the lease for each object.
     while (binding := _next_binding(writes.space(BINDINGS), key, start)) is not None:
         name = binding[_SIZE:].partition(b"\0")[0].decode()
         _queue_next_bound(writes, name, key)
@@ -369,5 +396,7 @@ def next_expiry_us(expiry: Space) -> float:
 
 def expire_leases(writes: WriteSet, uptime_us: int, count_max: int) -> None:
     """End up to ``count_max`` leases that have expired."""
-    for key, _ in islice(writes.space(EXPIRY).items(None, (uptime_us + 1).to_bytes(_SIZE)), count_max):
-        write_lease(writes, int.from_bytes(key[_SIZE:]), None)
+    stop = (uptime_us + 1).to_bytes(_SIZE)
+    for key, _ in islice(writes.space(EXPIRY).items(stop=stop), count_max):
+        lease_id = int.from_bytes(key[_SIZE:])
+        write_lease(writes, lease_id, lease=None)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from zmqraft._accel import EXTENSIONS
 
-# `build` is not compiled, so that the interpreter lets other threads run meanwhile.
+# `build` is never compiled, so that the interpreter can switch to other threads while it builds a large tree.
 from zmqraft.replicated.store._tree import EMPTY, Tree, build
 
 if TYPE_CHECKING or not EXTENSIONS:

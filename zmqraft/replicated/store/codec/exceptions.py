@@ -1,8 +1,13 @@
 """Carries the exception of a command to its caller.
 
-An exception is a tuple of its name, the names of the classes that may stand for it (nearest first), its message,
-arguments, attributes and notes, and the details of a pydantic ValidationError. Each value is encoded separately, so
-that one that cannot be encoded or decoded does not take the others with it.
+`split_error` turns an exception into a tuple, and `join_error` builds an exception from that tuple. Its items are:
+
+1. The name of the class.
+2. The *lineage*: the names of that class and its bases, nearest first. A caller that lacks the class uses a base.
+3. The message, the arguments, the attributes and the notes, as four items.
+4. The details of a pydantic ValidationError, or an empty list.
+
+Each argument and attribute is encoded separately. So if one cannot be encoded or decoded, the others still arrive.
 """
 
 from __future__ import annotations
@@ -24,11 +29,14 @@ _VALUES_SIZE_MAX: Final = 64 * 1024
 _TEXT_LENGTH_MAX: Final = 4096
 #: The maximum number of arguments, of attributes, and of notes.
 _COUNT_MAX: Final = 32
-#: The maximum number of errors in a pydantic ValidationError, and the length of each part of their locations.
+#: The maximum number of errors that are kept of a pydantic ValidationError, which calls them *lines*.
 _LINES_MAX: Final = 256
+#: The maximum length of each part of the location of such an error.
 _LOCATION_LENGTH_MAX: Final = 256
-#: A caller would mistake these for a failure of the call itself, or they cannot leave a coroutine.
+#: The caller gets a `CommandError` instead of these. It would mistake most of them for a failure of the call itself,
+#: and the others cannot propagate out of a coroutine.
 _MISLEADING: Final = (TimeoutError, ConnectionError, StopIteration, StopAsyncIteration, CancelledError, ZmqRaftError)
+#: The subclasses of `_MISLEADING` that keep their type, because commands raise them on purpose.
 _RAISED_BY_COMMANDS: Final = (CommandError, LeaseLostError, AccessDeniedError)
 
 _Classes: TypeAlias = dict[str, type[Any]]
@@ -70,33 +78,51 @@ def split_error(error: BaseException, classes: _Classes, encode: Callable[[Any],
     details = []
     try_encode = _limited(encode)
     cls = type(error)
-    # Any of this may run the user's code.
+    # Each of the following steps may run the application's code, which may raise anything. A step that fails is
+    # skipped.
     with suppress(BaseException):
         message = str(error)[:_TEXT_LENGTH_MAX]
     with suppress(BaseException):
-        # The file names of an OSError are not in its `args`.
-        all_args = OSError.__reduce__(error)[1] if isinstance(error, OSError) else error.args
+        all_args: Any = error.args
+        if isinstance(error, OSError):
+            # The file names are not in `args`, but they are among the arguments with which pickle rebuilds the error.
+            all_args = OSError.__reduce__(error)[1]
         for arg in all_args[:_COUNT_MAX]:
             data = try_encode(arg)
             if not data:
+                # The argument is unsupported or too large, so send it as a short text.
                 data = encode(arg[:_TEXT_LENGTH_MAX] if type(arg) is str else shown(arg))
             args.append(data)
     with suppress(BaseException):
-        notes = [note[:_TEXT_LENGTH_MAX] for note in getattr(error, "__notes__", ())[:_COUNT_MAX] if type(note) is str]
+        first_notes = getattr(error, "__notes__", ())[:_COUNT_MAX]
+        notes = [note[:_TEXT_LENGTH_MAX] for note in first_notes if type(note) is str]
     with suppress(BaseException):
         slots = {name: getattr(error, name) for _, name in slots_of(cls) if hasattr(error, name)}
         for name, value in list((vars(error) | slots).items())[:_COUNT_MAX]:
             if _is_attribute(name) and (data := try_encode(value)):
                 attributes[name] = data
     with suppress(BaseException):
+        # If pydantic was never imported, this raises KeyError.
         if isinstance(error, sys.modules["pydantic_core"].ValidationError):
             details = _split_validation_error(error, classes, encode)
             if (omitted := error.error_count() - _LINES_MAX) > 0:
                 notes.append(f"{omitted} more validation errors were left out")
-    bases = () if _is_misleading(cls) else cls.__mro__[: cls.__mro__.index(BaseException)][:_COUNT_MAX]
-    # A library's `Error` must not turn into the application's class of that name.
-    lineage = [_name_of(base)[:_TEXT_LENGTH_MAX] for base in bases if classes.get(_name_of(base), base) is base]
-    return _name_of(cls)[:_TEXT_LENGTH_MAX], lineage, message, args, attributes, notes, details
+    return _name_of(cls)[:_TEXT_LENGTH_MAX], _lineage(cls, classes), message, args, attributes, notes, details
+
+
+def _lineage(cls: type, classes: _Classes) -> list[str]:
+    """Return the names of the classes that a caller may raise for an exception of the class ``cls``, nearest first."""
+    if _is_misleading(cls):
+        return []
+    bases = cls.__mro__[: cls.__mro__.index(BaseException)]
+    lineage = []
+    for base in bases[:_COUNT_MAX]:
+        name = _name_of(base)
+        # Skip a base whose name belongs to another class. A library's `Error` must not turn into the application's
+        # class of that name.
+        if name not in classes or classes[name] is base:
+            lineage.append(name[:_TEXT_LENGTH_MAX])
+    return lineage
 
 
 def join_error(parts: Any, classes: _Classes, decode: Callable[[bytes], Any]) -> Exception:
@@ -114,13 +140,15 @@ def join_error(parts: Any, classes: _Classes, decode: Callable[[bytes], Any]) ->
         with suppress(Exception):
             if lineage[0] == name:
                 return _build(classes[name], [decode(arg) for arg in args], attributes, decode)
-        for base in [classes.get(each) for each in lineage[:_COUNT_MAX] if type(each) is str and each != name]:
+        base_names = [each for each in lineage[:_COUNT_MAX] if type(each) is str and each != name]
+        for base_name in base_names:
+            base = classes.get(base_name)
             if base is None or base in (Exception, CommandError):
                 continue
             error = None
             with suppress(Exception):
                 error = _build(base, [message], attributes, decode)
-            # The original arguments are better, unless only the missing class could make a message of them.
+            # Prefer the original arguments to the message, but only if the base class makes the same message of them.
             with suppress(Exception):
                 exact = _build(base, [decode(arg) for arg in args], attributes, decode)
                 if str(exact) == message:
@@ -147,7 +175,7 @@ def _build(cls: type[Any], args: list[Any], attributes: dict[Any, Any], decode: 
         with suppress(Exception):
             if _is_attribute(key):
                 object.__setattr__(error, key, decode(data))
-    str(error)  # a custom `__str__` may need an attribute that was left out
+    str(error)  # Raises if a custom `__str__` needs an attribute that was left out.
     return error
 
 
@@ -157,18 +185,23 @@ def _split_validation_error(error: Any, classes: _Classes, encode: Callable[[Any
     lines = error.errors()[:_LINES_MAX]
 
     def split(value: object) -> tuple[bool, bytes | None, str]:
+        """Return whether a value is an exception, its encoding if it has one, and a text to use instead."""
         is_error = isinstance(value, Exception)
         parts = split_error(value, classes, encode) if isinstance(value, Exception) else value
         return is_error, try_encode(parts), shown(value)
 
-    # The inputs come last, because they are the largest and may use up the size limit.
-    contexts = [{key: split(value) for key, value in [*line.get("ctx", {}).items()][:_COUNT_MAX]} for line in lines]
+    # Encode all contexts before any input, because the inputs are the largest values and may use up the size limit.
+    contexts = []
+    for line in lines:
+        items = [*line.get("ctx", {}).items()]
+        contexts.append({key: split(value) for key, value in items[:_COUNT_MAX]})
     details = [error.title[:_TEXT_LENGTH_MAX]]
     for line, context in zip(lines, contexts, strict=True):
         kind = line["type"][:_TEXT_LENGTH_MAX]
         text = line["msg"][:_TEXT_LENGTH_MAX]
         location = tuple(part[:_LOCATION_LENGTH_MAX] if type(part) is str else part for part in line["loc"])
-        details.append((kind, "url" in line, location, text, split(line["input"]), context))
+        is_builtin = "url" in line  # pydantic links to its documentation only for its own types of errors.
+        details.append((kind, is_builtin, location, text, split(line["input"]), context))
     return details
 
 
@@ -194,13 +227,15 @@ def _join_validation_error(
         line: Any = {"type": kind, "loc": location, "input": join(*given)}
         if values:
             line["ctx"] = values
-        # pydantic renders the message of a built-in type again, which may fail or differ here.
+        # For a built-in type of error, pydantic renders the message again, which may fail or give another text here. In
+        # that case, use a custom error with the original text.
         is_same = False
         with suppress(Exception):
             is_same = is_builtin and create("", [line]).errors()[0]["msg"] == text
         if not is_same:
             line = line | {"type": pydantic_core.PydanticCustomError(kind, text, values or None)}
         lines.append(line)
+    # If the original message does not show the inputs, then the model hides them, and so must the copy.
     return create(title, lines, hide_input="input_value=" not in message)
 
 

@@ -1,4 +1,7 @@
-"""How values of enums and of the standard library's and pydantic's types are split into parts, and joined again."""
+"""Splits enum members, and values of the standard library and of pydantic, into simpler parts, and joins them again.
+
+A `Kind` does this for one class. The kinds for classes with fields, such as dataclasses, are in `shapes`.
+"""
 
 from __future__ import annotations
 
@@ -10,9 +13,8 @@ from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, Flag
-from functools import cache, partial, reduce
+from functools import cache, partial
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Interface, IPv6Network
-from operator import or_
 from pathlib import Path, PosixPath, PurePath, PurePosixPath, PureWindowsPath
 from types import MappingProxyType
 from typing import Any, Final
@@ -33,18 +35,18 @@ FACTORIES: Final[dict[str, Any]] = {
 }
 #: The maximum length and exponent of a Decimal. ``int(Decimal("1e9999999"))`` would hold the GIL for minutes.
 _DECIMAL_DIGITS_MAX: Final = 1000
-#: The number of values of an IntFlag beyond which decoding adds no more to the cache of its class.
+#: An IntFlag class caches each combination of its members. Decoding does not grow that cache beyond this size.
 _CACHED_FLAGS_MAX: Final = 1024
 #: The maximum lengths of the types that are stored as text. Their parsers hold the GIL.
 _ADDRESS_LENGTH_MAX: Final = 100
 _PATH_LENGTH_MAX: Final = 4096
 _URL_LENGTH_MAX: Final = 65_536
-#: A URL with several hosts keeps a copy of its scheme for each one.
+#: The maximum length of the scheme of a URL. A URL with several hosts keeps a copy of its scheme for each host.
 _SCHEME_LENGTH_MAX: Final = 64
 
 
 class RefusedError(Exception):
-    """A value cannot be encoded. The codec looks up its path, and raises ``error_class`` instead."""
+    """A value cannot be encoded. The codec catches this, and raises ``error_class`` with the path of the value."""
 
     def __init__(self, error_class: type[Exception], value: object, reason: str) -> None:
         super().__init__(reason)
@@ -56,9 +58,11 @@ class Kind:
     """How to store a class that has no tag in the format: as a header that names it, and simpler values, its *parts*.
 
     Attributes:
-        plain_names: If not None, the parts are just these attributes, and the compiled loops access them directly.
-        members: For an enum, the members that are stored as their name. The compiled loops look them up, too.
-        can_carry: Whether an instance can keep `UnknownFields` in its ``__dict__``, where copies keep them, too.
+        plain_names: The names of the attributes that are the parts, if the compiled loops in ``_speedups/packing.pyx``
+            may access them directly instead of calling `split` and `join`. Otherwise, None.
+        members: For an enum, the members that are stored as their name. The compiled loops use this, too.
+        can_carry: Whether an instance can keep its `UnknownFields`, the stored fields that its class lacks, in its
+            ``__dict__``. Copies of the instance then keep those fields, too.
     """
 
     plain_names: tuple[str, ...] | None = None
@@ -94,7 +98,8 @@ class _LibraryKind(Kind):
     def __init__(
         self, cls: type, types: tuple[Any, ...], split: Callable[[Any], Sequence[Any]], join: Callable[..., Any]
     ) -> None:
-        super().__init__(cls, _header(cls), is_mutable=cls.__hash__ is None)
+        is_mutable = cls.__hash__ is None  # Of these classes, exactly the mutable ones are unhashable.
+        super().__init__(cls, _header(cls), is_mutable=is_mutable)
         self._types = types
         self._split = split
         self._join = join
@@ -105,7 +110,8 @@ class _LibraryKind(Kind):
         return self._split(value)
 
     def join(self, parts: list[Any]) -> Any:
-        # Constructors accept more than this, and some of it is slow: Decimal(int) takes quadratic time.
+        # Check the types first. The constructors accept other types, too, and some of those are slow: Decimal(int)
+        # takes quadratic time.
         if len(parts) != len(self._types) or not all(map(isinstance, parts, self._types)):
             raise ValueError(f"malformed {self.cls.__name__}")
         return self._join(*parts)
@@ -133,12 +139,14 @@ class TextKind(Kind):
         raise RefusedError(ValueError, value, f"this {self.cls.__name__} would not come back the same; use a string")
 
     def join(self, parts: list[Any]) -> Any:
-        if len(parts) != 1 or type(text := parts[0]) is not str or len(text) > self._length_max:
+        text = parts[0] if len(parts) == 1 else None
+        if type(text) is not str or len(text) > self._length_max:
             raise ValueError(f"malformed {self.cls.__name__}")
-        # Another version of Python or pydantic may have spelled it differently, but it must be storable again.
         value = self._parse(text)
+        # Another version of Python or pydantic may have spelled the value differently. That is fine if it can be stored
+        # again.
         if str(value) != text:
-            self.split(value)
+            self.split(value)  # Raises if it cannot.
         return value
 
 
@@ -154,6 +162,7 @@ class EnumKind(Kind):
     def __init__(self, cls: type[Enum], name: str) -> None:
         super().__init__(cls, ENUM_PREFIX + name)
         self.name = name
+        # `__members__` also has the alternative names of a member. Keep only its primary name.
         members = {key: member for key, member in sorted(cls.__members__.items()) if member._name_ == key}
         if issubclass(cls, Flag):
             members = {key: each for key, each in members.items() if each._value_ > 0 and not _is_alias(each, members)}
@@ -186,8 +195,10 @@ class EnumKind(Kind):
         cached = self.cls._value2member_map_
         is_new = bits not in cached
         value = self.cls(bits)
-        # Other flags than IntFlag are compared by identity, so they must stay in the cache.
-        if is_new and len(cached) > _CACHED_FLAGS_MAX and int in self.cls.__mro__:
+        # Creating the value has added it to the cache of its class, which untrusted data could grow without a limit.
+        # Only the value of an IntFlag may be removed again, because other flags are compared by identity.
+        is_int_flag = int in self.cls.__mro__
+        if is_int_flag and is_new and len(cached) > _CACHED_FLAGS_MAX:
             cached.pop(bits, None)
         return value
 
@@ -199,18 +210,26 @@ class EnumKind(Kind):
 
 def _is_alias(flag: Enum, members: Mapping[str, Enum]) -> bool:
     """Return whether smaller members add up to a flag."""
-    bits = [each._value_ for each in members.values() if each is not flag]
-    return bool(reduce(or_, [each for each in bits if each & flag._value_ == each], 0) == flag._value_)
+    combined = 0
+    for member in members.values():
+        is_contained = member._value_ & flag._value_ == member._value_
+        if is_contained and member is not flag:
+            combined |= member._value_
+    return bool(combined == flag._value_)
 
 
 @cache
 def _zone_keys() -> frozenset[str]:
-    """Return the valid keys. ZoneInfo would treat any other one as a path to open and a package to import."""
+    """Return the keys of all time zones. ZoneInfo would treat any other key as a path or a package to load."""
     return frozenset(zoneinfo.available_timezones())
 
 
 def _split_zone(value: datetime | time) -> tuple[int | None, str | None]:
-    """Return a fixed offset in microseconds and its optional name, or None and the key of a zone, or twice None."""
+    """Return the time zone of a value as ``(offset, name)``.
+
+    A fixed zone has an offset in microseconds, and may have a name. A `ZoneInfo` has no offset, and its key as the
+    name. A naive value has neither.
+    """
     zone: Any = value.tzinfo
     if zone is None:
         return None, None
@@ -219,9 +238,11 @@ def _split_zone(value: datetime | time) -> tuple[int | None, str | None]:
     if type(zone) is zoneinfo.ZoneInfo and zone.key in _zone_keys():
         return None, zone.key
     if type(zone) is timezone:
-        offset, *name = zone.__getinitargs__()  # type: ignore[attr-defined]
-        return offset // timedelta.resolution, name[0] if name else None
-    # Pydantic parses offsets into a class of its own. They come back as an equal `timezone`.
+        # The name is only among these arguments if the zone was created with one.
+        offset, *names = zone.__getinitargs__()  # type: ignore[attr-defined]
+        name = names[0] if names else None
+        return offset // timedelta.resolution, name
+    # pydantic parses an offset into a time zone class of its own. Such a zone is decoded as an equal `timezone`.
     if type(zone).__module__.partition(".")[0] == "pydantic_core":
         return zone.utcoffset(None) // timedelta.resolution, None
     remedy = "use datetime.timezone, or a ZoneInfo from zoneinfo.available_timezones()"
@@ -267,7 +288,9 @@ def _join_decimal(text: str) -> Decimal:
     value = Decimal(text)
     _split_decimal(value)  # Raises if it exceeds a limit.
     if value.is_finite():
-        hash(value)  # It is slow, and cached. A set would compute all hashes without releasing the GIL.
+        # Hashing a Decimal is slow, but the result is cached. So compute it now, while other threads can still run in
+        # between. Building a set would compute the hashes of all its items without releasing the GIL.
+        hash(value)
     return value
 
 
@@ -301,11 +324,13 @@ def path_kinds(native: type[PurePath]) -> tuple[Kind, ...]:
     return (
         TextKind(ForeignPosixPath, _PATH_LENGTH_MAX, stored_as=PosixPath),
         *pure,
-        # Of two kinds with one header, the last one decodes. A WindowsPath is also a PureWindowsPath.
+        # This kind shares its header with that of PureWindowsPath, and the last kind with a header decodes it. So both
+        # are decoded as a WindowsPath, which is also a PureWindowsPath.
         TextKind(native, _PATH_LENGTH_MAX, stored_as=PureWindowsPath),
     )
 
 
+#: The arguments of each `_LibraryKind` are the class, the types of its parts, and the functions to split and to join.
 STANDARD_KINDS: Final = (
     _LibraryKind(bytearray, (bytes,), lambda value: (bytes(value),), bytearray),
     _LibraryKind(deque, (list, int | None), lambda value: (list(value), value.maxlen), deque),
@@ -330,7 +355,8 @@ STANDARD_KINDS: Final = (
 
 
 def _parse_url(cls: type, core_class: Any, text: str) -> Any:
-    # A parsed URL is ASCII. Converting another host name to Punycode takes quadratic time.
+    # pydantic writes a URL in ASCII, so other text is malformed. Parsing such text would convert its host name to
+    # Punycode, which takes quadratic time.
     if not text.isascii() or text.find(":") > _SCHEME_LENGTH_MAX:
         raise ValueError(f"malformed {cls.__name__}")
     url = core_class(text)
@@ -339,7 +365,8 @@ def _parse_url(cls: type, core_class: Any, text: str) -> Any:
             url = core_class(text, preserve_empty_path=True)
     if cls is core_class:
         return url
-    # The constructor would apply the constraints and the default port of the class, which a field can override.
+    # Bypass the constructor. It would apply the constraints and the default port of the class, but the field that had
+    # the URL may have overridden those.
     value: Any = object.__new__(cls)
     value._url = url
     return value
@@ -352,7 +379,10 @@ def pydantic_kinds(pydantic: Any) -> tuple[Kind, ...]:
     core = sys.modules["pydantic_core"]
     # Before pydantic 2.10, the exported names are only annotations of the two core classes.
     urls = dict.fromkeys(cls for cls in (core.Url, core.MultiHostUrl, *exported) if isinstance(cls, type))
-    parsers = {cls: partial(_parse_url, cls, core.MultiHostUrl if hasattr(cls, "hosts") else core.Url) for cls in urls}
+    parsers = {}
+    for cls in urls:
+        core_class = core.MultiHostUrl if hasattr(cls, "hosts") else core.Url
+        parsers[cls] = partial(_parse_url, cls, core_class)
     return (
         *(TextKind(cls, _URL_LENGTH_MAX, parse) for cls, parse in parsers.items()),
         _LibraryKind(pydantic.SecretStr, (str,), partial(_split_secret, str), pydantic.SecretStr),

@@ -12,7 +12,7 @@ A value starts with a tag byte. ``n`` is an unsigned LEB128 number of at most fo
     LIST       n, n values     likewise TUPLE
     SET        n, n values     sorted by their encodings; likewise FROZENSET
     DICT       n, n values     keys and values alternate
-    OBJECT     n, n values     a string, the header, and then the parts of a value of any other type
+    OBJECT     n, n values     any other type: a string (the *header*), and then the *parts*, such as field values
 
 The header is ``:UUID`` for a standard type, ``=Color`` for an enum, and otherwise the names of a class and its fields,
 separated by newlines. Every value is self-contained, so one can be skipped, kept or displayed without its class.
@@ -34,8 +34,9 @@ NONE, FALSE, TRUE, FLOAT, INT, STR, BYTES, LIST, TUPLE, SET, FROZENSET, DICT, OB
 DEPTH_MAX: Final = 64
 #: The maximum size of an encoded value, in bytes.
 SIZE_MAX: Final = 64 * 1024 * 1024
-#: The maximum numbers of items and of containers in a value, at all levels. An empty set takes 216 bytes of memory.
+#: The maximum number of items in a value, at all levels.
 ITEMS_MAX: Final = 1_000_000
+#: The maximum number of containers in a value. It is lower, because an empty set takes 216 bytes of memory.
 CONTAINERS_MAX: Final = 250_000
 #: The maximum number of keys of one dict, set or object. Python holds the GIL while it sorts or inserts them.
 KEYS_MAX: Final = 100_000
@@ -46,7 +47,7 @@ STANDARD_PREFIX: Final = ":"
 PYDANTIC_PREFIX: Final = ":pydantic."
 ENUM_PREFIX: Final = "="
 SEPARATOR: Final = "\n"
-#: The pseudo-field that holds what a pydantic model has besides its fields.
+#: The name of the last part of a pydantic model. That part is no field: it holds the result of `ModelShape.state`.
 MODEL_STATE: Final = "*"
 #: The key of `UnknownFields` in the ``__dict__`` of an instance. Serializers skip names with a leading underscore.
 UNKNOWN: Final = "__zmqraft_unknown__"
@@ -54,7 +55,8 @@ UNKNOWN: Final = "__zmqraft_unknown__"
 DOUBLE: Final = struct.Struct("<d")
 _CONSTANTS: Final = {NONE: None, FALSE: False, TRUE: True}
 
-# The built-in handler would hold the GIL for a whole string of surrogates. A Python function lets other threads run.
+# An error handler that works like "surrogatepass". The built-in handler would hold the GIL for a whole string of
+# surrogates. Wrapping it in a Python function lets other threads run.
 _SURROGATES: Final = "zmqraft.surrogatepass"
 codecs.register_error(_SURROGATES, lambda error: codecs.lookup_error("surrogatepass")(error))
 
@@ -63,7 +65,7 @@ class Parsed(NamedTuple):
     """A container or an instance in encoded data, parsed without any class."""
 
     tag: int
-    #: Scalars and other `Parsed` containers. Those of an OBJECT are its header, and then its parts.
+    #: The values in the container, each a scalar or a `Parsed`. For an OBJECT, they are its header and then its parts.
     children: list[Any]
 
     def pairs(self) -> Iterator[tuple[Any, Any]]:
@@ -92,7 +94,8 @@ class ItemCounter:
             raise _too_many("the value", ITEMS_MAX, "items")
         if self._containers > CONTAINERS_MAX:
             raise _too_many("the value", CONTAINERS_MAX, "containers and instances")
-        if tag >= SET and count > (2 * KEYS_MAX if tag == DICT else KEYS_MAX):
+        count_max = 2 * KEYS_MAX if tag == DICT else KEYS_MAX  # The count of a DICT includes its values.
+        if tag >= SET and count > count_max:
             raise _too_many("a dict or set", KEYS_MAX, "keys")
 
 
@@ -140,12 +143,14 @@ class Cursor:
             byte = self.take(1)[0]
             number |= (byte & 0x7F) << shift
             if byte < 0x80:
+                # Each byte or value takes at least one byte, so a larger number cannot be right.
                 if number > len(self.data) - self.position:
                     break
                 return tag, number
         raise ValueError("the value is truncated")
 
     def scalar(self, tag: int, size: int) -> Any:
+        """Read the body of a scalar. ``tag`` and ``size`` are the result of `head`."""
         if tag < SHORT_STR:
             return tag
         if tag < NONE or tag == STR:
@@ -163,10 +168,14 @@ class Cursor:
         if tag < LIST:
             return self.scalar(tag, count)
         self.check_container(tag, count, depth)
-        children = [self.parse(depth - 1) for _ in range(min(count, 1))]
-        if tag == OBJECT and type(children[0]) is not str:
-            raise ValueError("an object has no header")
-        children += [self.parse(depth - 1) for _ in range(count - 1)]
+        children = []
+        if tag == OBJECT:
+            header = self.parse(depth - 1)
+            if type(header) is not str:
+                raise ValueError("an object has no header")
+            children.append(header)
+            count -= 1
+        children += [self.parse(depth - 1) for _ in range(count)]
         return Parsed(tag, children)
 
     def finish(self) -> None:

@@ -1,4 +1,8 @@
-"""How instances of dataclasses, NamedTuples, attrs classes and pydantic models are split into fields, and joined.
+"""Splits instances of dataclasses, NamedTuples, attrs classes and pydantic models into fields, and joins them again.
+
+A `Shape` does this for one class. The values that it stores for an instance are the *parts*: one for each field and,
+for a pydantic model, one more for its state. The package docstring explains *unknown* fields, and how instances *carry*
+them.
 
 Like `copy.copy`, joining runs no constructor or validator. Neither attrs nor pydantic is ever imported.
 """
@@ -17,21 +21,25 @@ from zmqraft.replicated.store.codec.frozen import freeze, read_only_class
 from zmqraft.replicated.store.codec.kinds import FACTORIES, Kind, RefusedError
 from zmqraft.replicated.store.codec.layout import MODEL_STATE, SEPARATOR, UNKNOWN
 
+#: The attribute in which an attrs class with ``cache_hash=True`` keeps its hash.
 _ATTRS_HASH: Final = "_attrs_cached_hash"
+#: The attributes that `typing`, attrs and the codec add to an instance. They are not stored as fields.
 _NOT_FIELDS: Final = ("__orig_class__", _ATTRS_HASH, UNKNOWN)
 #: Stands for a required field that an upgrade has yet to set.
 UNSET: Final = object()
 
 
 class Default(NamedTuple):
-    """The default of a field: a function of the other fields, and the user's factory if there is one."""
+    """The default of a field."""
 
+    #: Returns the default value. It takes the values of the other fields by name, because a factory may use them.
     make: Callable[[dict[str, Any]], Any]
+    #: The application's default factory, or None if the default is a constant.
     factory: Any = None
 
 
 def shape_of(cls: type, name: str) -> Shape | None:
-    """Return the shape of a class, or None if its instances are not values."""
+    """Return the shape that stores a class under ``name``, or None if the class is not a supported one with fields."""
     if hasattr(cls, "__zmqraft_not_a_value__"):
         return None
     if issubclass(cls, tuple):
@@ -42,11 +50,14 @@ def shape_of(cls: type, name: str) -> Shape | None:
         return None
     try:
         object.__new__(cls)
-    except TypeError:  # abstract, or derived from a built-in type whose content is not in the fields
+    except TypeError:  # The class is abstract, or derives from a built-in type whose content is not in the fields.
         return None
     if dataclasses.is_dataclass(cls):
-        return Shape(cls, name, dict(_dataclass_defaults(cls)), is_mutable=not cls.__dataclass_params__.frozen)  # type: ignore[attr-defined]
-    return Shape(cls, name, dict(_attrs_defaults(cls)), is_mutable=cls.__setattr__.__name__ != "_frozen_setattrs")
+        is_frozen = cls.__dataclass_params__.frozen  # type: ignore[attr-defined]
+        return Shape(cls, name, dict(_dataclass_defaults(cls)), is_mutable=not is_frozen)
+    # attrs freezes a class by installing this function as its `__setattr__`.
+    is_frozen = cls.__setattr__.__name__ == "_frozen_setattrs"
+    return Shape(cls, name, dict(_attrs_defaults(cls)), is_mutable=not is_frozen)
 
 
 def slots_of(cls: type) -> Iterator[tuple[type, str]]:
@@ -62,29 +73,40 @@ class Shape(Kind):
     Attributes:
         defaults: The default of each field, or None if it is required.
         names: The names of the fields.
-        stored_names: The names of the parts, in order.
+        stored_names: The names of the parts: the fields and, for a pydantic model, `MODEL_STATE`. This is a dict
+            without values, which serves as an ordered set.
     """
 
     def __init__(self, cls: type, name: str, defaults: dict[str, Default | None], *, is_mutable: bool) -> None:
         self.name = name
         self.defaults = defaults
         self.names = tuple(defaults)
-        self.stored_names = dict.fromkeys((*defaults, MODEL_STATE) if isinstance(self, ModelShape) else defaults)
+        self.stored_names = dict.fromkeys(defaults)
+        if isinstance(self, ModelShape):
+            self.stored_names[MODEL_STATE] = None
         super().__init__(cls, SEPARATOR.join((name, *self.stored_names)), is_mutable=is_mutable)
-        # The slots that attrs and pydantic add are caches or are handled separately.
+        # The slots that are not fields. `split` refuses an instance that uses one, because that value would be lost.
+        # The slots that attrs and pydantic add do not count: they are caches, or are stored separately.
         self._other_slots = [
             slot
             for base, slot in slots_of(cls)
             if slot not in defaults and "__attrs_attrs__" not in vars(base) and not slot.startswith("__pydantic_")
         ]
-        self._caches_hash = _ATTRS_HASH in getattr(getattr(cls.__hash__, "__code__", None), "co_names", ())
-        # Decoding would run their setters again, on the values that they have already converted.
-        self._descriptors = [each for each in defaults if type(self) is Shape and _has_setter(cls, each)]
-        if type(self) is Shape and not (self._other_slots or self._caches_hash or self._descriptors):
+        self._caches_hash = _caches_hash(cls)
+        # A dataclass or attrs class keeps its fields in ordinary attributes. NamedTuples and pydantic models do not.
+        uses_attributes = type(self) is Shape
+        # The fields that have a setter. `split` refuses them, because decoding would run the setter again, on a value
+        # that the setter has already converted.
+        self._descriptors = [each for each in defaults if uses_attributes and _has_setter(cls, each)]
+        has_special_cases = self._other_slots or self._caches_hash or self._descriptors
+        if uses_attributes and not has_special_cases:
+            # The compiled loops may then access the attributes directly, instead of calling `split` and `join`.
             self.plain_names = self.names
-        # A pydantic dataclass that validates an assignment replaces its whole `__dict__`.
-        is_rebuilt = getattr(cls, "__pydantic_config__", {}).get("validate_assignment")
-        self.can_carry = bool(cls.__dictoffset__) and not is_rebuilt
+        # An instance carries unknown fields in its `__dict__`. A pydantic dataclass that validates an assignment
+        # replaces its whole `__dict__`, so it would lose them.
+        has_dict = bool(cls.__dictoffset__)
+        replaces_dict = getattr(cls, "__pydantic_config__", {}).get("validate_assignment")
+        self.can_carry = has_dict and not replaces_dict
 
     @cached_property
     def volatile_names(self) -> frozenset[str]:
@@ -96,9 +118,11 @@ class Shape(Kind):
         """The class of read-only instances."""
         if not self.is_mutable:
             return self.cls
-        # All readers would share a cached value, which is not read-only.
+        # Replace each `cached_property` with a plain property. Readers share a read-only instance, so they would also
+        # share its cached value, which they could modify.
         members = inspect.getmembers_static(self.cls, lambda member: isinstance(member, cached_property))
-        return read_only_class(self.cls, self._thaw, **{name: property(member.func) for name, member in members})
+        uncached = {name: property(member.func) for name, member in members}
+        return read_only_class(self.cls, self._thaw, **uncached)
 
     def split(self, value: Any) -> Sequence[Any]:
         if self._descriptors:
@@ -147,6 +171,7 @@ class Shape(Kind):
         return value
 
     def _thaw(self, value: Any) -> Any:
+        """Return a shallow, mutable copy of a read-only instance."""
         thawed = self.join(self._parts(value))
         if self.can_carry and UNKNOWN in vars(value):
             vars(thawed)[UNKNOWN] = vars(value)[UNKNOWN]
@@ -157,7 +182,8 @@ class _TupleShape(Shape):
     """A NamedTuple."""
 
     def __init__(self, cls: Any, name: str) -> None:
-        defaults = dict.fromkeys(cls._fields) | {key: _constant(each) for key, each in cls._field_defaults.items()}
+        defaults: dict[str, Default | None] = dict.fromkeys(cls._fields)
+        defaults |= {key: _constant(each) for key, each in cls._field_defaults.items()}
         super().__init__(cls, name, defaults, is_mutable=False)
 
     def _build(self, cls: Any, parts: list[Any]) -> Any:
@@ -166,13 +192,18 @@ class _TupleShape(Shape):
 
 
 class ModelShape(Shape):
-    """A pydantic model. After its fields comes its `state`, or None if all fields were set and it has nothing else."""
+    """The shape of a pydantic model.
+
+    The parts of a model are the values of its fields, followed by its `state`. To save space, that last part is None if
+    all fields were set explicitly, and the model has neither extras nor private attributes.
+    """
 
     def __init__(self, cls: Any, name: str) -> None:
         defaults = {key: _field_default(field, cls.model_config) for key, field in cls.model_fields.items()}
         super().__init__(cls, name, defaults, is_mutable=not cls.model_config.get("frozen"))
         self._allows_extra = cls.model_config.get("extra") == "allow"
-        # With both options, an assignment would turn the unknown fields into an extra.
+        # If a model allows extras and validates assignments, then pydantic treats the `UNKNOWN` entry of its `__dict__`
+        # as an extra at the next assignment. So such a model cannot carry unknown fields.
         self.can_carry = not (self._allows_extra and cls.model_config.get("validate_assignment"))
 
     @property
@@ -206,22 +237,36 @@ class ModelShape(Shape):
     def _build(self, cls: Any, parts: list[Any]) -> Any:
         self._check_count(parts)
         state = parts[-1]
-        given, extra, private = (self.names, None, None) if state is None else state
-        for names in (given, extra or (), private or ()):
+        if state is None:
+            state = (self.names, None, None)
+        explicit_names, extra, private = state
+        for names in (explicit_names, extra or (), private or ()):
             if not isinstance(names, tuple | dict) or not all(type(name) is str for name in names):
                 raise ValueError(f"malformed {self.name}")
         value = object.__new__(cls)
         vars(value).update({name: part for name, part in zip(self.names, parts, strict=False) if part is not UNSET})
-        object.__setattr__(value, "__pydantic_fields_set__", set(given))
-        if not cls.__pydantic_root_model__:
-            extra = {**(extra or {})} if self._allows_extra or extra is not None else None
-            private = {**(private or {})} if cls.__private_attributes__ or private is not None else None
+        object.__setattr__(value, "__pydantic_fields_set__", set(explicit_names))
+        if cls.__pydantic_root_model__:
+            return value
+        # pydantic expects a dict if the class has extras or private attributes, even if none was stored.
+        if self._allows_extra or extra is not None:
+            extra = {**(extra or {})}
+        if cls.__private_attributes__ or private is not None:
+            private = {**(private or {})}
             for name, attribute in cls.__private_attributes__.items():
-                if private is not None and name not in private and (default := _model_default(attribute)):
+                if name in private:
+                    continue
+                if default := _model_default(attribute):
                     private[name] = default.make(vars(value))
-            object.__setattr__(value, "__pydantic_extra__", extra)
-            object.__setattr__(value, "__pydantic_private__", private)
+        object.__setattr__(value, "__pydantic_extra__", extra)
+        object.__setattr__(value, "__pydantic_private__", private)
         return value
+
+
+def _caches_hash(cls: type) -> bool:
+    """Return whether attrs has generated a ``__hash__`` for the class that reads the attribute `_ATTRS_HASH`."""
+    code = getattr(cls.__hash__, "__code__", None)
+    return _ATTRS_HASH in getattr(code, "co_names", ())
 
 
 def _has_setter(cls: type, name: str) -> bool:
@@ -234,13 +279,16 @@ def _is_constant(factory: Any) -> bool:
     if factory is None or factory in FACTORIES.values():
         return True
     if isinstance(factory, type):
-        shape = shape_of(factory, "")
+        shape = shape_of(factory, name="")
         return shape is not None and not shape.volatile_names and not _runs_own_code(factory)
     if not isinstance(factory, FunctionType):
         return False
+    # A function is constant if it can only use literals: it has no inputs, and defines no function that might.
     code = factory.__code__
+    reads_names = code.co_names or code.co_freevars
+    has_parameters = code.co_argcount or code.co_kwonlyargcount
     has_inner_code = any(isinstance(each, CodeType) for each in code.co_consts)
-    return not (code.co_names or code.co_freevars or code.co_argcount or code.co_kwonlyargcount or has_inner_code)
+    return not (reads_names or has_parameters or has_inner_code)
 
 
 def _runs_own_code(cls: Any) -> bool:
@@ -251,11 +299,12 @@ def _runs_own_code(cls: Any) -> bool:
         if has_hook or hooks.model_validators or hooks.field_validators or hooks.root_validators:
             return True
     elif hasattr(cls.__init__, "__code__") and not cls.__init__.__code__.co_filename.startswith("<"):
-        return True  # Generated code has no file.
+        return True  # The `__init__` is handwritten. A generated one has a file name such as "<string>".
     return any(hasattr(cls, name) for name in ("__post_init__", "__attrs_post_init__", "__attrs_pre_init__"))
 
 
 def _converted(default: Default | None, convert: Callable[[Any], Any]) -> Default | None:
+    """Return a default that passes the value of ``default`` through ``convert``."""
     if default is None:
         return None
     return default._replace(make=lambda fields: convert(default.make(fields)))
@@ -268,8 +317,13 @@ def _field_default(field: Any, config: Mapping[str, Any]) -> Default | None:
         is_validated = config.get("validate_default")
     if not is_validated:
         return _model_default(field)
-    adapter = sys.modules["pydantic"].TypeAdapter
-    return _converted(_model_default(field), lambda value: adapter(field.rebuild_annotation()).validate_python(value))
+    adapter_class = sys.modules["pydantic"].TypeAdapter
+
+    def validate(value: Any) -> Any:
+        adapter = adapter_class(field.rebuild_annotation())
+        return adapter.validate_python(value)
+
+    return _converted(_model_default(field), validate)
 
 
 def _constant(value: object) -> Default:
@@ -281,6 +335,7 @@ def _factory(factory: Callable[[], Any]) -> Default:
 
 
 def _model_default(field: Any) -> Default | None:
+    """Return the unvalidated default of a pydantic field or private attribute, or None if it has none."""
     if getattr(field, "default_factory_takes_validated_data", False):
         return Default(field.default_factory, field.default_factory)
     if field.default_factory is not None:
@@ -307,6 +362,8 @@ def _attrs_defaults(cls: Any) -> Iterator[tuple[str, Default | None]]:
     attr = sys.modules["attr"]
 
     def from_self(factory: Callable[[Any], Any]) -> Default:
+        """Return the default for a factory that takes the instance, which has only the fields that are known so far."""
+
         def make(fields: dict[str, Any]) -> Any:
             partial = object.__new__(cls)
             for name, value in fields.items():
@@ -325,7 +382,7 @@ def _attrs_defaults(cls: Any) -> Iterator[tuple[str, Default | None]]:
         else:
             default = None
         if getattr(field.converter, "takes_self", False) or getattr(field.converter, "takes_field", False):
-            default = None  # Only the constructor can compute it.
+            default = None  # Only the constructor can call such a converter, so the field counts as required.
         elif field.converter is not None:
             default = _converted(default, getattr(field.converter, "converter", field.converter))
         yield field.name, default
