@@ -14,14 +14,16 @@ that also holds a copy of the state has a `Node`, which owns these parts::
             Watches     sends the changes of tables
             Waiters     wakes the callers that wait for an item of a queue
 
-The *peer's thread* runs Raft, so it must never block. Slow work and application code run on `worker` threads, as
-generators. Clocks, threads and sockets are passed in, so the simulator runs the same code in virtual time.
+The *peer's thread* runs Raft, so it must never block. Slow work and application code run in other threads, as
+generators (see `leader.worker`). Clocks, threads and sockets are passed in, so the simulator runs the same code in
+virtual time.
 
 Terms that all modules use:
 
 - A *store* is an immutable version of the state. It consists of named *spaces*, each a sorted map of encoded records.
 - An *index* numbers the entries of the log, and a *revision* the transactions. One entry holds many transactions.
-- A caller's *key* is its CURVE public key, by which the leader shares its time and memory. Without keys, it is "".
-- A process's *code* describes its version of an object's classes. The *gate* (`check_code`) compares that with the
-  stored schema before every access.
+- A caller's *key* is its CURVE public key. The leader divides its time and memory fairly among the keys. In a cluster
+  without keys, all callers have the key "".
+- A process's *code* describes its version of an object's classes. The *gate* (`check_code`) compares the code with
+  the stored schema before every access.
 """

@@ -1,7 +1,11 @@
-"""The retained history: the snapshot at the start of the Raft log, and the entries since. All members keep it.
+"""Decides when a member takes a snapshot, and how many old entries it retains.
 
-A member writes a new snapshot when the history is too old or too large. The log is only compacted to that snapshot once
-the entries after it are a full history by themselves. A restart begins at the new snapshot, without waiting for that.
+The *history* is the snapshot at the start of the Raft log, together with the entries since. All members keep one, up to
+the age and the size in their `ObjectLimits`.
+
+A member writes a new snapshot when its history is too old or too large. But it compacts the log to that snapshot only
+once the entries after the snapshot reach one of those limits by themselves. Meanwhile, a restart already begins at the
+new snapshot.
 """
 
 from __future__ import annotations
@@ -13,19 +17,20 @@ from zmqraft.replicated.replica import State
 from zmqraft.replicated.store import entries
 from zmqraft.server.config.settings import ObjectLimits
 
-#: The number of entries to search for one that has a header.
+#: The number of entries that are searched for a time. Only entries with transactions have one, in their header.
 _SEARCH_MAX: Final = 16
-#: A large state is saved after entries of this fraction of its size. Less often, restarts would be spent mostly on
-#: replaying them. More often, the disk would be busy with snapshots.
+#: For a large state, a snapshot is due once the log has grown by the state's size divided by this number. With rarer
+#: snapshots, a restart would spend most of its time replaying entries. More frequent ones would keep the disk busy.
 _STATE_RATIO: Final = 4
 
 
 class History:
-    """Decides when to compact a log. ``jitter``, from 0 to 1, keeps the members from all doing so at once."""
+    """Decides when to compact a log. The random ``jitter``, from 0 to 1, keeps members from compacting together."""
 
     def __init__(self, log: LogBase, limits: ObjectLimits, jitter: float) -> None:
         self._log = log
         self._limits = limits
+        # The jitter raises the size limit by up to 25%.
         self._size_factor = 1 + jitter / 4
         # The last index that `_time_from` looked up, and the time of its entry.
         self._cached_index = 0
@@ -49,19 +54,22 @@ class History:
         return size < self._limits.history_size and not self._is_expired(index, state, wall_seconds)
 
     def _is_expired(self, index: int, state: State, wall_seconds: float) -> bool:
+        """Return whether the entry at ``index`` is older than ``history_ttl``."""
         time_us = self._time_from(index, state)
         now_us = max(state.store.time_us, wall_seconds * 1e6)
-        # The time is 0 before the first transaction.
-        return 0 < time_us <= now_us - self._limits.history_ttl * 1e6
+        if time_us <= 0:
+            return False  # There has been no transaction yet.
+        return time_us <= now_us - self._limits.history_ttl * 1e6
 
     def _time_from(self, index: int, state: State) -> int:
-        """Return the time of the first entry from ``index`` on that has one."""
+        """Return the time of the first transaction at or after ``index``, or the time of ``state`` if none is near."""
         if index == self._cached_index:
             return self._cached_time_us
         first = max(index, self._log.first_index)
         last = min(index + _SEARCH_MAX, state.position.log_index)
         for each in range(first, last + 1):
-            header = entries.read_header(self._log.read(each, each, 0).payload(0))
+            batch = self._log.read(each, each, size_max=0)
+            header = entries.read_header(batch.payload(0))
             if header is not None:
                 self._cached_index = index
                 self._cached_time_us = header.time_us

@@ -1,4 +1,7 @@
-"""Builds a `Node` for a real process, whether that embeds a peer or is ``zmqraft run``."""
+"""Builds a `Node` for a real process, which is either an application that embeds a peer, or ``zmqraft run``.
+
+`node.py` defines the roles of a node: member, standby worker and observer.
+"""
 
 from __future__ import annotations
 
@@ -39,10 +42,12 @@ logger = get_logger(__name__)
 
 #: The longest time for which one thread may hold the GIL while the peer's thread waits, in seconds.
 _SWITCH_INTERVAL: Final = 0.001
-#: The size of a member's log files, in bytes. An entry holds many calls, so by count alone a file would grow to 1 GiB.
-#: Compaction deletes only whole files, and a restart verifies all that remain.
+#: The size limit of a member's log files, in bytes. An entry holds many calls, so with only the usual limit on the
+#: number of entries, a file would grow to 1 GiB. Smaller files are better, because compaction deletes only whole files,
+#: and a restart verifies all the files that remain.
 _LOG_FILE_SIZE: Final = 32 * 1024 * 1024
-#: The number of abandoned threads at which the liveness check fails. Only a restart ends them.
+#: The number of abandoned threads at which the liveness check fails. Such a thread is stuck in an aborted command or
+#: query, and only a restart ends it.
 _ABANDONED_THREADS_MAX: Final = 8
 
 
@@ -62,11 +67,11 @@ class RealNodePlatform:
 
     @property
     def options(self) -> ClientOptions:
-        """The options for this process. A ZeroMQ context from before a fork would not work."""
+        """The client options, with the ZeroMQ context of this process. A context from before a fork would not work."""
         return replace(self._options, context=PrivateContext.instance())
 
     def start_driver(self, session: CallSession) -> SessionDriver:
-        # Otherwise, a busy application thread would delay heartbeats.
+        # Shorten the GIL's switch interval, so that a busy application thread does not delay heartbeats.
         sys.setswitchinterval(min(sys.getswitchinterval(), _SWITCH_INTERVAL))
         return IoThread(session, self.options)
 
@@ -97,7 +102,9 @@ class NodeHealth(PeerHealth):
         node = self._node
         if node.peer is not None or node.phase is not Phase.RUNNING:
             return super().status()
-        if node.config.open_peer is not None and (url := node.config.peers.get(node.id)) is not None:
+        is_standby = node.config.open_peer is not None
+        url = node.config.peers.get(node.id)
+        if is_standby and url is not None:
             with self.connect(node.id, url, idle_timeout=self.timeout) as client:
                 frames = client.request_message(PEER_STATUS)
             return {"id": node.id} | clean_status(*Protocols.PEER_STATUS.decode_response(frames))
@@ -112,7 +119,8 @@ class NodeHealth(PeerHealth):
             return "the peer is closed"
         if node.phase is Phase.FAILED:
             return f"the peer has failed{see_log(node.error)}"
-        if node.member is not None and (threads := node.member.abandoned_threads) >= _ABANDONED_THREADS_MAX:
+        threads = 0 if node.member is None else node.member.abandoned_threads
+        if threads >= _ABANDONED_THREADS_MAX:
             return f"{threads} threads still run aborted commands or queries; see zmqraft doctor"
         return None
 
@@ -129,7 +137,8 @@ class NodeHealth(PeerHealth):
             return "the restored cluster is waiting for a majority of its peers; see zmqraft doctor"
         if failed := node.failed_upgrades:
             return f"the upgrade of {', '.join(failed)} has failed; see zmqraft doctor"
-        if raft is not None and (reason := self._catch_up_error(raft)) is not None:
+        reason = None if raft is None else self._catch_up_error(raft)
+        if reason is not None:
             return reason
         if not node.is_ready:
             return NO_LEADER if node.started.done() else "the objects have not caught up yet"
@@ -137,14 +146,16 @@ class NodeHealth(PeerHealth):
 
 
 def catalog_of(objects: Objects, types: Iterable[type] = ()) -> Catalog:
-    """Describe the objects of an application, and the built-in one. Raises TypeError or ValueError."""
+    """Return the catalog of an application's objects, plus the built-in `Locks`. Raises TypeError or ValueError."""
     by_name = named(objects)
     if LOCKS in by_name:
         raise ValueError(f"the name {LOCKS} is reserved for leases and locks; give the object another name")
     catalog = Catalog(by_name | {LOCKS: Locks()}, value_types(types))
-    # The upgrades of all objects succeed or fail together, so a fix in any of them counts.
+    # The digest identifies the code with which an upgrade has failed. The upgrades of all objects succeed or fail
+    # together, so they share one digest, which a fix in any of them changes.
     upgradable = [each for each in catalog.definitions.values() if each.version > 1]
-    digest = "".join([code_digest(each.classes[each.name])[:16] for each in upgradable])
+    top_classes = [each.classes[each.name] for each in upgradable]
+    digest = "".join([code_digest(cls)[:16] for cls in top_classes])
     for definition in upgradable:
         definition.digest = digest
     return catalog
@@ -154,13 +165,14 @@ def member_node(settings: Settings, catalog: Catalog, limits: ObjectLimits | Non
     """Return the node of a member, embedded or in ``zmqraft run``. ``limits`` replaces those in the settings."""
     compact = settings.data.compact
     if compact.keep_files == "auto":
-        # Objects use no request ids, so their log is compacted even if those never expire.
-        settings = replace(settings, data=replace(settings.data, compact=replace(compact, keep_files=0)))
+        # Objects use no request ids, so old log files can be deleted even if request ids are set to never expire.
+        data = replace(settings.data, compact=replace(compact, keep_files=0))
+        settings = replace(settings, data=data)
 
     def monitor() -> contextlib.AbstractContextManager[object] | None:
         if not serves_monitor:
             return None
-        return web_monitor(settings.webmonitor, lambda: source)
+        return web_monitor(settings.webmonitor, lambda: health)  # `health` is assigned below, before the monitor runs.
 
     def open_peer(member: Member, stopped: Callable[[], bool]) -> ZmqRaft:
         log = partial(open_log, data_size_max=max(_LOG_FILE_SIZE, 2 * settings.max_log_entry_data_size))
@@ -170,6 +182,7 @@ def member_node(settings: Settings, catalog: Catalog, limits: ObjectLimits | Non
             peer = build_peer(settings, state_machine=lambda _: member, log=log, stopped=stopped, while_locked=owning)
         except ConfigurationError as error:
             if isinstance(error.__cause__, BlockingIOError):
+                # Another process, or another peer in this one, has locked the data directory.
                 candidate.check_owner()
             raise
         if settings.local:
@@ -179,16 +192,25 @@ def member_node(settings: Settings, catalog: Catalog, limits: ObjectLimits | Non
         return peer
 
     candidate = Candidate(settings.id, settings.data.directory, catalog)
-    monitor()  # Report a missing package now, and in every worker.
+    # Create a monitor without starting it. If its package is missing, that raises an error now, in every worker.
+    monitor()
     urls = settings.link_urls(dict(settings.peer_urls))
-    # A spare is not in that list, but its standby workers can always find the cluster through it.
+    # A spare peer is not in the list of peers. Add it, so that its standby workers can find the cluster through it.
     urls.setdefault(settings.id, settings.url)
     limits = limits or settings.object_limits
     development_dir = str(settings.data.directory) if settings.local else None
-    config = NodeConfig(settings.id, urls, settings.secret, open_peer, settings.local_urls, limits, development_dir)
+    config = NodeConfig(
+        id=settings.id,
+        peers=urls,
+        secret=settings.secret,
+        open_peer=open_peer,
+        local_urls=settings.local_urls,
+        limits=limits,
+        development_dir=development_dir,
+    )
     options = ClientOptions(secret=settings.secret, keys=settings.keys)
     node = Node(config, catalog, RealNodePlatform(options))
-    source = NodeHealth(node)
+    health = NodeHealth(node)
     return node
 
 
@@ -197,5 +219,5 @@ def host(settings: Settings, objects: Objects, *, stopped: Callable[[], bool]) -
 
     Call `Node.claim_start`, `Node.start` and `Node.close`. ``stopped`` and the exceptions are those of `build_peer`.
     """
-    node = member_node(settings, catalog_of(objects), None, serves_monitor=False)
+    node = member_node(settings, catalog_of(objects), limits=None, serves_monitor=False)
     return node, cast(ZmqRaft, node.open_peer(stopped))

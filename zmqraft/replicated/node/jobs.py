@@ -1,4 +1,8 @@
-"""How a `JobQueue` is stored, so that the status and ``zmqraft jobs`` can read it without the application's code."""
+"""How a `JobQueue` is stored, so that the status and ``zmqraft jobs`` can read it without the application's code.
+
+Each table of a queue is a space in the store, whose name is the queue's path and the table's attribute, such as
+``App.mails._jobs``. `JobQueue.__init__` describes the tables.
+"""
 
 from __future__ import annotations
 
@@ -30,14 +34,16 @@ class JobRecord:
     #: One of `STATES`.
     state: str = "delayed"
     attempts: int = 0
-    #: When the job became ready, is due to, or became a dead letter, by the steady cluster time.
+    #: When the job is due (if it is delayed), when it became ready, or when it became a dead letter. Times here are
+    #: *steady*: they are the cluster time plus all the microseconds by which it was ever set back.
     ready_us: int = 0
-    #: Only while it is running: since when, the timer for its timeout, and the lease and the label of its worker.
+    #: The next four fields are set only while the job is running. They hold its start time, the timer for its timeout,
+    #: and the lease and the label of its worker.
     started_us: int = 0
     timer: Timer | None = None
     lease: int = 0
     worker: str = ""
-    #: Of the last failed attempt.
+    #: The error of the last failed attempt.
     error: str | None = None
 
 
@@ -46,6 +52,7 @@ _CODEC: Final = Codec((), [JobRecord, Timer])
 
 def queue_paths(store: Store) -> list[str]:
     """Return the paths of all job queues, including nested ones."""
+    # A queue is recognized by two of its tables, since the classes are not available.
     paths = (name.removesuffix("._undecodable") for name in store.spaces if name.endswith("._undecodable"))
     return sorted(path for path in paths if f"{path}._payloads" in store.spaces)
 
@@ -55,26 +62,31 @@ def list_jobs(store: Store, path: str) -> Iterator[tuple[int, JobRecord, bytes, 
     pending = store.space(f"{path}._jobs")
     dead = store.space(f"{path}._dead")
     for key, payload in store.space(f"{path}._payloads").items():
-        job = pending.get(key) or dead.get(key) or b""
-        traceback = store.space(f"{path}._tracebacks").get(key)
-        yield decode_key(key), _CODEC.decode(job), payload, _CODEC.decode(traceback) if traceback else None
+        job_id = decode_key(key)
+        # Every job is in one of the two tables. The empty bytes only satisfy the type checker.
+        job = _CODEC.decode(pending.get(key) or dead.get(key) or b"")
+        encoded_traceback = store.space(f"{path}._tracebacks").get(key)
+        traceback = _CODEC.decode(encoded_traceback) if encoded_traceback else None
+        yield job_id, job, payload, traceback
 
 
 def summarize(store: Store, path: str, wall_seconds: float) -> dict[str, Any]:
-    """Return the status of a queue, in constant time. It has no application data."""
-    now_us = max(wall_seconds * 1e6, store.time_us) + timers.set_back_us(store.spaces)
+    """Return the status of a queue, in constant time. The status contains no application data."""
+    cluster_time_us = max(wall_seconds * 1e6, store.time_us)
+    now_us = cluster_time_us + timers.set_back_us(store.spaces)
     pending = store.space(f"{path}._jobs")
     tables = {state: store.space(f"{path}._{state}") for state in STATES}
     counts = {state: table.length for state, table in tables.items()}
-    # Since when the oldest job is ready, running, and running without a timeout. With no such job, the age is 0.
+    # The times of three jobs: the oldest ready one, the oldest running one, and the oldest that runs without a timeout.
+    # Each defaults to now, so that the age is 0 if there is no such job.
     ready_us = now_us
     started_us = now_us
     unlimited_us = now_us
     if counts["ready"]:
         key, _ = next(tables["ready"].items())
-        ready_us, _ = decode_key(key)
+        ready_us, _job_id = decode_key(key)
     for lease in islice(tables["running"].keys(), _RUNNING_COUNT_MAX):
-        job_id, _ = _CODEC.decode(tables["running"].get(lease) or b"")
+        job_id, _timer = _CODEC.decode(tables["running"].get(lease) or b"")
         job = _CODEC.decode(pending.get(encode_key(job_id)) or b"")
         started_us = min(started_us, job.started_us)
         if job.timeout is None:

@@ -19,8 +19,10 @@ from zmqraft.storage import OS_FILE_SYSTEM, lock_directory
 
 _PEER_ID: Final = "local"
 _FILE_NAME: Final = "zmqraft.json"
+#: The environment variables that configure a real cluster.
 _CLUSTER_VARIABLES: Final = ("ZMQRAFT_CONFIG", "ZMQRAFT_PEERS", "ZMQRAFT_ID")
-#: Below the ephemeral ports, which any outgoing connection could take while the peer is stopped.
+#: The ports to choose from. They are below the ephemeral range, because any outgoing connection could take an ephemeral
+#: port while the peer is stopped.
 _PORTS: Final = range(28_000, 32_768)
 #: Seconds to wait for other processes that are checking the file or starting the peer.
 _WAIT_TIMEOUT: Final = 30.0
@@ -32,9 +34,11 @@ _T = TypeVar("_T")
 
 
 def local_config(data_dir: str | Path, load: Callable[[Path], _T], *, create: bool) -> _T:
-    """Return what ``load`` makes of a directory's configuration file, after replacing a port that is unusable.
+    """Call ``load`` with the path of a directory's configuration file, and return its result.
 
-    ``load`` runs under a lock, because a process that has another path to the directory would rewrite the file.
+    The file is created first if it is missing and ``create`` is true. If its port is unusable, it gets a new one.
+    ``load`` runs while the directory is locked. A process that reaches the directory by another path, as from a
+    container, could otherwise rewrite the file meanwhile.
 
     Raises:
         ConfigurationError: The directory is unusable or in use in another container, or it or the environment belongs
@@ -44,7 +48,8 @@ def local_config(data_dir: str | Path, load: Callable[[Path], _T], *, create: bo
     path = directory / _FILE_NAME
     for name in _CLUSTER_VARIABLES:
         # ZMQRAFT_CONFIG may name this very file, for the `zmqraft` command.
-        if (value := os.environ.get(name)) and os.path.realpath(value) != str(path):
+        value = os.environ.get(name)
+        if value and os.path.realpath(value) != str(path):
             raise ConfigurationError(
                 f"local() is for development, but {name} configures a real cluster; use from_env(), or for Django "
                 "and rate limits, the location 'env'"
@@ -68,20 +73,24 @@ def local_config(data_dir: str | Path, load: Callable[[Path], _T], *, create: bo
 
 
 def _check_directory(path: Path) -> None:
-    # Listed first, because another process may create the file and then its data at any time.
-    state_files = [*path.parent.glob("raft.pers"), *path.parent.glob("*/raft.pers")]
+    """Raise ConfigurationError if the directory of the configuration file ``path`` belongs to another cluster."""
+    # Another process may create the configuration file, and then its data, at any time. So look for data first: if that
+    # process's data is found, then the file exists by the time it is checked.
+    foreign_files = [*path.parent.glob("raft.pers"), *path.parent.glob("*/raft.pers")]
     if path.exists():
         if read_config_file(path).get("local"):
-            state_files = [each for each in state_files if each.parent != path.parent / _PEER_ID]
+            own_directory = path.parent / _PEER_ID
+            foreign_files = [each for each in foreign_files if each.parent != own_directory]
         else:
-            state_files = [path]
-    if state_files:
+            foreign_files = [path]
+    if foreign_files:
         raise ConfigurationError(
-            f"{state_files[0]} belongs to another cluster; give local() a directory of its own, or use from_config()"
+            f"{foreign_files[0]} belongs to another cluster; give local() a directory of its own, or use from_config()"
         )
 
 
 def _try_lock(directory: Path) -> contextlib.ExitStack | None:
+    """Lock a directory, or return None if it is already locked."""
     try:
         return lock_directory(directory)
     except ConfigurationError as error:
@@ -91,7 +100,7 @@ def _try_lock(directory: Path) -> contextlib.ExitStack | None:
 
 
 def _prepare(path: Path) -> bool:
-    """Create or update the file. Return False if a peer has the data but is not listening, as while it starts."""
+    """Create or update the file. Return False if a running peer is not listening yet, so the caller must retry."""
     if not path.exists():
         _write(path)
         return True
@@ -105,19 +114,21 @@ def _prepare(path: Path) -> bool:
             )
         return _is_listening(port)
     with lock:
-        # The port may belong to another program, or to the directory of which this one is a copy.
+        # No peer is using this directory, so a listener on the port is another program. And if the directory has moved,
+        # it may be a copy, whose original still needs the port. In both cases, choose a new port.
         if has_moved or _is_listening(port):
             _write(path)
     return True
 
 
 def _is_listening(port: int) -> bool:
-    # Binding the port instead could take it from a worker that is starting.
+    # Probe by connecting. A trial bind could take the port away from a worker that is just starting.
     with socket.socket() as probe:
         probe.settimeout(1.0)
         try:
             probe.connect(("127.0.0.1", port))
         except OSError as error:
+            # A free port refuses the connection at once, so a timeout counts as a listener.
             return isinstance(error, TimeoutError)
     return True
 
@@ -127,14 +138,15 @@ def _write(path: Path) -> None:
     port = secrets.choice(_PORTS)
     while _is_listening(port):
         port = secrets.choice(_PORTS)
-    old = read_config_file(path) if path.exists() else {"local": True, "id": _PEER_ID, "secret": secrets.token_hex(16)}
+    defaults = {"local": True, "id": _PEER_ID, "secret": secrets.token_hex(16)}
+    old = read_config_file(path) if path.exists() else defaults
     data = {"path": str(path.parent), "appendIdToPath": True}
     section = {**old, "peers": [{"id": _PEER_ID, "url": f"tcp://127.0.0.1:{port}"}], "data": data}
     draft = path.with_suffix(".new")
-    draft.touch(0o600)
+    draft.touch(mode=0o600)
     with draft.open("w", encoding="utf-8") as file:
         print(json.dumps({NAMESPACE_DEFAULT: section}, indent=2), file=file, flush=True)
-        # The data cannot be opened without its secret.
+        # The file must survive a crash, because the data cannot be opened without the secret in it.
         os.fsync(file.fileno())
     draft.replace(path)
     OS_FILE_SYSTEM.sync_directory(str(path.parent))

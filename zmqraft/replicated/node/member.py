@@ -3,9 +3,11 @@
 It has three duties:
 
 1. It applies committed entries to the `Replica`, and takes and restores its snapshots. If the replica fails, the log
-   keeps delivering entries. `Node` then fetches the leader's state, which may be behind or ahead of the local log.
+   keeps delivering entries. `Node` then *repairs* the replica with a copy of the leader's state, which may be behind or
+   ahead of the local log.
 2. It creates a `Leader` when this peer can lead, and closes it when the term ends.
-3. It passes requests to that leader, redirects them to another one, or holds them during an election.
+3. It passes requests to that leader, redirects them to another one, or *holds* them (keeps them waiting) during
+   an election.
 """
 
 from __future__ import annotations
@@ -60,7 +62,7 @@ from zmqraft.replicated.replica import Replica, State
 from zmqraft.replicated.store import formats, timers
 from zmqraft.replicated.store.catalog import Catalog
 from zmqraft.replicated.store.records import QUEUE, SNAPSHOT_MAGIC, TABLE, SnapshotLoader, Store
-from zmqraft.replicated.store.schema import read_schema
+from zmqraft.replicated.store.schema import Definition, Schema, read_schema
 from zmqraft.server.config.settings import ObjectLimits
 from zmqraft.server.runtime.host import HostedMachine
 from zmqraft.server.runtime.interface import Changes, ClusterView, MachineHost
@@ -70,7 +72,8 @@ logger = get_logger(__name__)
 #: The limits for requests that wait for an election. Beyond them, callers are redirected at once.
 _HELD_COUNT_MAX: Final = 4096
 _HELD_SIZE_MAX: Final = 64 * 1024 * 1024
-#: The bytes that each call adds to the size of a held request, so that the limit also bounds their run time.
+#: The bytes that each call adds to the size of a held request. So the size limit also bounds the time that the next
+#: leader needs to run the held calls.
 _CALL_SIZE: Final = 2048
 #: Seconds between attempts of a leader with a failed replica to transfer leadership.
 _TRANSFER_INTERVAL: Final = 1.0
@@ -78,7 +81,7 @@ _TRANSFER_INTERVAL: Final = 1.0
 _MISSED_SIZE_MAX: Final = 64 * 1024
 #: Seconds between checks of whether a restored cluster may serve requests.
 _RESTORE_INTERVAL: Final = 0.05
-#: The number of retrying, of waiting and of failed timers that the status describes.
+#: The number of timers that the status describes in each problem state: retrying, waiting, and failed.
 _TIMER_ERRORS_SHOWN: Final = 5
 #: The approximate bytes that a snapshot adds to each record, for its framing and its place in the insertion order.
 _RECORD_OVERHEAD: Final = 32
@@ -89,8 +92,8 @@ class _HeldRequest(NamedTuple):
 
     deadline: float
     request: PendingRequest
-    #: Its response if this peer does not serve it. This peer may serve it only with NOT_LEADER, which means that it
-    #: has never run.
+    #: The status with which the request is rejected. NOT_LEADER means that the request has never run, so this peer may
+    #: serve it instead if it wins the election. With any other status, the request may have run, and is never served.
     status: Status
 
 
@@ -120,7 +123,7 @@ class Member(HostedMachine):
     """
 
     apply_delay = 0.008
-    # A request takes a hundred times as long as a raw update.
+    # Lower than the default, because a request for objects takes a hundred times as long as a plain log update.
     message_count_max = 256
 
     def __init__(
@@ -128,17 +131,18 @@ class Member(HostedMachine):
     ) -> None:
         self.replica = Replica(peer_id, self._on_replica_change)
         self.manifest = manifests.encode(catalog)
-        #: None until the peer has started.
+        #: Where this process must send its requests. None until the peer has started.
         self.routing: Routing | None = None
-        # The index of the last entry that the local log has delivered. After a repair, the replica can be elsewhere.
+        # The index of the last entry that the local log has delivered. A repaired replica can be at another index.
         self._delivered_index = 0
         #: The stored names that this code lacks, for the status.
         self.orphans: list[str] = []
-        #: Whether the code has passed the check at startup. Later data cannot stop a process that is serving.
+        #: Whether the code has passed the startup check against the stored data. The check is not repeated, so that
+        #: later changes of the data cannot stop a process that is serving.
         self.is_verified = False
         #: Why this leader of a restored cluster serves no requests yet, or None.
         self.restore_wait: str | None = None
-        #: None until the peer has started.
+        #: The same as _host, but None until the peer has started.
         self.peer: MachineHost | None = None
         self._id = peer_id
         self._catalog = catalog
@@ -149,9 +153,11 @@ class Member(HostedMachine):
         self._workers: list[Worker] = []
         self._held: deque[_HeldRequest] = deque()
         self._held_size = 0
+        # When a leader whose replica has failed may next try to transfer leadership.
         self._transfer_at = -math.inf
         # The attempts to transfer leadership since the replica was last repaired.
         self._transfer_count = 0
+        # The last result of `explain_split` that was logged.
         self._logged_split: str | None = None
 
     @property
@@ -165,7 +171,7 @@ class Member(HostedMachine):
 
     @property
     def _can_snapshot(self) -> bool:
-        """Whether the replica is healthy and level with the local log. After a repair, it can be behind or ahead."""
+        """Whether the replica is healthy, and at the index that the log has delivered. A repaired one may not be."""
         return not self.has_failed and self.replica.state.position.log_index == self._delivered_index
 
     @property
@@ -181,9 +187,13 @@ class Member(HostedMachine):
 
     def submit(self, operation: Operation, reply: Callable[[bytes], None]) -> None:
         """Handle a request from this process. Thread-safe."""
-        request = PendingRequest(operation, self._own_caller, None, reply, 0)
+        request = PendingRequest(operation, self._own_caller, route=None, reply=reply, size=0)
         leader = self._leader
-        if leader is None or not isinstance(operation, (Commands, Queries)) or not leader.submit(request):
+        # Commands and queries go straight into the leader's queues, without a detour through the peer's thread.
+        is_queued = False
+        if leader is not None and isinstance(operation, (Commands, Queries)):
+            is_queued = leader.submit(request)
+        if not is_queued:
             self._host.call_soon(partial(self._dispatch, request))
 
     def fail(self, error: BaseException) -> None:
@@ -201,7 +211,10 @@ class Member(HostedMachine):
         self._host.call_soon(self._apply_missed)
 
     def _apply_missed(self) -> None:
-        """Apply the entries that were delivered during a repair. The leader may be gone, or be this peer by now."""
+        """Apply the entries that the log has delivered during a repair, one batch per iteration.
+
+        They come from the local log, because by now there may be no leader, or this peer may be the leader.
+        """
         log = self._host.log
         index = self.replica.state.position.log_index
         last = self._delivered_index
@@ -219,13 +232,16 @@ class Member(HostedMachine):
         check_format(log, self._id)
 
     def apply_entries(self, entries: EntryBatch, term: int) -> None:
-        # Set first, so that a concurrent repair cannot end before these entries.
+        # Set the index first. If a repair finishes while these entries are skipped, `_apply_missed` then applies them.
         self._delivered_index = entries.last_index
         leader = self._leader
         try:
-            self.replica.apply(entries, {} if leader is None else leader.writes.collect_appended())
+            # A leader has already computed the store after each of its own entries.
+            known_stores = {} if leader is None else leader.writes.collect_appended()
+            self.replica.apply(entries, known_stores)
             if not self._can_snapshot:
-                # The replica has skipped entries, and its repair ends with a compaction that deletes them.
+                # The replica has skipped these entries, so it has not checked their format. Check it here, because the
+                # repair ends with a compaction that would delete entries of an unsupported format unnoticed.
                 for offset in range(len(entries)):
                     formats.check(entries.payload(offset), "an entry of the log")
         except NotSupportedError as error:
@@ -250,7 +266,7 @@ class Member(HostedMachine):
 
     def on_deferred_snapshot(self, snapshot: SnapshotBase) -> bool:
         """At startup, begin at a snapshot that is newer than the start of the log; see `History`."""
-        _check_stored(next(iter(snapshot.chunks()), b""), self._id)
+        _check_stored(_first_chunk(snapshot), self._id)
         try:
             state = _load(snapshot)
         except CorruptionError as error:
@@ -274,7 +290,8 @@ class Member(HostedMachine):
     def retention_reason(self, index: int, wall_seconds: float) -> str | None:
         position, store = self.replica.state
         # After a repair, the replica can be ahead of the local log.
-        state = State(position._replace(log_index=min(position.log_index, self._delivered_index)), store)
+        log_index = min(position.log_index, self._delivered_index)
+        state = State(position._replace(log_index=log_index), store)
         if self._history.retains(index, state, wall_seconds):
             return f"the entries up to {index} are part of the retained history"
         return None
@@ -284,9 +301,10 @@ class Member(HostedMachine):
     def start(self, host: MachineHost) -> None:
         settings = host.settings
         random = self._threads.random
-        self._own_caller = Caller("" if settings.keys is None else settings.keys.public, self._id, KeyRole.PEER)
+        own_key = "" if settings.keys is None else settings.keys.public
+        self._own_caller = Caller(own_key, self._id, KeyRole.PEER)
         self._invoker = Invoker(self._id, self._limits, self._threads.now)
-        self._history = History(host.log, self._limits, random.random())
+        self._history = History(host.log, self._limits, jitter=random.random())
         self._services = Services(
             self._id,
             self._catalog,
@@ -321,7 +339,7 @@ class Member(HostedMachine):
     def close(self) -> None:
         if self._leader is not None:
             self._leader.close()
-        # No later tick would abort an endless command.
+        # Abort any running command or query now, as if its deadline had passed, because no later tick will do that.
         for worker in self._workers:
             worker.check(sys.float_info.max)
 
@@ -337,7 +355,11 @@ class Member(HostedMachine):
         size = sum(map(len, frames))
         if isinstance(operation, (Commands, Queries)):
             size += len(operation.calls) * _CALL_SIZE
-        self._dispatch(PendingRequest(operation, caller, route, lambda frame: self._host.send(route, [frame]), size))
+
+        def reply(frame: bytes) -> None:
+            self._host.send(route, [frame])
+
+        self._dispatch(PendingRequest(operation, caller, route, reply, size))
 
     def on_refusal(self, disk_error: str | None) -> None:
         if self._leader is not None:
@@ -366,23 +388,25 @@ class Member(HostedMachine):
         is_alone = [each.id for each in self._host.settings.peers] == [self._id]
         if self._may_create_cluster and (is_alone or cluster.is_founder):
             self._may_create_cluster = False
-            # A warning, because servers hide lower levels, and a service that has lost its data looks healthy.
+            # This may be the only sign that a service has lost its data. So it is a warning: servers hide lower levels.
             logger.warning("%s: created a new, empty cluster, as is normal on the first start", self._id)
 
     def _on_replica_change(self) -> None:
         if self.peer is not None and self._notify_leader():
             self.peer.call_soon(self._update)
-        # Last, because it may wake the application's thread, which should find the results of its calls waiting.
+        # This comes last, because it may wake the application's thread. By then, the leader should have replied to that
+        # thread's calls.
         self._on_change()
 
     def _notify_leader(self) -> bool:
-        """Pass a new state to the leader, and return whether the peer's thread must see it, too."""
+        """Pass a new state to the `Leader`, if any, and return whether the peer's thread must run `_update`."""
         if (leader := self._leader) is not None:
             return leader.on_applied(self.replica.state) or self.replica.failure is not None
+        # An elected peer may have waited for this state in order to create its `Leader`.
         return self._host.is_leader
 
     def _update(self) -> None:
-        """Start or stop the leader, and pass on the state."""
+        """Create or close the `Leader` as necessary, tell it about a new state, and release the held requests."""
         cluster = self._host.cluster()
         state = self.replica.state
         # Once an entry of this term is applied, the state includes everything that any earlier leader has committed.
@@ -396,7 +420,7 @@ class Member(HostedMachine):
         reason = None
         if may_lead and self._leader is None and state.store.entry_id == RESTORED:
             reason = explain_wait(self._host, self._threads.now())
-        if reason not in (None, self.restore_wait):
+        if reason is not None and reason != self.restore_wait:
             logger.warning("%s: %s", self._id, reason)
         self.restore_wait = reason
         if self._leader is not None:
@@ -404,7 +428,7 @@ class Member(HostedMachine):
         elif may_lead and reason is None:
             self._leader = Leader(self._services, self._host, self._start_worker, self.replica)
         if self._held and self._is_settled:
-            self._release(math.inf)
+            self._release(now=math.inf)  # all of them
 
     def _start_worker(self, name: str, steps: Steps[None]) -> Worker:
         worker = self._threads.start_worker(f"zmqraft {self._id} {name}", steps, self.fail)
@@ -413,7 +437,7 @@ class Member(HostedMachine):
 
     @property
     def _is_settled(self) -> bool:
-        """Whether a request can be served, postponed or redirected."""
+        """Whether the election is over, so that a request can be served, postponed or redirected instead of held."""
         is_leading = self._leader is not None or self.restore_wait is not None
         return is_leading or self._host.cluster().leader_id not in (None, self._id)
 
@@ -426,8 +450,10 @@ class Member(HostedMachine):
             self._hold(request, Status.NOT_LEADER)
 
     def _hold(self, request: PendingRequest, status: Status) -> None:
-        """Keep a request until the next leader is known, which saves the caller a search and its delays."""
-        if request.route is not None and (len(self._held) >= _HELD_COUNT_MAX or self._held_size >= _HELD_SIZE_MAX):
+        """Keep a request until the next leader is known, so that the caller need not search for it."""
+        is_full = len(self._held) >= _HELD_COUNT_MAX or self._held_size >= _HELD_SIZE_MAX
+        # A request from this process has no route, and is exempt from the limits.
+        if is_full and request.route is not None:
             self._reject(request, status)
         else:
             self._held.append(_HeldRequest(self._threads.now() + POLL_TIMEOUT, request, status))
@@ -453,7 +479,8 @@ class Member(HostedMachine):
             )
             request.reply(Response(Status.REFUSED, refusal(error)).encode())
         elif status is Status.NOT_LEADER and self.restore_wait is not None:
-            # The session of a batch is from the old cluster, which may have run it. POSTPONED would deny that.
+            # POSTPONED promises that a request has not run. That is not certain for commands: their session is from the
+            # old cluster, which may have run them.
             status = Status.SESSION_EXPIRED if isinstance(request.operation, Commands) else Status.POSTPONED
             request.reply(Response(status, self.restore_wait).encode())
         else:
@@ -481,11 +508,15 @@ class Member(HostedMachine):
         return deadline
 
     def _tick_without_leader(self, now: float) -> None:
-        """Explain a blocked admission, or hand over if this peer is elected, but its replica has failed."""
+        """Run the periodic work of a peer that has no `Leader`.
+
+        If another cluster keeps this peer from being admitted, log that. If this peer is elected but cannot lead,
+        because its replica has failed, transfer the leadership.
+        """
         cluster = self._host.cluster()
         if not cluster.is_admitted:
             split = explain_split(self._host, now)
-            if split not in (None, self._logged_split):
+            if split is not None and split != self._logged_split:
                 self._logged_split = split
                 logger.warning("%s: %s", self._id, split)
         if cluster.is_leader and self.replica.failure is not None and now >= self._transfer_at:
@@ -496,9 +527,9 @@ class Member(HostedMachine):
         others = [peer_id for peer_id, _ in cluster.configuration.peers if peer_id != self._id]
         if not others:
             return
-        target = None
+        target = None  # The first attempt lets the engine choose.
         if self._transfer_count:
-            # The default target may have failed too, and have handed leadership back. So try each member in turn.
+            # The engine's choice may have a failed replica too, and have handed back. So try each member in turn.
             target = others[(self._transfer_count - 1) % len(others)]
         self._transfer_count += 1
         self._host.transfer_leadership(target, now, f"the replica of {self._id} has failed", is_planned=False)
@@ -510,6 +541,7 @@ class Member(HostedMachine):
         schemas = {name: read_schema(store.spaces, name) for name in definitions}
         stored = [(definitions[name], schema) for name, schema in schemas.items() if schema is not None]
         executor = self.executor
+        attribute_paths = [path for each in definitions.values() for path in each.attributes]
         return {
             "objects": {
                 "format": formats.FORMAT,
@@ -527,18 +559,13 @@ class Member(HostedMachine):
                 "jobs": {
                     path: jobs.summarize(store, path, self._threads.wall_seconds()) for path in jobs.queue_paths(store)
                 },
-                "tables": _table_sizes(store, [path for each in definitions.values() for path in each.attributes]),
+                "tables": _table_sizes(store, attribute_paths),
                 "versions": {
                     name: {"code": definitions[name].version, "data": None if schema is None else schema.version}
                     for name, schema in schemas.items()
                 },
                 "failedMigrations": {} if executor is None else executor.failure_summaries.copy(),
-                "waitingMigrations": {
-                    each.name: lagging
-                    for each, schema in stored
-                    if each.version > schema.version
-                    and (lagging := migration.lagging_members(schema, each.version, schema.members))
-                },
+                "waitingMigrations": _waiting_migrations(stored),
                 "outdated": [each.name for each, schema in stored if each.version < schema.version],
                 "orphans": self.orphans,
                 **self._invoker.status(),
@@ -561,8 +588,19 @@ class Member(HostedMachine):
         }
 
 
+def _waiting_migrations(stored: list[tuple[Definition, Schema]]) -> dict[str, list[str]]:
+    """Return, for each object whose upgrade must wait, the members that do not have the new code yet."""
+    waiting = {}
+    for definition, schema in stored:
+        if definition.version > schema.version:
+            lagging = migration.lagging_members(schema, definition.version, schema.members)
+            if lagging:
+                waiting[definition.name] = lagging
+    return waiting
+
+
 def _table_sizes(store: Store, paths: list[str]) -> dict[str, dict[str, int]]:
-    """Return the sizes of the attributes that are a `Table` or `Queue`. The paths come from the code, so are few."""
+    """Return the sizes of the attributes that are a `Table` or `Queue`. The code defines ``paths``, so they are few."""
     sizes = {}
     for path in paths:
         owner, _, name = path.rpartition(".")
@@ -573,9 +611,9 @@ def _table_sizes(store: Store, paths: list[str]) -> dict[str, dict[str, int]]:
 
 def check_format(log: LogBase, peer_id: str) -> None:
     """Raise ConfigurationError if the objects in a peer's log have an unsupported format."""
-    # The format never decreases along a log, so its ends have the oldest and the newest one.
+    # The format never decreases along a log, so checking its two ends covers the oldest and the newest format.
     indexes = range(log.first_index, log.last_index + 1)
-    _check_stored(next(iter(log.snapshot.chunks()), b""), peer_id)
+    _check_stored(_first_chunk(log.snapshot), peer_id)
     _check_stored(_first_payload(log, indexes), peer_id)
     _check_stored(_first_payload(log, reversed(indexes)), peer_id)
 
@@ -587,12 +625,16 @@ def _check_stored(data: bytes, peer_id: str) -> None:
         raise ConfigurationError(str(error)) from None
 
 
+def _first_chunk(snapshot: SnapshotBase) -> bytes:
+    return next(iter(snapshot.chunks()), b"")
+
+
 def _first_payload(log: LogBase, indexes: Iterable[int]) -> bytes:
-    """Return the data of the first STATE entry among some, or no bytes."""
+    """Return the data of the first STATE entry in the order of ``indexes``, or empty bytes if there is none."""
     for index in indexes:
-        entry = log.read(index, index, 0)
-        if entry.type(0) == EntryType.STATE:
-            return entry.payload(0)
+        batch = log.read(index, index, size_max=0)
+        if batch.type(0) == EntryType.STATE:
+            return batch.payload(0)
     return b""
 
 
@@ -602,9 +644,11 @@ def _load(snapshot: SnapshotBase) -> State:
     chunks = iter(snapshot.chunks())
     first = next(chunks, b"")
     if not first.startswith(SNAPSHOT_MAGIC):
+        # This raises a more specific error if the snapshot has objects in another format.
         formats.check(first, f"the snapshot up to entry {snapshot.index}")
         raise CorruptionError("it does not contain replicated objects")
-    for chunk in itertools.chain([first[len(SNAPSHOT_MAGIC) :]], chunks):
+    loader.feed(first[len(SNAPSHOT_MAGIC) :])
+    for chunk in chunks:
         loader.feed(chunk)
     store = loader.finish()
     return State(Position(store.origin, snapshot.term, snapshot.index), store)

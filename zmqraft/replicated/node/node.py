@@ -4,8 +4,9 @@ A *member* runs a Raft peer, and applies its own log. An *observer* copies the l
 entries. A *standby* is a further process with the id of a member, such as a web worker. It acts as an observer until it
 can lock the data directory, and then becomes the member.
 
-The background work consists of routines: generators that yield a request or a time to sleep until. They all run in the
-thread of one `CallSession`, beginning with `Node._run`.
+The background work consists of *routines*. A routine is a generator that yields either a request, to receive the
+response, or the time until which it wants to sleep. All routines run in the thread of one `CallSession`, which sends
+their requests to the leader. The first routine is `Node._run`.
 """
 
 from __future__ import annotations
@@ -57,13 +58,14 @@ logger = get_logger(__name__)
 _TAKEOVER_INTERVAL: Final = 0.5
 #: Seconds between checks of a local condition during startup or a repair.
 _CHECK_INTERVAL: Final = 0.01
-#: Seconds between checks for a changed schema.
+#: Seconds between checks for a changed schema, which may add *orphans*: stored names that this code lacks.
 _ORPHANS_INTERVAL: Final = 1.0
 #: Seconds before a failed background request is retried.
 _RETRY_DELAY: Final = 0.5
 #: Seconds after which a starting node logs what it is waiting for.
 _WARNING_DELAY: Final = 1.5
-#: The reason is updated more often than it is logged, for the calls that time out meanwhile.
+#: How many times `Node.problem` is updated per `_WARNING_DELAY`. A call that times out reports that reason, so it must
+#: be more current than the log.
 _EXPLANATIONS_PER_WARNING: Final = 15
 #: An observer is not ready if the leader has not responded for this many seconds.
 _CONTACT_TIMEOUT: Final = 2.0
@@ -116,8 +118,9 @@ class NodeConfig:
     #: Canonical URLs of members, by id.
     peers: Mapping[str, str]
     secret: bytes
-    #: Builds the peer of a member. None for an observer. Its second argument returns whether to abort the start. If
-    #: another process holds the data directory, it raises a ConfigurationError whose cause is a BlockingIOError.
+    #: The function that builds the peer of a member, or None for an observer. It receives the state machine, and a
+    #: function that returns whether to abort the start. If another process holds the data directory, it raises a
+    #: ConfigurationError whose cause is a BlockingIOError.
     open_peer: Callable[[Member, Callable[[], bool]], RaftPeer] | None = None
     #: URLs by id that override those that the cluster advertises.
     local_urls: Mapping[str, str] = field(default_factory=dict)
@@ -127,7 +130,7 @@ class NodeConfig:
 
 
 class Node:
-    """A replica of the objects in ``catalog``, and what keeps it up to date. Thread-safe."""
+    """A replica of the objects in ``catalog``, and the background work that keeps it up to date. Thread-safe."""
 
     def __init__(self, config: NodeConfig, catalog: Catalog, platform: NodePlatform) -> None:
         self.id = config.id
@@ -142,38 +145,43 @@ class Node:
         self.peer: RaftPeer | None = None
         #: Completes when the node has caught up for the first time, or has stopped before that.
         self.started: Future[None] = Future()
-        self.started.set_running_or_notify_cancel()
-        #: Until then, the likely reason for the wait, if known.
+        self.started.set_running_or_notify_cancel()  # Nobody may cancel it.
+        #: While `started` is pending, the likely reason for the wait, if it is known.
         self.problem: str | None = None
         #: Called in any thread after the state, the routing or the phase has changed.
         self.on_change: Callable[[], None] = lambda: None
         #: Called in the peer's thread with the id of a new leader, or None, and the reason.
         self.on_leader: Callable[[str | None, str], None] = lambda leader_id, reason: None
         self.config = config
-        # From `open_peer` until that peer is started.
+        # The state machine and the peer that `open_peer` has created, until `_take_over` starts that peer.
         self._opened: tuple[Member, RaftPeer] | None = None
         # Reentrant, because a signal handler may close the peer.
         self._lock = threading.RLock()
         self._error: BaseException | None = None
         self._session = self.new_session()
         self._driver: SessionDriver | None = None
-        # The tasks that a change of the routing or a failure of the replica wakes.
+        # The tasks to wake when the routing changes, or the replica fails.
         self._reactive: list[Task] = []
-        # The routing and the number of failures to which they last reacted.
+        # The routing and the replica's number of failures when those tasks were last woken.
         self._seen: tuple[Routing | None, int] = (None, 0)
+        # When the leader last responded to `_follow`. A member does not use this.
         self._contact_at = -math.inf
 
     def new_session(self) -> CallSession:
         """Return a session for requests to the leader. Its owner must pass it each new `routing`."""
         config = self.config
-        peers: list[tuple[str | None, str]] = [*{**config.peers, **config.local_urls}.items()]
+        urls = {**config.peers, **config.local_urls}
+        peers: list[tuple[str | None, str]] = [*urls.items()]
         session = CallSession(peers, config.secret, config.id)
         session.local_urls = dict(config.local_urls)
         return session
 
     @property
     def members(self) -> tuple[tuple[str, str], ...]:
-        """The members that the node's own session has found. Other sessions need them once their seeds are gone."""
+        """The members that the node's own session has found, as ``(id, url)``.
+
+        Other sessions need this list in case all the peers in the configuration file have been removed.
+        """
         return self._session.members
 
     @property
@@ -193,7 +201,7 @@ class Node:
 
     @property
     def failed_upgrades(self) -> list[str]:
-        """The objects whose upgrade has failed with the code of this process. A fix has not failed yet."""
+        """The objects whose upgrade has failed with the code of this process. Failures of other code are ignored."""
         spaces = self.replica.state.store.spaces
         failed = []
         for name, definition in self.catalog.definitions.items():
@@ -229,7 +237,10 @@ class Node:
             self.phase = Phase.RUNNING
 
     def start(self) -> None:
-        """Start after `claim_start`. Raises the errors of `build_peer` and `ZmqRaft.start`; then call `close`."""
+        """Start the node, after `claim_start`.
+
+        This raises the errors of `build_peer` and `ZmqRaft.start`. After an error, the caller must call `close`.
+        """
         if self.role is NodeRole.STANDBY:
             if (member := self._take_over()) is not None:
                 self.replica = member.replica
@@ -245,7 +256,7 @@ class Node:
 
     def close(self) -> None:
         """Stop the node, and wait until its peer has released the data directory. Idempotent."""
-        self._stop(Phase.CLOSED, None)
+        self._stop(Phase.CLOSED, error=None)
         if self._driver is not None:
             self._driver.close()
         if (opened := self._opened) is not None:
@@ -267,17 +278,21 @@ class Node:
         self._on_change()
 
     def open_peer(self, stopped: Callable[[], bool]) -> RaftPeer:
-        """Lock and open the data directory. Call this before `start` to fail instead of standing by."""
+        """Lock and open the data directory.
+
+        If another process holds the directory, `start` makes this node a standby. To get an error instead, call this
+        method before `start`.
+        """
         assert self.config.open_peer is not None
         member = Member(self.id, self.catalog, self.config.limits, self.platform, self._on_change)
-        # A standby worker has already checked its code.
+        # A standby worker that has caught up has already checked its code against the data.
         member.is_verified = self.started.done()
         peer = self.config.open_peer(member, stopped)
         self._opened = (member, peer)
         return peer
 
     def _take_over(self) -> Member | None:
-        """Become the member, unless another process is."""
+        """Become the member, and return its state machine. Return None if another process holds the data directory."""
         try:
             if self._opened is None:
                 self.open_peer(lambda: self.phase is not Phase.RUNNING)
@@ -289,6 +304,7 @@ class Node:
         member, peer = self._opened
         self._opened = None
         try:
+            # The lambda looks up `on_leader` at each event, because the channel assigns that attribute.
             peer.on("leader", lambda leader_id, reason: self.on_leader(leader_id, reason))
             peer.on("close", partial(self._on_peer_closed, peer))
             peer.start()
@@ -302,7 +318,8 @@ class Node:
             peer.close()
             raise
         if peer.error is not None:
-            self._on_peer_closed(peer)  # It has failed before it was registered.
+            # The peer may have failed before `self.peer` was set, in which case its "close" event was ignored.
+            self._on_peer_closed(peer)
         self._on_change()
         return member
 
@@ -311,17 +328,19 @@ class Node:
             self._stop(Phase.FAILED, peer.error)
 
     def _on_change(self) -> None:
+        """Notify the application, and wake the background tasks if the change concerns them. Runs in any thread."""
         self.on_change()
         member = self.member
         seen = (None, 0) if member is None else (member.routing, member.replica.failure_count)
-        if self._driver is not None and (seen != self._seen or self.phase is not Phase.RUNNING):
+        must_react = seen != self._seen or self.phase is not Phase.RUNNING
+        if must_react and self._driver is not None:
             self._seen = seen
             self._driver.post(self._react)
 
     # --- background work; in the session's thread ---------------------------------------------------------------------
 
     def _begin(self, now: float) -> None:
-        # Set the routing before the first request, or a member would dial itself.
+        # Set the routing before the first request. Without it, a member would connect to itself through a socket.
         self._react(now)
         self._spawn(self._run())
 
@@ -333,6 +352,8 @@ class Node:
             task.wake()
 
     def _spawn(self, routine: Routine[None]) -> Task:
+        """Start a routine. If it raises an exception, the node fails."""
+
         def guarded() -> Routine[None]:
             try:
                 yield from routine
@@ -355,6 +376,7 @@ class Node:
         yield self.platform.now() + seconds
 
     def _run(self) -> Routine[None]:
+        """The main routine. It follows the leader unless this node is the member, and starts a member's routines."""
         self._spawn(self._explain_wait())
         if self.member is None:
             tasks = [self._spawn(self._follow(self.replica)), self._spawn(self._catch_up(self.replica))]
@@ -366,7 +388,8 @@ class Node:
         assert self.member is not None
         assert self.peer is not None
         self._reactive = [self._spawn(self._report(self.member)), self._spawn(self._repair(self.member, self.peer))]
-        # The peer must not seem ready before it may vote, or a rolling deploy would replace the next disk.
+        # A peer that has started without data may vote only once it is admitted. It must not seem ready before that,
+        # because a rolling deploy would go on to replace the next peer's disk.
         while not self.peer.is_admitted:
             yield from self._sleep(_CHECK_INTERVAL)
         while not (yield from self._announce(self.member)):
@@ -375,6 +398,7 @@ class Node:
         yield from self._track_orphans(self.member)
 
     def _await_takeover(self) -> Routine[None]:
+        """Try to become the member until that succeeds. Each new error is logged once."""
         logged = ""
         while self.member is None:
             yield from self._sleep(_TAKEOVER_INTERVAL)
@@ -394,14 +418,16 @@ class Node:
             yield from self._sleep(_WARNING_DELAY / _EXPLANATIONS_PER_WARNING)
             if self.started.done():
                 return
-            # A peer that is not admitted logs its own reason, and so does the member on behalf of a standby worker.
+            # Nothing is logged for a peer that is not admitted, because that peer logs the reason itself.
             if self.peer is not None and not self.peer.is_admitted:
                 self.problem = "it is not admitted yet, and its log says why"
                 continue
             problem = self._session.explain()
             self.problem = self._session.postponement or problem
             is_due = count % _EXPLANATIONS_PER_WARNING == 0
-            if is_due and self.role is not NodeRole.STANDBY and problem not in (None, logged):
+            is_new = problem is not None and problem != logged
+            # A standby worker logs nothing, because the process that is the member logs the same problem.
+            if is_due and is_new and self.role is not NodeRole.STANDBY:
                 logged = problem
                 logger.warning("%s: waiting for a majority: %s", self.id, logged)
 
@@ -410,9 +436,11 @@ class Node:
         position: Position | None = None
         while position is None or not replica.state.position.covers(position):
             try:
-                # Ask again while the origins differ, since the cluster may have been bootstrapped again.
+                # Ask the leader for its position. Ask again if the replica has another origin (the id of a cluster's
+                # first transaction; empty before that), since the cluster may have been bootstrapped again.
                 if position is None or replica.state.position.origin not in (b"", position.origin):
-                    position = (yield from self._request(lambda: REFRESH)).position
+                    response = yield from self._request(lambda: REFRESH)
+                    position = response.position
                     continue
             except (AccessDeniedError, ReplicaFailedError) as error:
                 self._stop(Phase.FAILED, error)
@@ -432,7 +460,7 @@ class Node:
                 self.started.set_result(None)
 
     def _check_code(self, store: Store) -> None:
-        """Log how the code differs from the data. Raises SchemaError if it must not start."""
+        """Log how the code differs from the data. Raises SchemaError if the node must not start with this code."""
         report = compatibility.check(self.catalog, store, expects_all_objects=self.role is not NodeRole.OBSERVER)
         if not self.started.done():
             report.verify()
@@ -472,23 +500,30 @@ class Node:
 
     def _announcement(self, member: Member) -> Announce:
         wall_us = int(self.platform.wall_seconds() * 1e6)
-        return Announce(self.id, wall_us, member.manifest, formats.SUPPORTED[0], formats.SUPPORTED[-1])
+        return Announce(
+            self.id, wall_us, member.manifest, format_min=formats.SUPPORTED[0], format_max=formats.SUPPORTED[-1]
+        )
 
     def _report(self, member: Member) -> Routine[None]:
+        """Announce this member regularly, and at once after a timeout or a change of the routing."""
         while True:
             routing = member.routing
-            if (yield from self._announce(member)) and routing is member.routing:
+            is_done = yield from self._announce(member)
+            if is_done and routing is member.routing:
                 yield from self._sleep(REPORT_INTERVAL)
 
     def _repair(self, member: Member, peer: RaftPeer) -> Routine[None]:
         """Whenever the replica has failed, copy the leader's state, and continue from there with the local log."""
         while True:
             while member.replica.failure is None:
-                yield math.inf
+                yield math.inf  # Sleep until `_react` wakes this task.
             index = max(member.last_applied, member.replica.state.position.log_index)
-            member.resume_from((yield from self._copy_state(index)))
+            state = yield from self._copy_state(index)
+            member.resume_from(state)
+            del state  # It would keep its records alive after later entries have replaced them.
             logger.warning("%s: repaired the objects with a copy from the leader", self.id)
-            # Otherwise, a restart could replay the same failure. This fails until the replica and the log are level.
+            # Compact the log, so that a restart cannot replay the entry that has failed. The compaction needs retries,
+            # because it fails until the replica and the local log are at the same index.
             is_compacted = False
             while not is_compacted and not member.has_failed:
                 compaction = peer.compact(force=True)
@@ -499,16 +534,18 @@ class Node:
                     yield from self._sleep(_RETRY_DELAY)
 
     def _follow(self, replica: Replica) -> Routine[None]:
-        """Feed a replica from the leader."""
+        """Keep the replica of an observer or a standby current: copy the leader's state, and then poll for entries."""
         while True:
-            replica.replace((yield from self._copy_state(replica.state.position.log_index)), force=True)
+            state = yield from self._copy_state(replica.state.position.log_index)
+            replica.replace(state, force=True)
+            del state  # It would keep its records alive after later entries have replaced them.
             while replica.failure is None:
                 self._contact_at = self.platform.now()
                 position = replica.state.position
                 try:
                     response = yield from self._request(partial(ReadEntries, position.log_index, position.term))
                     if response.value is None or response.position.origin != position.origin:
-                        break
+                        break  # The leader's log does not continue from this replica, so copy the state again.
                     if response.value:
                         batch = unpack(position.log_index + 1, *response.value)
                         self._learn_members(batch)
@@ -516,7 +553,7 @@ class Node:
                 except NotSupportedError:
                     raise
                 except (RequestError, RemoteProtocolError):
-                    # If the cause persists, copying the state reports it.
+                    # The error is not logged here. If its cause persists, `_copy_state` logs it.
                     yield from self._sleep(_RETRY_DELAY)
                     break
 
@@ -527,7 +564,7 @@ class Node:
             self._session.learn([*configuration.urls.items()])
 
     def _copy_state(self, index: int) -> Routine[State]:
-        """Return a copy of the leader's state, which is not older than ``index`` unless the leader's log is."""
+        """Return a copy of the leader's state. It includes entry ``index``, unless the leader lacks that entry."""
         logged = ""
         while True:
             try:
@@ -543,7 +580,7 @@ class Node:
                 yield from self._sleep(_RETRY_DELAY)
 
     def _read_snapshot(self, index: int) -> Routine[State | None]:
-        """Fetch a state part by part. Return None if the leader no longer has the one that it began to send."""
+        """Fetch a state part by part. Return None if the leader has meanwhile discarded that state."""
         loader = SnapshotLoader()
         first: Position | None = None
         while True:

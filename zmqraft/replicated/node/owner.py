@@ -1,8 +1,11 @@
 """Detects that a standby worker has other code than the process that owns the data directory and runs the commands.
 
-The owner describes itself in a file, since both are on one host, and a replicated copy would lag behind a restart.
-It holds a lock on the file, which tells it apart from one that a killed owner has left behind.
-The file only serves this diagnosis, so errors in reading or writing it are ignored.
+Several processes on one host, such as web workers, may share a peer id. The *owner* is the one that has locked the data
+directory. The others are *standby workers*, which send their calls to the cluster until they can take over.
+
+The owner describes its code in a file. A replicated description would be out of date just after a restart. The owner
+also holds a lock on the file, so that a file without a lock is known to be left from a dead process. The file serves
+only this diagnosis, so errors in reading or writing it are ignored.
 """
 
 from __future__ import annotations
@@ -35,13 +38,14 @@ _FILE_NAME: Final = "owner.json"
 _WARNING_INTERVAL: Final = 60.0
 _SCALARS: Final = (type(None), bool, int, float, str, bytes)
 
-#: The classes by object path of each owner in this process, by the real path of its file.
+#: The owners in this process. Each key is the real path of an owner's file. Each value maps the paths of that owner's
+#: objects to their classes.
 _local_owners: dict[str, dict[str, type]] = {}
 call_after_fork(_local_owners.clear)
 
 
 class Candidate:
-    """A peer object that owns a data directory, or stands by for it."""
+    """A peer that either owns a data directory, or is a standby worker that may take it over."""
 
     def __init__(self, peer_id: str, directory: Path, catalog: Catalog) -> None:
         self._peer_id = peer_id
@@ -54,31 +58,34 @@ class Candidate:
 
     @contextlib.contextmanager
     def owning(self, inner: contextlib.AbstractContextManager[object] | None) -> Iterator[None]:
-        """Describe this process as the owner, and enter ``inner``. The directory must be locked meanwhile."""
+        """Describe this process as the owner, and enter ``inner``. The caller must hold the lock on the directory."""
         _local_owners[str(self._path)] = self._classes
         resources = contextlib.ExitStack()
         with contextlib.suppress(OSError):
             self._path.unlink(missing_ok=True)
             file = resources.enter_context(self._path.open("wb", buffering=0))
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            file.write(json.dumps({"pid": os.getpid(), "created": self._created_at, "code": self._digests}).encode())
+            description = {"pid": os.getpid(), "created": self._created_at, "code": self._digests}
+            file.write(json.dumps(description).encode())
         try:
             with resources, inner or contextlib.nullcontext():
                 yield
         finally:
-            # A forked child has no entry, and must leave the file of its parent.
+            # A forked child has no entry in `_local_owners`. It must not delete the file, which belongs to its parent.
             if _local_owners.pop(str(self._path), None) is not None:
                 with contextlib.suppress(OSError):
                     self._path.unlink()
 
     def check_owner(self) -> None:
-        """Warn if the owner has other code. It is not an error, since a graceful reload starts the new workers first.
+        """Warn if the owner has other code. This is no error, since a graceful reload starts the new workers first.
 
         Raises:
-            ConfigurationError: The owner is in this process, so it would never end, and a class was redefined since.
+            ConfigurationError: The owner is in this process, and a class has been redefined since it started. A
+                warning is not enough then, because no reload would ever replace that owner.
         """
-        classes = _local_owners.get(str(self._path), {})
-        paths = [path for path, cls in classes.items() if self._classes.get(path, cls) is not cls]
+        owner_classes = _local_owners.get(str(self._path), {})
+        own_classes = self._classes
+        paths = [path for path, cls in owner_classes.items() if path in own_classes and own_classes[path] is not cls]
         if paths:
             raise ConfigurationError(
                 f"this process already runs the peer {self._peer_id!r} in {self._path.parent}, with another definition "
@@ -86,18 +93,21 @@ class Candidate:
                 "restart the process (in a notebook, the kernel)"
             ) from None
         warning = self._describe_difference()
-        if warning and (warning != self._warning or time.monotonic() >= self._warned_at + _WARNING_INTERVAL):
+        if warning is None:
+            return
+        if warning != self._warning or time.monotonic() >= self._warned_at + _WARNING_INTERVAL:
             self._warning = warning
             self._warned_at = time.monotonic()
             logger.warning("%s: %s", self._peer_id, warning)
 
     def _describe_difference(self) -> str | None:
+        """Return a warning if a running owner has other code, or None."""
         try:
             with self._path.open("rb") as file:
                 owner = json.load(file)
                 with contextlib.suppress(BlockingIOError):
                     fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-                    return None  # Its writer is dead.
+                    return None  # The file was not locked, so the process that wrote it is dead.
             pid = owner["pid"]
             is_older = owner["created"] < self._created_at
             digests = dict(owner["code"])
@@ -120,12 +130,15 @@ def code_digest(cls: type) -> str:
     """
     digest = hashlib.sha256()
     pending = list[object]([cls])
+    # By id. The values are kept alive, so that their ids cannot be reused.
     seen = dict[int, object]()
     packages = {base.__module__.partition(".")[0] for base in cls.__mro__}
     while pending:
         value = pending.pop()
         if type(value) in _SCALARS:
-            digest.update(ascii(hex(value) if type(value) is int else value).encode())
+            if type(value) is int:
+                value = hex(value)  # Python refuses to convert a huge integer to decimal digits.
+            digest.update(ascii(value).encode())
         elif id(value) not in seen:
             seen[id(value)] = value
             pending.extend(_parts(value, packages))
@@ -138,7 +151,8 @@ def _parts(value: Any, packages: set[str]) -> Iterator[object]:
     if kind is tuple:
         yield from value
     elif kind is frozenset:
-        yield from sorted((each for each in value if type(each) in _SCALARS), key=repr)
+        scalars = [each for each in value if type(each) in _SCALARS]
+        yield from sorted(scalars, key=repr)  # The order of a set differs between processes.
     elif kind is CodeType:
         yield from (value.co_code, *value.co_names, *value.co_consts)
     elif kind is property:
@@ -155,22 +169,27 @@ def _parts(value: Any, packages: set[str]) -> Iterator[object]:
 
 def _function_parts(function: FunctionType, packages: set[str]) -> Iterator[object]:
     """Yield a function's code, defaults and closure, and the constants and callables that it names."""
-    yield from (function.__code__, function.__defaults__, *(function.__kwdefaults__ or {}).values())
+    yield function.__code__
+    yield function.__defaults__
+    keyword_defaults = function.__kwdefaults__ or {}
+    yield from keyword_defaults.values()
     for cell in function.__closure__ or ():
         with contextlib.suppress(ValueError):  # The variable is unassigned.
             yield cell.cell_contents
     names = [*_names(function.__code__)]
     own_scope = function.__globals__
     # A name may also be an attribute of one of the application's modules, as in `config.LIMIT`.
-    modules = [vars(own_scope[name]) for name in names if type(own_scope.get(name)) is ModuleType]
-    other_scopes = [each for each in modules if _is_application(each.get("__name__"), packages)]
+    module_scopes = [vars(own_scope[name]) for name in names if type(own_scope.get(name)) is ModuleType]
+    other_scopes = [each for each in module_scopes if _is_application(each.get("__name__"), packages)]
     for scope in (own_scope, *other_scopes):
         for name in names:
+            # Constants are recognized by their upper-case names. Other variables may differ between processes.
             if name in scope and (name.isupper() or callable(scope[name])):
                 yield scope[name]
 
 
 def _class_parts(cls: type) -> Iterator[object]:
+    """Yield the bases of a class, and the names and values of its methods, public attributes and constants."""
     yield from cls.__bases__
     for name, member in [*vars(cls).items()]:
         if callable(member) or not name.startswith("_") or name.isupper():
@@ -178,6 +197,7 @@ def _class_parts(cls: type) -> Iterator[object]:
 
 
 def _names(code: CodeType) -> Iterator[str]:
+    """Yield the global and attribute names that a code object uses, including those in nested functions."""
     yield from code.co_names
     for each in code.co_consts:
         if isinstance(each, CodeType):
@@ -189,4 +209,8 @@ def _is_application(module: object, packages: set[str]) -> bool:
     package, _, _ = str(module).partition(".")
     if package == "zmqraft" or package in sys.stdlib_module_names:
         return False
-    return package in packages or "-packages" not in str(getattr(sys.modules.get(package), "__file__", ""))
+    if package in packages:
+        return True
+    file_path = str(getattr(sys.modules.get(package), "__file__", ""))
+    # Installed libraries are in a directory named site-packages or dist-packages.
+    return "-packages" not in file_path

@@ -1,4 +1,9 @@
-"""The `Channel` of a `Peer` or an `Observer`, which also decides what state their objects show."""
+"""The `Channel` of a `Peer` or an `Observer`, which also decides what state their objects show.
+
+A channel carries the application's calls to the leader, through a `CallSession`. Its *driver* runs that session, either
+in an I/O thread or in an event loop. The *first catch-up* is the moment at which the replica has everything that was
+committed before the start. Until then, the objects cannot be read, and no call is sent.
+"""
 
 from __future__ import annotations
 
@@ -19,15 +24,18 @@ from zmqraft.replicated.node.node import Node, Phase
 from zmqraft.replicated.store.records import Store
 from zmqraft.replicated.store.view import View
 
-#: Python 3.11 is slow to look up the members of an enum.
+#: An alias for the hot path, because Python 3.11 is slow to look up the members of an enum.
 _RUNNING: Final = Phase.RUNNING
 
 
 class ReplicaChannel(Channel):
     """Connects a node with the application: its objects, its calls and its callbacks.
 
-    If ``is_stepwise``, the objects only advance in the driver's thread. In an event loop, that is between two awaits.
-    Otherwise, a read waits up to ``timeout`` seconds for the first catch-up.
+    Args:
+        node: The node whose replica the objects show.
+        is_stepwise: Whether the objects move on to a newer state only in the driver's thread. In an event loop, they
+            then change only while the application awaits something. If false, each read sees the latest state.
+        timeout: The seconds for which a read waits for the first catch-up. A stepwise read never waits.
     """
 
     def __init__(self, node: Node, *, is_stepwise: bool, timeout: float) -> None:
@@ -35,36 +43,43 @@ class ReplicaChannel(Channel):
         self.node = node
         self.random = node.platform.random
         self.events = Emitter()
-        #: Called in the driver's thread after the objects have changed, or the node has stopped.
+        #: The functions to call in the driver's thread after the objects have changed, or the node has stopped. The
+        #: dict serves as an ordered set.
         self.watchers: dict[Callable[[], None], None] = {}
         self._is_stepwise = is_stepwise
         self._timeout = timeout
-        # The id of the process that has passed `_check_readable`.
+        # The id of the process that has passed `_check_readable`, or 0. One comparison with it lets a read skip the
+        # check, but still detects a fork.
         self._reader_id = 0
         # The "leader" events that wait for the first catch-up, because their callbacks may read the objects.
         self._leader_events: deque[tuple[str | None, str]] = deque()
-        # The store that stepwise objects show until `advance`. While nobody reads them, a change needs no wakeup.
+        # The store that stepwise objects show until the next `advance`. It is None until they are read again, and in
+        # that time, a change of the replica need not wake the driver.
         self._shown: Store | None = None
         self._shown_lock = threading.RLock()
+        # The routing and the members that were last passed to the session.
         self._routing: Routing | None = None
         self._members = node.members
+        # Whether `_on_change` has scheduled an `_update` that has not run yet.
         self._is_posted = False
         self._is_open = False
+        # Whether the "failure" event has been emitted.
         self._has_failed = False
+        # A call completes only once the objects show its effect.
         self.session.applied = self.advance
         # Hold all calls until the first catch-up, because code that does not fit the data must not write.
         self.session.held_by = self._problem
-        #: `view`, and those of the objects that a test peer had before a deploy.
+        #: The current `view`. For a test peer, also the views of the objects that it had before each deploy.
         self.views: list[View] = []
         self.adopt_objects()
 
     def adopt_objects(self) -> None:
-        """Let the objects in the node's catalog show its state."""
+        """Attach the objects in the node's catalog to a new `View`, so that they show the replica's state."""
         node = self.node
         latest = self._stepwise_store if self._is_stepwise else self._store
         view = View(node.catalog, latest, node.platform.wall_seconds)
         self.view = view
-        view.is_starting = not self._reader_id
+        view.is_starting = self._reader_id == 0
         view.is_in_use = lambda: node.phase is _RUNNING and self.view is view
         view.adopt(node.catalog)
         self.views.append(view)
@@ -89,8 +104,10 @@ class ReplicaChannel(Channel):
     def check(self) -> None:
         check_not_in_command()
         self.check_process()
-        if self.node.phase is not _RUNNING and (error := self.node.error) is not None:
-            raise error
+        if self.node.phase is not _RUNNING:
+            error = self.node.error
+            if error is not None:
+                raise error
         if self._is_open:
             self.driver.check()
         if self.view.pinned() is not None:
@@ -108,11 +125,13 @@ class ReplicaChannel(Channel):
         return started.done() and started.exception() is None
 
     def _check_readable(self) -> None:
-        """Wait for the first catch-up if the caller may block, and raise unless it has happened."""
+        """Wait for the first catch-up if the caller may block, and raise an error if it has not happened."""
         self.check_process()  # In a forked child, the state would never change again.
         node = self.node
-        # The catch-up depends on the library's own threads, which can get here through a callback or a log handler.
-        may_wait = not self._is_stepwise and not threading.current_thread().name.lower().startswith("zmqraft")
+        # The library's own threads must not wait, because the catch-up depends on them. They can get here through a
+        # callback or a log handler.
+        is_library_thread = threading.current_thread().name.lower().startswith("zmqraft")
+        may_wait = not self._is_stepwise and not is_library_thread
         if may_wait and node.phase is _RUNNING and not self.has_caught_up:
             futures.wait([node.started], min(self._timeout, threading.TIMEOUT_MAX))
         if not self.has_caught_up:
@@ -152,13 +171,19 @@ class ReplicaChannel(Channel):
             self._check_readable()
         if (store := self._shown) is None:
             with self._shown_lock:
-                store = self._shown = self._shown or self.node.replica.state.store
+                # Another thread may have chosen a store since the check above.
+                store = self._shown or self.node.replica.state.store
+                self._shown = store
         return store
 
     def advance(self) -> Position:
-        """Let the objects show the latest state, and return its position. If stepwise, use the driver's thread."""
+        """Let the objects show the latest state, and return its position.
+
+        For stepwise objects, only the driver's thread may call this.
+        """
         position = self.node.replica.state.position
-        # A blocking caller gets here on the direct path, where it must hold no lock that other threads need.
+        # Take the lock only for stepwise objects. A blocking caller may run this method in its own thread (the *direct
+        # path*; see `caller.direct`), where it must hold no lock that other threads need.
         if self._is_stepwise:
             with self._shown_lock:
                 self._shown = None
@@ -169,20 +194,25 @@ class ReplicaChannel(Channel):
         self.driver.post(self._update)
 
     def _on_change(self) -> None:
+        """Handle a change of the node, in any thread. Wake the driver only if the change matters to it."""
         node = self.node
         if (wake_caller := self.session.wake_caller) is not None:
             wake_caller()
         with self._shown_lock:
             has_waiters = self.session.is_waiting or self.watchers
             is_awaited = self._shown is not None or has_waiters
-        if (wake_caller or has_waiters) and node.member and node.member.peer:
+        # While someone waits for entries, the applier thread must not rest between batches.
+        is_urgent = wake_caller or has_waiters
+        if is_urgent and node.member and node.member.peer:
             node.member.peer.hurry()
-        has_moved = node.routing is not self._routing or node.members is not self._members
-        if not self._is_posted and (is_awaited or has_moved or node.phase is not _RUNNING):
+        has_cluster_changed = node.routing is not self._routing or node.members is not self._members
+        needs_update = is_awaited or has_cluster_changed or node.phase is not _RUNNING
+        if needs_update and not self._is_posted:
             self._is_posted = True
             self.driver.post(self._update)
 
     def _update(self, now: float) -> None:
+        """Pass the node's changes on to the session, the watchers and the callbacks. Runs in the driver's thread."""
         self._is_posted = False
         self._routing = self.node.routing
         if self._members is not self.node.members:
@@ -198,7 +228,8 @@ class ReplicaChannel(Channel):
         for watcher in [*self.watchers]:
             watcher()
         while self._leader_events and self.has_caught_up:
-            self.events.emit("leader", *self._leader_events.popleft())
+            leader_id, reason = self._leader_events.popleft()
+            self.events.emit("leader", leader_id, reason)
         if self.node.phase is Phase.FAILED and not self._has_failed:
             self._has_failed = True
             self.events.emit("failure", self.node.error)

@@ -1,8 +1,9 @@
 """Fits an application's `StateMachineBase` to the host, so that its methods run one at a time, in one thread.
 
-That is the applier thread, or the peer's own thread for an inline state machine. The host passes it entries and
-snapshots. Messages, role changes and timers become jobs in the same queue. Queries wait in a `ReadQueue` instead, which
-the commit loop fills without the GIL, and run between jobs.
+That thread is the applier thread, or the peer's own thread for an inline state machine. It works through a queue of
+jobs, into which the `Host` puts entries and snapshots. The adapter adds messages, role changes and timers to the same
+queue. Queries wait in a `ReadQueue` instead, because the compiled commit loop can fill that without the GIL. They run
+between the jobs.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from zmqraft._logging import get_logger
 from zmqraft.api import SnapshotBase, StateMachineBase
@@ -39,28 +40,29 @@ _FRAME_OVERHEAD: Final = 64
 _QUERY_COUNT_MAX: Final = 4096
 #: Maximum total bytes of those batches per key.
 _QUERY_SIZE_MAX: Final = 32 * 1024 * 1024
-#: The bytes of unconfirmed responses at which no further queries run.
+#: No further queries run while this many bytes of responses wait for a quorum to confirm the leadership.
 _UNCONFIRMED_SIZE_MAX: Final = 16 * 1024 * 1024
 #: Seconds between calls of `StateMachineBase.status`.
 _STATUS_INTERVAL: Final = 0.25
 #: Seconds for which queries may run while entries wait.
 _QUERY_SLICE: Final = 0.01
-#: Seconds after which a batch of queries ends early. The client sends the others again.
+#: Seconds after which a batch of queries ends early. The client sends the remaining queries again.
 _BATCH_SECONDS: Final = 0.1
 #: Minimum seconds between the tracebacks of failed requests, which any client can provoke.
 _TRACEBACK_INTERVAL: Final = 1.0
 
 
 def overrides(machine: object, base: type, name: str) -> bool:
-    """Return whether a state machine has its own version of a method."""
+    """Return whether a state machine overrides the method ``name`` of the class ``base``."""
     method = getattr(machine, name)
     return getattr(method, "__func__", None) is not getattr(base, name)
 
 
 def primed(state: bytes | Iterable[bytes] | None) -> bytes | Iterable[bytes] | None:
-    """Return a snapshot that is detached from the state, before the next entry changes that.
+    """Return the result of `StateMachineBase.snapshot`, detached from the state, which the next entry will change.
 
-    A container is copied. Anything lazy runs up to its first chunk, so that a generator makes its own copy.
+    Bytes and containers are copied. An iterator is advanced to its first chunk. This gives a generator the chance to
+    copy the state now, before its first ``yield``.
     """
     if state is None:
         return None
@@ -69,7 +71,8 @@ def primed(state: bytes | Iterable[bytes] | None) -> bytes | Iterable[bytes] | N
     if isinstance(state, Collection):
         return [_frozen(chunk) for chunk in state]
     chunks = iter(state)
-    return _resume(_frozen(next(chunks, b"")), chunks)
+    first = _frozen(next(chunks, b""))
+    return _resume(first, chunks)
 
 
 def _frozen(chunk: Any) -> Any:
@@ -81,6 +84,14 @@ def _resume(first: bytes, rest: Iterator[bytes]) -> Iterator[bytes]:
     yield from rest
 
 
+class _Leadership(NamedTuple):
+    """One term in which this peer leads."""
+
+    reads: ReadQueue
+    #: The last index of the log at the election. Earlier leaders may have committed the entries up to there.
+    earlier_index: int
+
+
 class QueryBatch:
     """The queries of one message, and their results so far. Iteration ends once the response is full or overdue."""
 
@@ -90,7 +101,7 @@ class QueryBatch:
         self._explain = explain
         self._size = 0
         self.results: list[Result] = []
-        #: Whether the response has been given, so that no further query may run.
+        #: Whether the response was sent early, because a query hangs. No further query may run then.
         self.is_answered = False
 
     def __len__(self) -> int:
@@ -105,6 +116,7 @@ class QueryBatch:
 
     def add(self, value: object) -> None:
         """Record what the current query has returned."""
+        # The first branch is a fast path for the usual result, which needs no check.
         if type(value) is bytes and len(value) < REPLY_SIZE:
             self._size += len(value)
             self.results.append(value)
@@ -122,7 +134,7 @@ class QueryBatch:
 
 
 class MachineAdapter(HostedMachine):
-    """Runs a `StateMachineBase`, for which it is also the `PeerHandle`.
+    """Runs a `StateMachineBase` as a `HostedMachine`. The adapter is also the `PeerHandle` of that state machine.
 
     Raises:
         ConfigurationError: The state machine cannot apply entries.
@@ -147,17 +159,20 @@ class MachineAdapter(HostedMachine):
         self._status_at = -math.inf
         self._traceback_at = -math.inf
         self._is_status_queued = False
-        #: When `StateMachineBase.tick` is due. Only the state machine's thread lowers it.
+        #: When `StateMachineBase.tick` is due. Only the state machine's thread sets this time.
         self._tick_at = math.inf
         self._is_tick_queued = False
-        #: The term of a leadership that the state machine has yet to learn of, and the index that it must reach first.
+        #: Set while the state machine has yet to be told that this peer leads. It holds the term, and the index that
+        #: must be applied first.
         self._unannounced: tuple[int, int] | None = None
-        #: While this peer leads: its queries, and the index up to which earlier terms may have committed entries.
-        self._leadership: tuple[ReadQueue, int] | None = None
-        #: The queries that wait for their read index: the queue, the serial number, that index, and the two frames.
+        #: None unless this peer leads.
+        self._leadership: _Leadership | None = None
+        #: The queries that wait for their read index to be applied, as (queue, serial number, read index, table, data).
+        #: The table and the data are the two frames from `pack_queries`.
         self._queries: deque[tuple[ReadQueue, int, int, bytes, bytes]] = deque()
-        #: Fails the running query or message, with a reason.
+        #: A function that fails the running query or message. Its argument is the reason for the sender.
         self._fail_running: Callable[[str], None] | None = None
+        # Protects _message_count and _message_size, which count the custom messages that wait in the queue of jobs.
         self._messages_lock = threading.Lock()
         self._message_count = 0
         self._message_size = 0
@@ -201,7 +216,7 @@ class MachineAdapter(HostedMachine):
         return has_more
 
     def _run(self, method: Callable[..., object], *arguments: object) -> Any:
-        """Call a method of the state machine, so that the peer's thread can tell if it hangs."""
+        """Call a method of the state machine, and record the start, so that the peer's thread can detect a hang."""
         self.busy_since = self._host.now()
         try:
             return method(*arguments)
@@ -216,12 +231,14 @@ class MachineAdapter(HostedMachine):
 
     def _explain(self, what: str, error: BaseException) -> str:
         """Log the exception of a request, and return the message for its sender."""
-        # A malformed request is the sender's fault.
+        # A malformed request is the sender's fault, so it is not logged.
         is_malformed = isinstance(error, RemoteProtocolError)
-        if not is_malformed and (now := self._host.now()) >= self._traceback_at:
-            self._traceback_at = now + _TRACEBACK_INTERVAL
-            logger.warning("%s: the state machine failed on %s", self.id, what, exc_info=error)
-        # The text of the exception may contain data that the sender must not see.
+        if not is_malformed:
+            now = self._host.now()
+            if now >= self._traceback_at:
+                self._traceback_at = now + _TRACEBACK_INTERVAL
+                logger.warning("%s: the state machine failed on %s", self.id, what, exc_info=error)
+        # Send only the type of the exception. Its text may contain data that the sender must not see.
         remedy = "check the type and the frames of the message" if is_malformed else "see that peer's log"
         return f"the state machine of {self.id} raised {type(error).__name__}; {remedy}"
 
@@ -241,6 +258,7 @@ class MachineAdapter(HostedMachine):
             self._host.submit(partial(self._change_role, raft.role.value, raft.current_term, raft.log.last_index))
 
     def _change_role(self, role: str, term: int, last_index: int) -> None:
+        """Report a new role. A leader is told only once it has applied the entries of earlier terms."""
         self._unannounced = None
         if role == "leader":
             self._unannounced = (term, last_index)
@@ -250,7 +268,7 @@ class MachineAdapter(HostedMachine):
     def _announce_leadership(self, term: int, last_index: int) -> None:
         if self._host.last_applied >= last_index:
             self._unannounced = None
-            # After a long replay, the leadership may be over.
+            # Applying those entries may have taken so long that this peer no longer leads.
             if self._raft.is_leader and self._raft.current_term == term:
                 self._run(self._machine.on_role_change, "leader", term)
 
@@ -259,15 +277,19 @@ class MachineAdapter(HostedMachine):
     def _open_queries(self) -> None:
         host = self._host
         limits = (_QUERY_COUNT_MAX, _QUERY_SIZE_MAX, _UNCONFIRMED_SIZE_MAX)
-        reads = ReadQueue(self._raft.current_term, host.wakeup, (b"", b""), limits)
+        # Unlike replicated objects, these queries have no special headers by which the queue must recognize them.
+        headers = (b"", b"")
+        reads = ReadQueue(self._raft.current_term, host.wakeup, headers, limits)
+        # An inline state machine has no thread to wake, so its `Wakeup` runs the queries directly.
         reads.worker = Wakeup(self._serve_queries) if self.is_inline else host.applier_wakeup
-        self._leadership = (reads, self._raft.log.last_index)
+        self._leadership = _Leadership(reads, self._raft.log.last_index)
         host.engine.reads = reads
 
     def _close_queries(self) -> None:
+        """Stop accepting queries, and redirect the pending ones to the new leader."""
         if self._leadership is None:
             return
-        reads, _ = self._leadership
+        reads = self._leadership.reads
         self._leadership = None
         self._host.engine.reads = None
         redirect = encode_redirect(self._raft.known_leader_id)
@@ -290,11 +312,13 @@ class MachineAdapter(HostedMachine):
         host = self._host
         deadline = math.inf if self.is_inline else host.now() + _QUERY_SLICE
         while queries and not reads.is_full:
-            origin, serial, index, table, data = queries[0]
-            if origin is reads and index > host.last_applied:
+            queue, serial, index, table, data = queries[0]
+            # A query from the queue of an earlier term is dropped, because `_close_queries` has redirected it.
+            is_current = queue is reads
+            if is_current and index > host.last_applied:
                 break
             queries.popleft()
-            if origin is reads:
+            if is_current:
                 self._answer(reads, serial, table, data)
             if queries and host.now() >= deadline:
                 return True
@@ -304,7 +328,7 @@ class MachineAdapter(HostedMachine):
         try:
             batch = QueryBatch(unpack_queries(table, data), self._explain_query, self._host.now)
         except RemoteProtocolError:
-            reads.answer(serial, None)
+            reads.answer(serial, None)  # This removes the query without a reply.
             self._in_peer_thread(self._count_malformed)
             return
         self._fail_running = partial(self._fail_query, reads, serial, batch)
@@ -324,8 +348,10 @@ class MachineAdapter(HostedMachine):
         return self._explain("a query", error)
 
     def _fail_query(self, reads: ReadQueue, serial: int, batch: QueryBatch, reason: str) -> None:
+        """Respond from the peer's thread while a query hangs: with the results so far, and a failure for that query."""
         batch.is_answered = True
         results = [*batch.results, failure(RequestError, reason)]
+        # If the last query has returned just now, the failure would be one result too many.
         reads.answer(serial, encode_results(results[: len(batch)]))
         self._host.send_committed_replies()
 
@@ -359,7 +385,7 @@ class MachineAdapter(HostedMachine):
 
     def _fail_message(self, route: Route, reason: str) -> None:
         _, message_id = route
-        # A zmq-raft client would take the failure for a reply.
+        # Only a zmqraft client gets the failure. A zmq-raft client would mistake it for the state machine's reply.
         if message_id.startswith(CUSTOM_ID_PREFIX):
             self.send(route, [FAILED, reason.encode()])
 
@@ -389,12 +415,16 @@ class MachineAdapter(HostedMachine):
 
     def call_soon(self, callback: Callable[[], None]) -> None:
         """See `PeerHandle.call_soon`."""
-        self._host.call_soon(partial(self._host.submit, partial(self._run, callback)))
+        job = partial(self._run, callback)
+        # Only the peer's thread may submit a job.
+        self._host.call_soon(partial(self._host.submit, job))
 
     # --- timers and status --------------------------------------------------------------------------------------------
 
     def tick(self, now: float) -> float | None:
-        if self._has_status and now >= self._status_at and not (self.is_inline or self._is_status_queued):
+        # The status of a state machine in the applier thread is cached, so that a busy one cannot delay a request.
+        caches_status = self._has_status and not self.is_inline
+        if caches_status and now >= self._status_at and not self._is_status_queued:
             self._is_status_queued = True
             self._status_at = now + _STATUS_INTERVAL
             self._host.submit(self._refresh_status)
@@ -409,7 +439,7 @@ class MachineAdapter(HostedMachine):
         return None
 
     def _expire_tick(self) -> None:
-        """End the deadline. `run_due` follows, as after every job."""
+        """Clear the expired deadline. The tick itself runs in `run_due`, which follows every job."""
         self._tick_at = math.inf
         self._is_tick_queued = False
 
@@ -417,14 +447,16 @@ class MachineAdapter(HostedMachine):
         due = self._run(self._machine.tick, self._host.now())
         previous = self._tick_at
         self._tick_at = math.inf if due is None else float(due)
-        # The peer's thread reads a later deadline when the previous one expires.
+        # The peer's thread must be told only about an earlier deadline. It finds a later one when it wakes up for the
+        # previous deadline.
         if self._tick_at < previous:
             self._host.call_soon(self._host.schedule_tick)
 
     def _refresh_status(self) -> None:
         try:
-            # A deep copy, which later entries cannot change.
-            self._status = json.loads(json.dumps(dict(self._run(self._machine.status))))
+            status = dict(self._run(self._machine.status))
+            # The round trip through JSON makes a deep copy, which later entries cannot change.
+            self._status = json.loads(json.dumps(status))
         except Exception as error:
             self._status = {"stateMachineError": f"status() has failed: {shown(error)}"}
         self._is_status_queued = False
@@ -436,5 +468,5 @@ class MachineAdapter(HostedMachine):
 
 
 def hosted(machine: StateMachineBase | HostedMachine) -> HostedMachine:
-    """Return a state machine of either kind as the host needs it."""
+    """Return a state machine as a `HostedMachine`, wrapping it in a `MachineAdapter` if necessary."""
     return machine if isinstance(machine, HostedMachine) else MachineAdapter(machine)

@@ -5,17 +5,18 @@ The peer keeps serving clients during all steps:
 1. The state machine captures its state between two batches.
 2. A background thread writes the captured state to a snapshot, with the configuration and the request ids at its index.
    For an external snapshot, it copies the file instead.
-3. If a member may be a zmq-raft peer, the compaction is deferred unless forced, even across restarts, until all request
-   ids up to its index have expired (the prune index). A zmq-raft peer does not receive the ids with a snapshot, and
-   could apply a retried update twice. A leader also waits for the readers that are catching up (`LogReaders`).
+3. Unless it is forced, the compaction may be *deferred*: the snapshot is kept, even across restarts, but does not
+   replace its entries yet. If a member may be a zmq-raft peer, it is deferred until all request ids up to its index
+   have expired (the *prune index*). Such a peer does not receive the ids with a snapshot, and could apply a retried
+   update twice. A leader also waits for the followers and clients that are still reading the entries (`LogReaders`).
 4. The snapshot is renamed into place in the background, and then the first index of the log advances.
 5. Obsolete files are deleted in the background, according to the retention settings.
 
-Deleting data frees disk space only through a compaction. So writes must leave room for a snapshot, and a peer that is
-low on space gives up its retained history, and takes a snapshot as soon as that frees some.
+Deleting data frees disk space only through a compaction, so writes must leave room for a snapshot. A peer that is low
+on space ignores the state machine's wish to retain entries, and takes a snapshot *early*: as soon as that frees space.
 
-An application's state machine does not report its size, so its last snapshot serves as the estimate. The next one is
-due when the log has grown by as much, so snapshots cost about as many disk writes as the log does.
+An application's state machine does not report its size, so the size of its last snapshot serves as the estimate. The
+next snapshot is due when the log has grown by that size. So snapshots cost about as many disk writes as the log does.
 
 One compaction runs at a time. Failing to write a snapshot is not fatal. A failure in step 4 or 5 stops the peer,
 because the state of the disk is then unknown.
@@ -46,15 +47,15 @@ from zmqraft.storage import SnapshotFile
 
 logger = get_logger(__name__)
 
-#: Seconds between checks for due work. A check piggybacks on another iteration, and is at most one interval late.
+#: Seconds between checks for due work. A check waits for an iteration that runs anyway, but for at most one interval.
 _CHECK_INTERVAL = 1.0
 #: Seconds before an automatic snapshot is retried after a failure.
 _RETRY_DELAY = 60.0
 #: The bytes that a snapshot must free to be taken early, while the disk is nearly full.
 _GAIN_MIN = 1 << 20
-#: Minimum seconds between early snapshots of an application's state machine that free fewer bytes than that.
+#: Minimum seconds between early snapshots that free less than `_GAIN_MIN`. Only an automatic compaction takes those.
 _EARLY_INTERVAL = 10.0
-#: The least bytes that a snapshot is assumed to need, if the state machine does not report its size.
+#: The minimum size in bytes that a snapshot is assumed to need, if the state machine does not report its size.
 _ESTIMATE_MIN = 1 << 20
 #: The bytes per request id in a snapshot. The ids can outweigh a small state.
 _REQUEST_ID_SIZE = 20
@@ -79,7 +80,10 @@ class CompactionHost(Protocol):
         """Return the Unix time."""
 
     def capture_snapshot(self, on_captured: Callable[[int, CapturedState | Exception], None]) -> None:
-        """Report the last applied index and the state there, or the exception that the state machine has raised."""
+        """Call ``on_captured`` with the last applied index and the state at that index.
+
+        If the state machine raises an exception, pass that instead of the state.
+        """
 
     def in_background(
         self,
@@ -109,7 +113,7 @@ class CompactedMachine(Protocol):
 
 
 class _RejectedError(Exception):
-    """A job was rejected. The reason is in ``__cause__``, and must not be logged again."""
+    """Ends a job that cannot run. The reason is in ``__cause__``; `Compactor._reject` has logged it if necessary."""
 
 
 @dataclass(slots=True)
@@ -129,8 +133,9 @@ class _Compaction:
         self.futures.clear()
 
 
-#: A job's coroutine, which runs in the peer's thread. It yields a function to run in the background, or None to receive
-#: the last applied index and the captured state. It returns the index of the snapshot.
+#: The steps of a job, as a generator that runs in the peer's thread. If it yields a function, that function runs in the
+#: background, and the generator receives its result. If it yields None, it receives the last applied index and the
+#: captured state. It returns the index of the snapshot.
 _Steps = Generator["Callable[[], Any] | None", Any, int]
 
 
@@ -150,13 +155,14 @@ class Compactor:
         self._machine = machine
         # The size that the state machine reported for the latest snapshot, if this process has written it. Otherwise 0.
         self._saved_size = 0
-        # The expected size of the latest snapshot that was begun.
+        # The size that was expected for the latest snapshot when its state was captured.
         self._captured_size = 0 if deferred is None else deferred.size
         compact = settings.data.compact
         self._compact = compact
         self._old_files_max = settings.old_files_max
         is_enabled = settings.request_id_ttl is not None and bool(compact.after_bytes or compact.after_entries)
-        # Whether the log is compacted by its size. An exclusive state machine decides that by itself.
+        # Whether the compactor decides when to compact, by the size of the log. An exclusive state machine, such as
+        # that of replicated objects, makes this decision itself.
         self._is_automatic = is_enabled and machine.has_snapshots and not engine.is_exclusive
         self._growth = _LogGrowth(engine.log)
         self._external_path = settings.data.compact_install_path
@@ -170,10 +176,13 @@ class Compactor:
         self._deferred = deferred
         # The job in progress.
         self._job: _Compaction | None = None
+        # When to look for due work. It is -inf, which means at once, at the start and after each successful job.
         self._next_check = -math.inf
+        # No automatic snapshot begins before this time, because the last one has failed.
         self._retry_at = -math.inf
         # When the last automatic snapshot was begun.
         self._begun_at = -math.inf
+        # Whether the state machine has returned None instead of a snapshot.
         self._is_unsupported = False
         # The last rejection that was logged.
         self._last_logged = ""
@@ -202,7 +211,7 @@ class Compactor:
             if self._closed.is_set():
                 future.set_exception(ClosedError(f"peer {self._id} is closed"))
             else:
-                self._requests.append(_Compaction(force, install, [future]))
+                self._requests.append(_Compaction(force=force, install=install, futures=[future]))
         return future
 
     def close(self) -> None:
@@ -223,9 +232,14 @@ class Compactor:
     @property
     def reserved_size(self) -> int:
         """The disk space that writes must leave for the next snapshot, in bytes."""
-        # A compaction in progress occupies some of that space. That must neither begin a shortage nor end one.
-        in_progress = self._job is not None or self._deferred is not None or self._next_check == -math.inf
-        occupied = self._captured_size if in_progress and self._engine.spare_size == math.inf else 0
+        is_check_due = self._next_check == -math.inf  # Another job may follow at once, and delete old files.
+        in_progress = self._job is not None or self._deferred is not None or is_check_due
+        has_space = self._engine.spare_size == math.inf
+        # The snapshot of a compaction in progress occupies some of the reserved space. It is subtracted, so that it
+        # does not cause a disk shortage. During a shortage, it is not subtracted, so that it does not end one either.
+        occupied = 0
+        if in_progress and has_space:
+            occupied = self._captured_size
         return max(self._expected_size() - occupied, 0)
 
     def _expected_size(self) -> int:
@@ -242,7 +256,9 @@ class Compactor:
     def tick(self, now: float) -> float:
         """Start a job if one is due, and return the deadline for the next call. Also call this after `request`."""
         if not self._engine.raft.is_admitted:
-            return math.inf  # A snapshot includes the configuration, which is unknown before admission.
+            # A snapshot includes the configuration. A peer that started without data learns that only when it is
+            # admitted to the cluster.
+            return math.inf
         self._readers.tick(now)
         if self._job is None and (self._requests or now >= self._next_check):
             self._next_check = now + _CHECK_INTERVAL
@@ -261,7 +277,8 @@ class Compactor:
         elif deferred is not None and self._deferral_reason(deferred.index) is None:
             self._begin(_Compaction(), partial(self._replace_prefix, snapshot=deferred))
         elif (remove := self._log.begin_prune(self._old_files_max)) is not None:
-            # This precedes the next snapshot, which may always be due while the disk is nearly full.
+            # Deleting old files comes before the next snapshot. On a nearly full disk, a snapshot may always be due,
+            # so the opposite order would never delete them.
             self._begin(_Compaction(is_critical=True), partial(self._prune, remove=remove))
         elif deferred is None and self._is_due(now):
             self._begun_at = now
@@ -275,7 +292,10 @@ class Compactor:
         self._resume(job, steps, partial(next, steps))
 
     def _resume(self, job: _Compaction, steps: _Steps, resume: Callable[[], Callable[[], Any] | None]) -> None:
-        """Run a job until it finishes or has to wait for another thread."""
+        """Run a job until it finishes or has to wait for another thread.
+
+        ``resume`` continues the generator ``steps``, with the result or the exception of what it has waited for.
+        """
         try:
             work = resume()
         except StopIteration as stop:
@@ -290,7 +310,8 @@ class Compactor:
         except BaseException as error:
             if not job.is_critical and not job.futures:
                 logger.error("%s: cannot write a snapshot: %s", self._id, error, exc_info=error)
-                self._retry_at = self._next_check - _CHECK_INTERVAL + _RETRY_DELAY
+                begun_at = self._next_check - _CHECK_INTERVAL
+                self._retry_at = begun_at + _RETRY_DELAY
             self._job = None
             job.fail(error)
             if job.is_critical:
@@ -314,7 +335,8 @@ class Compactor:
 
     def _blocking_reason(self) -> str | None:
         """Return why the log cannot be compacted yet, or None if it can."""
-        # Probe the members even if no snapshot is deferred, so that the result is available when needed.
+        # This call also probes the members for zmq-raft. Make it even if no snapshot is deferred, so that the answer is
+        # known by the time it is needed.
         self._engine.zmq_raft_members()
         if self._is_unsupported:
             return "the state machine does not support snapshots"
@@ -326,19 +348,27 @@ class Compactor:
         """Return why compaction up to ``index`` must be deferred, or None."""
         if index > self._engine.last_applied:
             return f"the state machine must apply the entries up to {index} first"
-        if index > self._log.prune_index and (legacy := self._engine.zmq_raft_members()):
-            names = " and ".join(legacy)
-            return f"the request ids up to entry {index} must expire first, because {names} might be running zmq-raft"
+        if index > self._log.prune_index:
+            legacy_members = self._engine.zmq_raft_members()
+            if legacy_members:
+                names = " and ".join(legacy_members)
+                return (
+                    f"the request ids up to entry {index} must expire first, because {names} might be running zmq-raft"
+                )
         has_space = self._engine.spare_size == math.inf
-        if has_space and (reason := self._machine.retention_reason(index, self._host.wall_seconds())) is not None:
-            return reason
-        # Followers copy the old snapshot, and observers a recent state.
+        if has_space:
+            reason = self._machine.retention_reason(index, self._host.wall_seconds())
+            if reason is not None:
+                return reason
+        # Estimate the size of a snapshot that a reader may have to copy. Followers copy the log's current snapshot.
+        # Observers copy a recent state, whose size is closer to that of the deferred snapshot.
         size = self._log.snapshot.size
         if self._deferred is not None:
             size = max(size, self._deferred.size)
         return self._readers.retention_reason(index, size, has_space=has_space)
 
     def _is_due(self, now: float) -> bool:
+        """Return whether to take a snapshot without a request."""
         compact = self._compact
         log = self._log
         applied = self._engine.last_applied
@@ -346,8 +376,11 @@ class Compactor:
             return False
         if applied > log.last_index:
             return False  # A persistent state machine can be ahead of a log that was repaired.
-        if self._engine.spare_size < math.inf and (size := self._expected_size()):
-            return self._is_due_early(now, applied, size)
+        is_disk_low = self._engine.spare_size < math.inf
+        if is_disk_low:
+            size = self._expected_size()
+            if size > 0:
+                return self._is_due_early(now, applied, size)
         if self._machine.wants_snapshot(self._host.wall_seconds()):
             return True
         if self._is_automatic and compact.after_bytes is not None:
@@ -360,10 +393,11 @@ class Compactor:
         """Return whether a snapshot of ``size`` bytes fits on a nearly full disk, and would free enough space."""
         gain = self._growth.size_until(applied)
         if self._is_automatic:
-            # Even one entry after the snapshot can keep a large file from being deleted.
+            # A small gain is also worth a snapshot now and then. Only whole files are deleted, so even one entry after
+            # the last snapshot can keep a large file on the disk.
             is_useful = gain >= _GAIN_MIN or now >= self._begun_at + _EARLY_INTERVAL
         else:
-            # The state may have shrunk since the last snapshot.
+            # If the state has shrunk, replacing the last snapshot frees space, too.
             previous_size = self._saved_size or self._log.snapshot.size
             is_useful = gain + previous_size - size >= _GAIN_MIN
         # A snapshot that does not fit would fill the disk, which stops the peer.
@@ -377,9 +411,9 @@ class Compactor:
 
     def _compact_from_state(self, job: _Compaction) -> _Steps:
         if self._deferred is not None and not job.force:
-            # If every request replaced the deferred snapshot, none would ever become old enough.
+            # Keep the deferred snapshot. If each request replaced it, no snapshot might get old enough to be used.
             return self._deferred.index
-        index, state = yield None
+        index, state = yield None  # This captures the state; see `_Steps`.
         if isinstance(state, BaseException):
             raise state
         if state is None:
@@ -391,7 +425,7 @@ class Compactor:
         self._captured_size = self._expected_size()
         reported_size = self._machine.snapshot_size()
         if self._is_automatic and not job.futures:
-            # The state may have outgrown the estimate.
+            # The state may have outgrown its estimated size. Abort the snapshot then, before it fills the disk.
             state = _limited(state, self._log.spare_size())
         snapshot_index = yield from self._write(job, index, state)
         self._saved_size = reported_size
@@ -404,13 +438,16 @@ class Compactor:
         last = -1
         while last < index:
             first = last + 1
-            last = min(max(last, requests.prune_index(index)) + _IDS_PER_ITERATION, index)
-            parts.append(requests.packed(last, -1, first))
-            yield lambda: None
+            # The entries up to the prune index have no ids left, so they do not count toward this iteration's share.
+            skipped_until = max(last, requests.prune_index(index))
+            last = min(skipped_until + _IDS_PER_ITERATION, index)
+            parts.append(requests.packed(last, first_index=first))
+            yield lambda: None  # An empty background job lets the peer run an iteration.
         packed: bytes = yield lambda: b"".join(parts)
         return packed
 
     def _write(self, job: _Compaction, index: int, state: bytes | Iterable[bytes]) -> _Steps:
+        """Write a snapshot, and compact the log with it unless that must be deferred."""
         context = yield from self._context_at(index)
         if index <= self._log.snapshot.index:
             # The leader installed a later snapshot in the meantime.
@@ -418,7 +455,8 @@ class Compactor:
         write = self._log.begin_snapshot(index, context)
         snapshot = yield lambda: write(rechunk(state, self._make_throttle()))
         self._deferred = snapshot
-        if job.force or (reason := self._deferral_reason(index)) is None:
+        reason = None if job.force else self._deferral_reason(index)
+        if reason is None:
             return (yield from self._replace_prefix(job, snapshot))
         logger.info("%s: the log cannot be compacted yet: %s", self._id, reason)
         return index
@@ -432,6 +470,7 @@ class Compactor:
             self._reject(job, ValueError(f"the snapshot up to entry {snapshot.index} cannot be used: {error}"))
         job.is_critical = True
         yield commit
+        # Hold on to the old snapshot, so that the background thread can drop the last reference to it below.
         replaced = [self._log.snapshot]
         # The leader may have installed a later snapshot in the meantime.
         if snapshot.index > self._log.snapshot.index:
@@ -441,14 +480,17 @@ class Compactor:
             self._host.on_compacted(snapshot.index)
         self._deferred = None
         index = self._log.snapshot.index
-        # The last reference closes the file, and the kernel then takes time to free its blocks.
+        # Dropping the last reference closes the file. That is slow, because the kernel then frees the file's blocks.
         yield replaced.clear
         if job.install:
             yield self._remove_external
         return index
 
     def _make_throttle(self) -> Callable[[], None]:
-        """Return a pause function for `rechunk` that yields the disk and the GIL, and aborts if the peer closes."""
+        """Return a function for `rechunk` that pauses the writer, so that the peer can use the disk and the GIL.
+
+        The function raises ClosedError once the peer closes, which aborts the snapshot.
+        """
         started_at = time.monotonic()
         pause_max = self._engine.limits.snapshot_pause_max
 
@@ -466,26 +508,28 @@ class Compactor:
         return throttle
 
     def _context_at(self, index: int) -> Generator[Callable[[], Any] | None, Any, SnapshotContext]:
+        """Collect what a snapshot stores besides the state: the configuration and the request ids at ``index``."""
         base_index, base_configuration = self._engine.raft.configurations.base
         if base_index == 0:
-            # A peer that started without data learns the initial members only on admission.
+            # Refresh the base, because a peer that started without data learns the initial members only on admission.
             self._base = (base_configuration, 0)
         configuration, config_index = configuration_at(index, self._log, self._base)
         peers: PeersValue | None = configuration.to_value()
-        if configuration is self._base[0] and not self._engine.raft.is_configuration_known:
+        configuration_before_log, _ = self._base
+        if configuration is configuration_before_log and not self._engine.raft.is_configuration_known:
             # The previous snapshot had no configuration, so the new snapshot must omit it too.
             peers = None
             config_index = 0
         request_ids = yield from self._pack_requests(index)
         # Read this last, to account for ids that were evicted during the copy.
         expired_until = self._log.requests_expired_until
-        return SnapshotContext(
-            peers, config_index, request_ids, expired_until, is_zmqraft=not self._engine.zmq_raft_members()
-        )
+        is_zmqraft = not self._engine.zmq_raft_members()
+        return SnapshotContext(peers, config_index, request_ids, expired_until, is_zmqraft=is_zmqraft)
 
     # --- external snapshots -------------------------------------------------------------------------------------------
 
     def _install(self, job: _Compaction) -> _Steps:
+        """Compact the log with the external snapshot file."""
         try:
             header: tuple[int, int, int] = yield partial(SnapshotFile.peek, self._external_path)
             index, term, _ = header
@@ -493,8 +537,9 @@ class Compactor:
                 # Already installed: a crash prevented the deletion of the file.
                 yield self._remove_external
                 return index
-            if (delay := self._check_external(index, term, force=job.force)) is not None:
-                self._reject(job, ValueError(delay), logging.DEBUG)
+            reason_to_wait = self._check_external(index, term, force=job.force)
+            if reason_to_wait is not None:
+                self._reject(job, ValueError(reason_to_wait), logging.DEBUG)
         except (FileNotFoundError, NotADirectoryError):
             self._reject(job, FileNotFoundError(f"no snapshot found at {self._external_path}"), logging.DEBUG)
         except (OSError, StorageError, ValueError) as error:
@@ -517,7 +562,8 @@ class Compactor:
             return f"{label} must wait until the applied index exceeds {self._engine.last_applied}"
         if (log_term := log.term_at(index)) != term:
             raise ValueError(f"{label} belongs to another log: it has term {term}, but the log has term {log_term}")
-        if not force and (reason := self._deferral_reason(index)) is not None:
+        reason = None if force else self._deferral_reason(index)
+        if reason is not None:
             return f"{label} must wait: {reason}"
         return None
 
@@ -529,7 +575,7 @@ class Compactor:
 class _LogGrowth:
     """Counts the bytes of the applied entries after a log's snapshot.
 
-    Each entry is measured once, because a custom log may have to read it for that.
+    Each entry is measured only once, because a custom log may have to read an entry to learn its size.
     """
 
     def __init__(self, log: LogBase) -> None:
@@ -566,7 +612,9 @@ def rechunk(state: bytes | Iterable[bytes], throttle: Callable[[], None] = lambd
     chunks = [state] if isinstance(state, (bytes, bytearray, memoryview)) else state
     for chunk in chunks:
         for start in range(0, len(chunk), _CHUNK_SIZE):
-            part = chunk[start : start + _CHUNK_SIZE] if len(chunk) > _CHUNK_SIZE else chunk
+            part = chunk
+            if len(chunk) > _CHUNK_SIZE:
+                part = chunk[start : start + _CHUNK_SIZE]
             if len(buffer) + len(part) > _CHUNK_SIZE:
                 yield bytes(buffer)
                 buffer.clear()
@@ -580,15 +628,24 @@ def rechunk(state: bytes | Iterable[bytes], throttle: Callable[[], None] = lambd
 def configuration_at(
     index: int, log: LogBase, base: tuple[ClusterConfiguration, int]
 ) -> tuple[ClusterConfiguration, int]:
-    """Return the configuration and its index at a committed ``index``. ``base`` precedes the log's first entry."""
+    """Return the configuration that is in effect at a committed ``index``, and the index of its entry.
+
+    ``base`` is the same pair for the time before the log's first entry.
+    """
     for config_index in reversed(log.config_indexes()):
         if config_index <= index:
-            peers = decode_json(log.read(config_index, config_index, 0).payload(0))
+            batch = log.read(config_index, config_index, size_max=0)
+            peers = decode_json(batch.payload(0))
             return ClusterConfiguration.from_value(peers), config_index
     _, base_index = base
-    if base_index == 0 and (config_indexes := log.config_indexes()):
-        # If the peer started without data, the base is its ``peers`` setting, which may have been edited.
+    if base_index != 0:
+        return base
+    # If the peer started without data, the base is only its ``peers`` setting, which may have been edited. The first
+    # membership change in the log is a better source, because a joint configuration also lists the old members.
+    config_indexes = log.config_indexes()
+    if config_indexes:
         change, _ = configuration_at(config_indexes[0], log, base)
-        if change.old is not None:  # Otherwise, `zmqraft data recover` may have written it.
+        # An entry without old members is no such change; `zmqraft data recover` may have written it.
+        if change.old is not None:
             return ClusterConfiguration(change.old), 0
     return base

@@ -1,8 +1,15 @@
 """The host: one peer's event loop, which connects the engine to the state machine, the compactor and the application.
 
+The `Engine` runs Raft, and handles the messages of clients and other peers. The host passes it the time, sends its
+output, and gives the committed entries to the state machine. The *peer's thread* runs this loop. The *applier thread*
+runs the state machine, unless that is inline.
+
 The host does no I/O and starts no threads. It gets both from a `Platform`, so a real peer and the simulator run the
-same host. It knows one kind of state machine, `HostedMachine`; `MachineAdapter` fits a `StateMachineBase` to that.
+same host. It knows one kind of state machine, `HostedMachine`; `MachineAdapter` wraps a `StateMachineBase` in one.
 In the other direction, `interface.MachineHost` is what a state machine may use of the host.
+
+The *commit loop* (``_speedups/commit_loop.pyx``) is an optional, compiled fast path. While the cluster is steady, it
+runs the iterations in place of the host and the engine, mostly without the GIL.
 """
 
 from __future__ import annotations
@@ -46,22 +53,24 @@ from zmqraft.storage.state.raft_persistence import lost_term_error
 
 logger = get_logger(__name__)
 
-#: Maximum bytes of entries in the applier thread. The peer then stops submitting entries, but keeps replicating.
+#: Maximum bytes of entries that wait for the applier thread. At this limit, the peer stops passing entries to that
+#: thread, but keeps replicating them.
 _APPLY_QUEUE_SIZE_MAX = 16 * 1024 * 1024
 #: Minimum delay of an iteration, in seconds, that counts as a stall of the application, the disk or the machine.
 _STALL_THRESHOLD = 0.05
-#: Seconds between maintenance runs while the log grows. A run that is due by this interval does not wake the peer.
+#: Seconds between maintenance runs (disk checks, compaction, and so on) while entries are appended or applied. The peer
+#: does not wake up for such a run, which waits for the next iteration instead.
 _BUSY_INTERVAL = 0.1
-#: Likewise, while the log does not grow.
+#: Seconds between maintenance runs while no entries are appended or applied. These runs do not wake the peer either.
 _IDLE_INTERVAL = 0.5
-#: Seconds after which the peer wakes up just for maintenance.
+#: Seconds without maintenance after which the peer wakes up just for a run.
 _INTERVAL_MAX = 1.0
 #: Seconds that a closing leader waits for the leadership transfer.
 _TRANSFER_TIMEOUT = 1.0
 
 #: The threads that a host has besides the peer's own and the applier.
 ThreadName = Literal["preallocation", "sync", "compaction"]
-#: Python 3.11 is slow to look up the members of an enum.
+#: An alias for the hot path, because Python 3.11 is slow to look up the members of an enum.
 _LEADER = Role.LEADER
 _Result = TypeVar("_Result")
 
@@ -72,8 +81,9 @@ class Platform(Protocol):
     random: Random
     #: A random id of this process, by which other peers detect two processes with the same data.
     run_id: bytes
-    #: Set by the queues. The first ends `receive`, and the second must lead to `Host.run_applier` in its own thread.
+    #: The queues set this flag when they have work for the peer's thread. It must end a wait in `receive`.
     peer_wakeup: Wakeup
+    #: When this flag is set, the platform must call `Host.run_applier` in the applier thread.
     applier_wakeup: Wakeup
 
     def now(self) -> float:
@@ -83,7 +93,7 @@ class Platform(Protocol):
         """Return the Unix time."""
 
     def in_peer_thread(self) -> bool:
-        """Return whether the caller runs in the thread of the loop."""
+        """Return whether the caller runs in the peer's thread."""
 
     def submit(
         self,
@@ -107,19 +117,19 @@ class Platform(Protocol):
         """Suspend `HostedMachine.apply_delay` for a moment, because someone waits for the next entries. Thread-safe."""
 
     def identify(self, key: str) -> Caller | None:
-        """Return the caller with this public key, or None if it is revoked. Thread-safe."""
+        """Return the caller with this public key, or None if the key is revoked. Thread-safe."""
 
     def receive(self, deadline: float) -> None:
         """Wait for messages until ``deadline``, and pass them to the engine."""
 
     def send(self, actions: list[LinkAction]) -> None:
-        """Send messages to other peers, and reset links."""
+        """Send messages to other peers, and reset links (the outgoing connections to them)."""
 
     def reply(self, replies: ReplyQueue) -> None:
         """Send replies to clients and other peers."""
 
     def connect(self, peers: list[tuple[str, str]], kind: type[InternalClientBase]) -> InternalClientBase:
-        """Return a client of this cluster, which asks the ``(id, url)`` pairs for the leader. Thread-safe."""
+        """Return a client of this cluster. It finds the leader through ``peers``, as ``(id, url)``. Thread-safe."""
 
     def emit(self, event: str, *values: Any) -> object:
         """Report one of the events of `ZmqRaft` to the application."""
@@ -128,13 +138,13 @@ class Platform(Protocol):
         """Update the links and the keys. Called before any message is sent to a new peer."""
 
     def on_applied(self, index: int, batch: EntryBatch | None) -> None:
-        """Publish the progress of the state machine. Without a batch, it has restored a snapshot.
+        """Publish the progress of the state machine. This runs in the thread that applies entries.
 
-        This runs in the thread that applies entries.
+        ``batch`` is None if the state machine has reached ``index`` by restoring a snapshot.
         """
 
     def on_message(self, route: Route, message_type: bytes) -> bool:
-        """Respond to a message if it is about the platform. Return whether it was."""
+        """Respond to a message that the platform serves, such as a status request. Return False for other messages."""
 
     def maintain(self, now: float) -> float:
         """Run periodic work, and return the deadline for the next call, or math.inf."""
@@ -147,23 +157,24 @@ class HostedMachine(ABC):
     `on_deferred_snapshot` and the first `restore` precede `start`. All other methods run in the peer's thread.
     """
 
-    #: Whether this is the only writer of its log. Its entries are valid only after those from which they were computed,
-    #: so it proposes them through a `CommandQueue`, and the peer refuses all other updates. See docs/protocol.md,
-    #: "Exclusive state machines".
+    #: Whether this state machine is the only writer of its log. Each of its entries is valid only directly after the
+    #: entries from which it was computed. So the state machine proposes its entries through a `CommandQueue`, and the
+    #: peer refuses all other updates. See docs/protocol.md, "Exclusive state machines".
     is_exclusive = True
-    #: Whether it runs in the peer's thread instead of the applier thread.
+    #: Whether the state machine runs in the peer's thread instead of the applier thread.
     is_inline = False
     #: Whether even `last_applied`, the first `restore`, `start` and `close` run in the applier thread.
     has_own_thread = False
-    #: Whether it implements both `snapshot` and `restore`. Otherwise, its log is not compacted by default.
+    #: Whether the state machine implements both `snapshot` and `restore`. If not, its log is not compacted by default.
     has_snapshots = True
-    #: Seconds that the applier thread rests after a batch, so that the next one is larger; see `Platform.hurry`.
+    #: Seconds that the applier thread rests after a batch, so that the next batch is larger; see `Platform.hurry`.
     apply_delay = 0.0
     #: Whether `tick` must follow each batch.
     ticks_after_apply = False
     #: The number of messages that a leader reads per iteration, so that a flood cannot delay heartbeats.
     message_count_max = 4096
-    #: When the running call began, if it is none of `apply_entries`, `snapshot` and `restore`. Any thread may set it.
+    #: When the running call of application code began, or None. The peer uses this time to detect a hang. It is not
+    #: set for `apply_entries`, `snapshot` and `restore`. Any thread may set it.
     busy_since: float | None = None
 
     @property
@@ -175,7 +186,13 @@ class HostedMachine(ABC):
         """Raise ConfigurationError if the log holds data that this state machine cannot use."""
 
     def on_deferred_snapshot(self, snapshot: SnapshotBase) -> bool:
-        """Optionally restore a snapshot that has not replaced its entries yet. Return False if it is unusable."""
+        """Handle a snapshot from before the restart whose compaction was deferred, so the log still has its entries.
+
+        The state machine may restore the snapshot instead of replaying those entries.
+
+        Returns:
+            False if the snapshot is unusable.
+        """
         return True
 
     @abstractmethod
@@ -195,11 +212,17 @@ class HostedMachine(ABC):
         """Replace the state with a snapshot."""
 
     def run_due(self) -> bool:
-        """Unless `is_exclusive`, run other work after each job and wake-up of the applier. True if more is due."""
+        """Run other work that is due, such as queries.
+
+        This follows each job and each wake-up of the applier thread, but not if the state machine `is_exclusive`.
+
+        Returns:
+            Whether more work is due.
+        """
         return False
 
     def in_machine_thread(self) -> bool:
-        """Return whether the caller runs in a thread of the application that the state machine needs."""
+        """Return whether the caller runs in an application thread on which the state machine depends."""
         return False
 
     def fail_running_call(self) -> None:
@@ -221,22 +244,26 @@ class HostedMachine(ABC):
         """Handle a client message of an application-defined type."""
 
     def on_request(self, route: Route, message_type: bytes, frames: Sequence[bytes], caller: Caller) -> None:
-        """Handle a message of `constants.OBJECT_TYPES`, if `is_exclusive`. There are one or two ``frames``.
+        """Handle a message of `constants.OBJECT_TYPES`. Only a state machine that `is_exclusive` receives these.
 
-        After `MachineHost.open_queues`, calls and queries go to those queues instead.
+        There are one or two ``frames``. After `MachineHost.open_queues`, commands and queries go to the queues instead.
         """
 
     def on_refusal(self, disk_error: str | None) -> None:
-        """Handle the end of a generation of the `CommandQueue`, because the log has refused a proposal.
+        """Handle a proposal that the log has refused. The `CommandQueue` has discarded it, and all later proposals.
 
-        ``disk_error`` is the explanation for clients if there is no disk space even for deletes.
+        ``disk_error`` is None unless there is no disk space even for deletes. Then it is the explanation for clients.
         """
 
     def on_changes(self, changes: Changes) -> None:
         """Handle a change of the role, the term, the known leader, the configuration or the links."""
 
     def tick(self, now: float) -> float | None:
-        """Return the next deadline after running due work. Also follows each message, change or callback."""
+        """Run the work that is due. The host also calls this method after each message, change or callback.
+
+        Returns:
+            The deadline for the next call, or None.
+        """
         return None
 
     def status(self) -> Mapping[str, Any]:
@@ -250,12 +277,14 @@ class HostedMachine(ABC):
 class Host:
     """Runs one peer.
 
-    Call `start`, and then run iterations. An iteration is a call of `begin` and one of `finish`. It
-    is split so that the simulator can advance time in between, to model a slow disk. With `use_commit_loop`,
-    one call of `begin` may run many iterations.
+    Call `start`, and then run iterations. An iteration is a call of `begin`, followed by a call of `finish`. It is
+    split in two so that the simulator can advance time in between, to model a slow disk. With `use_commit_loop`, one
+    call of `begin` may run many iterations.
 
-    Other threads may use only what `MachineHost` allows them, `local_updates`, and `Compactor.request`, which needs a
-    `Platform.wake`. The caller closes the log, the persistence and the state machine.
+    Other threads may use only three things: the thread-safe members of `MachineHost`, `local_updates`, and
+    `Compactor.request`. After a request to the compactor, they must call `Platform.wake`.
+
+    The host does not close the log, the persistence or the state machine. Its owner must do that.
 
     Raises:
         ConfigurationError: The stored data does not match the settings or the state machine.
@@ -287,7 +316,7 @@ class Host:
         check_data(settings, log, persistence, is_exclusive=machine.is_exclusive)
         deferred = self._find_deferred(log)
         last_applied = self._call_machine(partial(self._catch_up_with, log.snapshot))
-        self.engine = engine = Engine(
+        engine = Engine(
             settings,
             log,
             persistence,
@@ -299,6 +328,7 @@ class Host:
             on_request=self._on_message if machine.is_exclusive else None,
             limits=limits,
         )
+        self.engine = engine
         self.compactor = Compactor(engine, self, machine, deferred)
         self._results = ResultCache()
         self.local_updates = LocalUpdates(
@@ -306,8 +336,9 @@ class Host:
         )
         #: The deadline for the next iteration if no message arrives first.
         self.deadline = -math.inf
-        #: A copy for other threads, which must not read the request index concurrently.
+        #: A copy of `LogBase.prune_index` for other threads, which must not read the log's index of request ids.
         self.prune_index = log.prune_index
+        # The callbacks from `call_soon`.
         self._calls: deque[Callable[[], object]] = deque()
         # Unsent replies from the state machine.
         self._messages: list[list[bytes]] = []
@@ -319,16 +350,18 @@ class Host:
         self.loop: Any = None
         #: When the current iteration began.
         self.started_at = -math.inf
-        #: When maintenance is due at the latest.
+        #: When maintenance is due, even if no entries were appended or applied since the last run.
         self.idle_at = -math.inf
-        #: When it is due if entries were appended or applied since the last run.
+        #: When maintenance is due if entries were appended or applied since the last run.
         self.busy_at = -math.inf
-        #: The sum of the last index and the applied index at the last run.
+        #: The sum of the last index and the applied index at the last run. It changes if either index advances.
         self.maintained_progress = 0
-        # When the peer must wake up for the state machine, for maintenance, and for the platform.
+        # When the peer must wake up for `HostedMachine.tick`, for maintenance, and for `Platform.maintain`. Setting one
+        # of these times to -inf makes that work due in the current iteration.
         self._tick_at = -math.inf
         self._maintain_at = -math.inf
         self._platform_at = -math.inf
+        # When a closing peer stops waiting for its leadership transfer; see `may_stop`.
         self._stop_deadline: float | None = None
 
     def _call_machine(self, function: Callable[[], _Result]) -> _Result:
@@ -336,22 +369,23 @@ class Host:
         return self._platform.call_in_applier(function) if self.machine.has_own_thread else function()
 
     def _catch_up_with(self, snapshot: SnapshotBase) -> int:
-        """Restore a snapshot unless the state includes it, and return the last applied index."""
+        """Restore a snapshot unless the state already includes its entries, and return the last applied index."""
         if self.machine.last_applied < snapshot.index:
             self.machine.restore(snapshot)
         return max(self.machine.last_applied, snapshot.index)
 
     def _in_own_thread(self) -> bool:
+        """Return whether the state machine needs the calling thread in order to advance."""
         return self.in_peer_thread() or self._platform.in_applier_thread() or self.machine.in_machine_thread()
 
     def _find_deferred(self, log: LogBase) -> SnapshotBase | None:
         """Return the snapshot whose compaction was deferred before the restart, if it is usable.
 
-        The log still has every entry after its own snapshot, so nothing depends on the deferred one.
+        An unusable snapshot can be ignored, because the log still has the entries that it was going to replace.
         """
         try:
             deferred = log.find_snapshot()
-            # With the same term, the log has the same entries up to there (Log Matching Property).
+            # If the terms match, the snapshot covers the same entries as the log (Log Matching Property).
             if deferred is None or log.term_at(deferred.index) != deferred.term:
                 return None
             if self.machine.on_deferred_snapshot(deferred):
@@ -365,7 +399,10 @@ class Host:
         self._call_machine(partial(self.machine.start, self))
 
     def use_commit_loop(self, io: object, *, is_stepped: bool = False) -> None:
-        """Leave the iterations of a steady cluster to the compiled loop, with this `LoopIo`, if the log is a file."""
+        """Let the commit loop run the iterations of a steady cluster. Do nothing unless the log is a `FileLog`.
+
+        ``io`` is the `LoopIo` through which the loop receives and sends. For ``is_stepped``, see `CommitLoop`.
+        """
         from zmqraft._speedups.commit_loop import CommitLoop
 
         settings = self.settings
@@ -406,7 +443,7 @@ class Host:
 
     @property
     def commit_index(self) -> int:
-        """The commit index. The engine's copy is older while the commit loop runs."""
+        """The commit index. The engine's copy is stale while the commit loop runs."""
         if self.loop is None:
             return self.engine.raft.commit_index
         return max(self.engine.raft.commit_index, int(self.loop.commit_index))
@@ -429,7 +466,7 @@ class Host:
     def close(self, error: BaseException | None) -> None:
         """Fail all pending requests after the loop has ended. ``error`` is what has stopped the peer, if anything."""
         self.compactor.close()
-        self._calls.clear()  # They may hold a snapshot's file.
+        self._calls.clear()  # A pending callback could keep a snapshot's file open.
         self.local_updates.close(error)
 
     def status(self) -> dict[str, Any]:
@@ -444,10 +481,11 @@ class Host:
         engine = self.engine
         platform = self._platform
         if self.loop is not None and self.loop.begin():
-            return
+            return  # The commit loop has taken this iteration.
         platform.receive(self.deadline)
         engine.on_apply(self.apply_queue.applied_index)
-        self.started_at = now = platform.now()
+        now = platform.now()
+        self.started_at = now
         engine.stamp_local_reads()
         self.send_committed_replies()
         self.accept_proposals()
@@ -457,7 +495,7 @@ class Host:
             platform.send(actions)
 
     def accept_proposals(self) -> None:
-        """Append what the state machine's executor has proposed. Every iteration does this."""
+        """Append the entries that an exclusive state machine has proposed. Every iteration does this."""
         if not self.engine.accept_proposals():
             self._tick_at = -math.inf
             self.machine.on_refusal(self.engine.append_refusal)
@@ -472,13 +510,16 @@ class Host:
         synced_index = raft.synced_index
         sync_start = platform.now()
         if sync_start > self.started_at + _STALL_THRESHOLD and not raft.is_leader:
-            # The delay probably came from persisting the vote. Allow for it before a candidate requests votes.
+            # The delay probably came from persisting the vote. Recording it as a slow write extends the election
+            # timeout before a candidate requests votes.
             raft.record_write(sync_start - self.started_at, sync_start)
         actions = engine.finish_iteration(sync_start)
         sync_end = platform.now()
         if (sync := engine.writer.take_sync()) is not None:
-            platform.submit("sync", sync.run, lambda _: self.call_soon(partial(self._on_synced, sync)), self.fail)
-        # Replies go first, because leaders and clients are waiting for them. The rest is mostly commit notices.
+            on_synced = partial(self._on_synced, sync)
+            platform.submit("sync", sync.run, lambda _: self.call_soon(on_synced), self.fail)
+        # Replies go first, because leaders and clients are waiting for them. The messages in `actions` are less urgent:
+        # most of them only tell the followers the new commit index.
         self.send_committed_replies()
         self._reply(engine.take_replies())
         if self._apply_committed():
@@ -515,7 +556,7 @@ class Host:
         reason = raft.leader_change_reason
         self._maintain_at = -math.inf
         self.hurry()
-        # A learner's leader hint has no term.
+        # A learner may know its leader only from a hint, which has no term. Such a change is not recorded or logged.
         if changes.leader and leader_id == raft.leader_id:
             engine.counters.record_leader_change(leader_id, term, reason, now, platform.wall_seconds())
             extra = {"event": "leader", "leader": leader_id, "term": term, "reason": reason}
@@ -538,12 +579,12 @@ class Host:
         log = self.engine.log
         if log.needs_preallocation and not self.is_preallocating:
             self.is_preallocating = True
-            # An error can be ignored here, because the next append raises it too.
+            # An error is treated like success, because the next append raises the same error.
             self._platform.submit("preallocation", log.preallocate, self._on_preallocated, self._on_preallocated)
         self._platform_at = self._platform.maintain(now)
         progress = log.last_index + engine.last_applied
-        is_busy = now >= self.busy_at and progress != self.maintained_progress
-        if is_busy or now >= min(self._maintain_at, self.idle_at):
+        is_due_by_progress = now >= self.busy_at and progress != self.maintained_progress
+        if is_due_by_progress or now >= min(self._maintain_at, self.idle_at):
             self.maintained_progress = progress
             self.prune_index = log.prune_index
             self.busy_at = now + _BUSY_INTERVAL
@@ -551,7 +592,8 @@ class Host:
             self._tick_at = now
             log.maintain()
             engine.check_disk(now, self.compactor.reserved_size)
-            if actions := engine.check_state_machine(now, self.machine.busy_since, self.machine.fail_running_call):
+            actions = engine.check_state_machine(now, self.machine.busy_since, self.machine.fail_running_call)
+            if actions:
                 self._platform.send(actions)
             self._maintain_at = min(self.compactor.tick(now), now + _INTERVAL_MAX)
         if now >= self._tick_at:
@@ -584,18 +626,21 @@ class Host:
     def on_wake(self) -> None:
         """Run the scheduled callbacks."""
         self._maintain_at = -math.inf
+        # A callback that is scheduled from here on waits for the next wake-up.
         count = len(self._calls)
-        # A callback from the applier thread expects the entries before it to count as applied.
+        # A callback from the applier thread expects the engine to know which entries that thread has applied so far.
         self.engine.on_apply(self.apply_queue.applied_index)
         for _ in range(count):
-            self._calls.popleft()()
+            callback = self._calls.popleft()
+            callback()
 
     # --- messages -----------------------------------------------------------------------------------------------------
 
     def send(self, route: Route, frames: Sequence[bytes]) -> None:
         """Reply to a message that the state machine has received. In the peer's thread, this needs no wake-up."""
         message = [*route, *frames]
-        self.engine.unread.add_pending(route[0], sum(map(len, frames)))
+        identity, _ = route
+        self.engine.unread.add_pending(identity, sum(map(len, frames)))
         if self.in_peer_thread():
             self._messages.append(message)
         else:
@@ -612,31 +657,39 @@ class Host:
     def send_results(self) -> None:
         """Reply to the clients whose entries are applied, and who wait for their results."""
         for identity, message_id, index, count in self.engine.clients.take_due():
-            results = encode_results(fitting(self._results.get(index - count + 1, index)))
-            self._send_if_read([identity, message_id, *Protocols.APPLY.encode_response(True, index, results)])
+            # The client has appended `count` entries, of which the last one is at `index`.
+            results = self._results.get(index - count + 1, index)
+            encoded = encode_results(fitting(results))
+            is_success = True
+            response = Protocols.APPLY.encode_response(is_success, index, encoded)
+            self._send_if_room([identity, message_id, *response])
 
     def send_committed_replies(self) -> None:
-        """Reply to the calls that are committed, and to the queries that are confirmed."""
-        if self.engine.commands is not None and len(replies := self.engine.take_committed_replies()):
-            self._platform.reply(replies)
+        """Reply to the committed commands, and to the queries for which a quorum has confirmed this leader."""
+        if self.engine.commands is not None:
+            replies = self.engine.take_committed_replies()
+            if len(replies):
+                self._platform.reply(replies)
         if self.engine.reads is not None:
             for frames in self.engine.take_confirmed_reads():
                 self.reply_to_read(frames)
 
     def reply_to_read(self, frames: list[bytes]) -> None:
-        """Deliver a reply from `Engine.reads`. The commit loop calls this for those that are large or local."""
+        """Deliver a reply from `Engine.reads`. The commit loop calls this only for large and for local replies."""
         engine = self.engine
         identity, message_id, reply = frames
         if not identity:
+            # The query is local: it comes from this process, so it has no connection.
             assert engine.reads is not None
             assert engine.reads.on_local_reply is not None
             engine.reads.on_local_reply(message_id, reply)
         else:
-            self._send_if_read(frames)
+            self._send_if_room(frames)
 
-    def _send_if_read(self, frames: list[bytes]) -> None:
-        """Send a reply whose last frame may be large, unless its client has too many unread ones."""
-        if self.engine.unread.has_capacity(frames[0], len(frames[-1])):
+    def _send_if_room(self, frames: list[bytes]) -> None:
+        """Send a reply whose last frame may be large, unless its client has too many unread replies."""
+        identity = frames[0]
+        if self.engine.unread.has_capacity(identity, len(frames[-1])):
             replies = ReplyQueue()
             replies.append(frames)
             self._platform.reply(replies)
@@ -652,7 +705,7 @@ class Host:
     def _on_message(
         self, route: Route, message_type: bytes, frames: Sequence[bytes], caller: Caller | None = None
     ) -> None:
-        """Pass on a message that the engine does not handle. Only object requests have a ``caller``.
+        """Pass on a message that the engine does not handle. Only `constants.OBJECT_TYPES` have a ``caller``.
 
         Unexpected exceptions do not stop the peer, because any client with the secret could trigger them.
 
@@ -703,7 +756,12 @@ class Host:
         self.engine.on_apply(self.local_updates.last_applied)
 
     def apply_inline(self, batch: EntryBatch) -> bool:
-        """Apply entries in the peer's thread. Return False if that leads to a reply or an earlier deadline."""
+        """Apply entries in the peer's thread.
+
+        Returns:
+            False if the state machine now has a reply to send or an earlier deadline, which the commit loop must leave
+            to the host.
+        """
         self._apply(batch)
         tick_at = self._tick_at
         self.machine.run_due()
@@ -712,7 +770,11 @@ class Host:
         return self._tick_at >= tick_at and not self._messages
 
     def run_applier(self) -> bool:
-        """Run the next job in the applier thread. Return False if there is no more work. None runs after a failure."""
+        """Run the next job in the applier thread. After a job has failed, no further job runs.
+
+        Returns:
+            Whether there may be more work.
+        """
         if self._has_applier_failed or self.machine.is_inline:
             return False
         job = self.apply_queue.take(self.engine.limits.apply_size_max)
@@ -889,14 +951,20 @@ def _raise(error: BaseException) -> NoReturn:
 
 
 def check_data(settings: Settings, log: LogBase, persistence: PersistenceBase, *, is_exclusive: bool) -> None:
-    """Check that a state machine may use a peer's data. Call this before it sees the snapshot or any entry.
+    """Check that a peer's data was written by the same kind of state machine: exclusive, or not.
+
+    Call this before the state machine sees the snapshot or any entry.
 
     Raises:
         ConfigurationError: The log was written with the other kind of state machine.
         CorruptionError: The state file, which records the kind, has lost its end.
     """  # noqa: DOC501
-    if log.last_index == 0 or AdmissionRecord.decode(persistence.admission).is_exclusive == is_exclusive:
+    if log.last_index == 0:
         return
+    record = AdmissionRecord.decode(persistence.admission)
+    if record.is_exclusive == is_exclusive:
+        return
+    # The kinds differ. If the state file is also behind the log, the cause is damage rather than a wrong state machine.
     if persistence.current_term < log.last_term and not persistence.is_from_zmq_raft:
         raise lost_term_error(str(settings.data.raft_path), persistence.current_term, log.last_term)
     directory = settings.data.directory
@@ -925,13 +993,15 @@ def _explain_failure(error: Exception, batch: EntryBatch) -> str:
     )
 
 
-def _report_failed_message(peer: Host, route: Route, message_type: bytes, error: Exception) -> None:
+def _report_failed_message(host: Host, route: Route, message_type: bytes, error: Exception) -> None:
     """Log an exception from a message handler, and tell the sender if it is a zmqraft client. Thread-safe."""
     # A malformed message is the sender's fault, and must not flood the log.
     is_malformed = isinstance(error, RemoteProtocolError)
     if not is_malformed:
-        logger.warning("%s: the state machine failed on a message %r", peer.id, message_type, exc_info=error)
-    if route[1].startswith(CUSTOM_ID_PREFIX):
-        # The text of the exception may contain data that the sender must not see.
+        logger.warning("%s: the state machine failed on a message %r", host.id, message_type, exc_info=error)
+    _, message_id = route
+    if message_id.startswith(CUSTOM_ID_PREFIX):
+        # Send only the type of the exception. Its text may contain data that the sender must not see.
         remedy = "check the type and the frames of the message" if is_malformed else "see that peer's log"
-        peer.send(route, [FAILED, f"the state machine of {peer.id} raised {type(error).__name__}; {remedy}".encode()])
+        reason = f"the state machine of {host.id} raised {type(error).__name__}; {remedy}"
+        host.send(route, [FAILED, reason.encode()])

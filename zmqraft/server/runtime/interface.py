@@ -48,7 +48,8 @@ class ClusterView(NamedTuple):
     configuration: ClusterConfiguration
     #: None until this peer has learned the id of its cluster.
     cluster_id: str | None
-    #: Whether this peer may take part in Raft; see docs/protocol.md, "Admission".
+    #: Whether this peer may take part in Raft. A peer that has started without data must first be admitted; see
+    #: docs/protocol.md, "Admission".
     is_admitted: bool
     #: Whether this peer has taken part in the bootstrap of the cluster.
     is_founder: bool
@@ -63,9 +64,9 @@ class PeerSurvey(NamedTuple):
     link_urls: dict[str, str]
     #: The peers that have acknowledged an entry of this leader.
     acknowledged: frozenset[str]
-    #: The peers at whose addresses another cluster has recently responded.
+    #: The *foreign* peers: those at whose addresses a peer of another cluster has recently responded.
     foreign: frozenset[str]
-    #: The foreign peers for which the admission of this peer is waiting.
+    #: The foreign peers for which this peer must wait before it can be admitted.
     awaited_foreign: frozenset[str]
 
 

@@ -1,7 +1,10 @@
 """The calls that the application makes through its own peer, and the waits for that peer's state machine.
 
-An update goes to the leader like any client's update, even if this peer is the leader. Its result comes from the local
-state machine, so the leader may be a zmq-raft peer, and the caller's next local read includes the update.
+An update goes to the leader like any client's update, even if this peer is the leader. But its result comes from the
+local state machine. So this works even if the leader is a zmq-raft peer, which returns no results, and the caller's
+next local read includes the update.
+
+The classes here extend those of the client. There, a *sink* is the object that receives the outcome of a request.
 """
 
 from __future__ import annotations
@@ -42,7 +45,7 @@ _Error = TypeVar("_Error", bound=BaseException)
 
 
 def own_machine_error() -> RuntimeError:
-    """Return the error for a call that would wait for the state machine that is making it."""
+    """Return the error for a call that would hang, because a state machine waits for itself."""
     return RuntimeError(
         "a state machine or an event callback cannot wait for its own peer, which would hang. Use submit() without "
         "waiting for its result, or another thread or task"
@@ -52,6 +55,7 @@ def own_machine_error() -> RuntimeError:
 class PrivateContext(zmq.Context[zmq.Socket[bytes]]):
     """A singleton context for internal clients, since the application may exhaust or terminate the global context."""
 
+    # `zmq.Context.instance` keeps its singleton here. This attribute hides that of the base class.
     _instance = None
 
 
@@ -65,7 +69,10 @@ class _UnsentRequest(Request):
 
 
 class _LocalResults(Futures):
-    """The sink of a batch of updates, which passes on the local results once the leader has named their indexes."""
+    """The sink of a batch of updates. It completes their futures with the results of the local state machine.
+
+    The leader's response provides only the index of the last update. The results follow once that entry is applied.
+    """
 
     def __init__(self, queue: _LocalQueue, futures: Sequence[Any], request_ids: list[bytes], deadline: float) -> None:
         super().__init__(futures)
@@ -76,11 +83,12 @@ class _LocalResults(Futures):
             queue.local.expected.setdefault(request_id, FORGOTTEN)
 
     def __del__(self) -> None:
-        # This is the only method that runs however the batch ends: a sink learns nothing of a cancellation.
+        # Clean up in the finalizer, because no other method is called if the updates are cancelled.
         for request_id in self._request_ids:
             self._queue.local.expected.pop(request_id, None)
 
     def split(self, requests: Sequence[Request], /) -> Sequence[Request]:
+        """Give each pending update of the batch a sink of its own, which takes over its request id."""
         pending = super().split(requests)
         for request in pending:
             request.sink = _LocalResults(self._queue, [request.sink], [request.id], self._deadline)
@@ -89,19 +97,23 @@ class _LocalResults(Futures):
         return pending
 
     def set_result(self, result: Any, /) -> None:
-        first_index = result - len(self._futures) + 1
+        last_index = result
+        count = len(self._futures)
+        first_index = last_index - count + 1
         local = self._queue.local
-        if local.last_applied < result:
-            self._queue.await_applied(result, self, self._deadline)
+        if local.last_applied < last_index:
+            # This method is called again once the entry is applied.
+            self._queue.await_applied(last_index, self, self._deadline)
         else:
-            self.deliver(to_outcomes(local.results_of(self._request_ids, first_index), len(self._futures), first_index))
+            results = local.results_of(self._request_ids, first_index)
+            self.deliver(to_outcomes(results, count, first_index))
 
     def set_exception(self, exception: BaseException, /) -> None:
         super().set_exception(self._queue.local.explained(exception))
 
 
 class _AwaitApplied(_UnsentRequest):
-    """Lets the session enforce the deadline while this peer catches up with a committed entry."""
+    """A placeholder request, by which the session enforces a deadline while this peer applies a committed entry."""
 
     __slots__ = ("_index",)
 
@@ -121,6 +133,7 @@ class _LocalQueue(FutureQueue):
         self.local = local
 
     def _take(self) -> list[Update]:
+        # Assign the request ids now, because a sink needs them to recognize its entries when they are applied.
         updates = super()._take()
         pairs = zip(new_request_ids(len(updates)), updates, strict=True)
         return [(own_id or new_id, data, deadline, future) for new_id, (own_id, data, deadline, future) in pairs]
@@ -130,7 +143,7 @@ class _LocalQueue(FutureQueue):
         return _LocalResults(self, futures, [*request_ids], deadlines[-1])
 
     def await_applied(self, index: int, sink: ResultSink, deadline: float) -> None:
-        """Give a sink an index once that is applied."""
+        """Pass ``index`` to a sink once this peer has applied that entry, or fail the sink at the deadline."""
         request = _AwaitApplied(index, sink, deadline)
         self._session.start(request, self._driver.now())
 
@@ -138,9 +151,10 @@ class _LocalQueue(FutureQueue):
             if request.live and self.local.last_applied >= index:
                 self._session.finish(request, index)
 
-        # If the peer is closed, so is the session.
+        # If the peer is closed, its session is closed too, which fails the request.
         with contextlib.suppress(ClosedError):
-            self.local.wait_applied(index).add_done_callback(lambda _: self._driver.post(finish))
+            applied = self.local.wait_applied(index)
+            applied.add_done_callback(lambda _: self._driver.post(finish))
 
 
 class InternalClientBase(ClusterClientBase):
@@ -178,11 +192,14 @@ class InternalClient(InternalClientBase, ZmqRaftClient):
 
     def attach(self, local: LocalUpdates) -> None:
         super().attach(local)
+        # The state machine must not block at the limit of updates in flight, because it would wait for itself.
         self._limit.is_exempt = local.in_own_thread
 
     def submit_query(self, data: Bytes, timeout: float | None) -> Future[bytes | None]:
         """Return a future of the result of `query`."""
-        return cast("Future[bytes | None]", run(self._submit(self._queries, None, data, timeout)))
+        request_id = None  # A query has none.
+        future = run(self._submit(self._queries, request_id, data, timeout))
+        return cast("Future[bytes | None]", future)
 
     def submit_read_index(self, *, timeout: float | None) -> Future[int]:
         """Return a future of the result of `read_index`."""
@@ -190,7 +207,8 @@ class InternalClient(InternalClientBase, ZmqRaftClient):
 
     def start_timer(self, deadline: float) -> Future[None]:
         """Return a future that fails with RequestTimeoutError at a monotonic time, even if the peer's threads hang."""
-        return cast("Future[None]", self._send(_UnsentRequest([b""]), max(deadline - time.monotonic(), 1e-6)))
+        timeout = max(deadline - time.monotonic(), 1e-6)  # It must be positive, even if the deadline has passed.
+        return cast("Future[None]", self._send(_UnsentRequest([b""]), timeout))
 
     def in_io_thread(self) -> bool:
         """Return whether the caller runs in the client's thread."""
@@ -200,7 +218,7 @@ class InternalClient(InternalClientBase, ZmqRaftClient):
 class LocalUpdates:
     """Tracks local updates and reads until they are applied.
 
-    Thread-safe, but only the applying thread may call `on_apply` and `on_restore`.
+    Thread-safe, but only the thread that applies entries may call `on_apply` and `on_restore`.
 
     Args:
         settings: The peer's settings.
@@ -224,7 +242,8 @@ class LocalUpdates:
         self.in_own_thread = in_own_thread
         #: The last applied index. The engine's copy lags slightly behind.
         self.last_applied = last_applied
-        #: The results of the pending updates by request id. The cache could evict them before the caller has run.
+        #: The results of the pending updates, by request id; FORGOTTEN until an update is applied. They are kept here
+        #: because the `ResultCache` could evict them before the client's thread has read them.
         self.expected: dict[bytes, Result] = {}
         self._peer_urls = settings.link_urls(dict(settings.peer_urls))
         self._clients: dict[type, InternalClientBase] = {}
@@ -243,6 +262,7 @@ class LocalUpdates:
             future = self._open_client().submit(data, request_id=request_id, timeout=timeout)
         except ClosedError as error:
             raise self.explained(error) from None
+        # Waiting for the result must raise an error in the state machine, where it would hang.
         cast("RequestFuture[Any]", future).guard = self.check_can_wait
         return future
 
@@ -266,13 +286,13 @@ class LocalUpdates:
             raise own_machine_error()
 
     def new_future(self) -> Future[Any]:
-        """Return a future for which the state machine cannot wait."""
+        """Return a future that raises RuntimeError if the state machine waits for it."""
         future: RequestFuture[Any] = RequestFuture()
         future.guard = self.check_can_wait
         return future
 
     def explained(self, error: _Error) -> _Error | ClosedError:
-        """Return a client's error, or if that is due to the end of the peer, one that says why it has ended."""
+        """Return a client's error. If the peer has stopped, replace a ClosedError with one that says why."""
         if self._closed and isinstance(error, ClosedError):
             return self._closed_error()
         return error
@@ -281,9 +301,9 @@ class LocalUpdates:
         """Return the results of consecutive, applied updates."""
         results = [self.expected.get(request_id, FORGOTTEN) for request_id in request_ids]
         if FORGOTTEN in results:
-            # This is a retry of updates that were applied before the call.
+            # The caller has retried updates that were applied before this call, so only the cache has their results.
             cached = self._results.get(first_index, first_index + len(results) - 1)
-            results = [old if new is FORGOTTEN else new for new, old in zip(results, cached, strict=True)]
+            results = [cached[offset] if each is FORGOTTEN else each for offset, each in enumerate(results)]
         return results
 
     def wait_applied(self, index: int) -> Future[int]:
@@ -314,7 +334,7 @@ class LocalUpdates:
         return future
 
     def in_client_thread(self) -> bool:
-        """Return whether the caller runs in the thread that `close` joins."""
+        """Return whether the caller runs in the I/O thread of the blocking client. `close` waits for that thread."""
         client = self._clients.get(InternalClient)
         return isinstance(client, InternalClient) and client.in_io_thread()
 
@@ -336,7 +356,8 @@ class LocalUpdates:
         if self.expected:
             self._find_results(batch, results)
         self.last_applied = batch.last_index
-        # A new waiter registers first and then reads the index. The opposite order here prevents a lost wake-up.
+        # `wait_applied` adds its waiter first, and then reads the index. This method sets the index first, and then
+        # looks for waiters. So at least one of them sees the other's change, and no wake-up is lost.
         if self._waiters:
             self._wake()
 
@@ -364,7 +385,7 @@ class LocalUpdates:
         members = self._peer_urls
         urls = self._settings.link_urls(dict(self._settings.peer_urls)) | members
         # This peer comes first, because it tracks the leader. Peers that appear only in the settings come last, because
-        # they may have been removed.
+        # they may have been removed. (False sorts before True.)
         ids = sorted(urls, key=lambda peer_id: (peer_id != self._settings.id, peer_id not in members))
         return [(peer_id, urls[peer_id]) for peer_id in ids]
 
@@ -397,7 +418,8 @@ class LocalUpdates:
     def _on_read_index(self, future: Future[int], deadline: float, read_future: Future[int]) -> None:
         try:
             index = read_future.result()
-            self._wait_applied_until(index, deadline).add_done_callback(partial(_copy, future, index))
+            applied = self._wait_applied_until(index, deadline)
+            applied.add_done_callback(partial(_copy_outcome, future, index))
         except Exception as error:
             complete(future, error=self._closed_error() if self._closed else error)
 
@@ -418,16 +440,22 @@ class LocalUpdates:
     # --- after entries are applied, in any thread -------------------------------------------------------------------
 
     def _find_results(self, batch: EntryBatch, results: Sequence[Result] | None) -> None:
+        """Store the results of the pending updates that are in a batch."""
         expected = self.expected
-        for position, request_id in enumerate(map(batch.request_id, range(len(batch)))):
+        for position in range(len(batch)):
+            request_id = batch.request_id(position)
             if request_id in expected:
                 expected[request_id] = None if results is None else results[position]
 
     def _wake(self) -> None:
+        """Complete the futures whose index is applied."""
         due = []
         with self._lock:
-            while self._waiters and self._waiters[0][0] <= self.last_applied:
-                _, _, future = heapq.heappop(self._waiters)
+            while self._waiters:
+                index, _, future = self._waiters[0]
+                if index > self.last_applied:
+                    break
+                heapq.heappop(self._waiters)
                 due.append(future)
         for future in due:
             complete(future, self.last_applied)
@@ -441,8 +469,8 @@ def _deadline(timeout: float | None) -> float:
     return math.inf if timeout is None else deadline_after(timeout, time.monotonic())
 
 
-def _copy(future: Future[Any], index: int, applied: Future[int]) -> None:
-    """Pass on the outcome of waiting for an entry."""
+def _copy_outcome(future: Future[Any], index: int, applied: Future[int]) -> None:
+    """Complete ``future`` with the outcome of ``applied``. A cancellation means that the deadline has passed."""
     if applied.cancelled():
         complete(future, error=RequestTimeoutError(_late_message(index)))
     elif (error := applied.exception()) is not None:

@@ -1,8 +1,9 @@
 """Operations on a stopped peer's data: compaction, moving, recovery and restoring.
 
 A recovery is the last resort after the permanent loss of a quorum. The survivor's uncommitted entries become committed,
-and entries that only the other peers had are lost. So, like a restore, it starts another history, which must never pass
-for the old one: a new cluster id keeps out the old members, and a new term tells the entries apart.
+and entries that only the other peers had are lost. So a recovery, like a restore, starts a new *history*: a log that
+continues differently than that of the old cluster. The two must never be confused. A new cluster id keeps out the old
+members, and a much higher term distinguishes the new entries from the old ones.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ from zmqraft.storage.log.snapshots import NEXT_SUFFIX
 
 _T = TypeVar("_T")
 
-#: The number of terms from which a new history draws its first one.
+#: The first term of a new history is drawn at random from a range of this size.
 _TERM_CHOICES = 10**6
 
 
@@ -62,6 +63,7 @@ def _check_log(data: DataSettings, fs: FileSystem = OS_FILE_SYSTEM) -> None:
 
 
 def _stored_last_applied(data: DataSettings, fs: FileSystem = OS_FILE_SYSTEM) -> int:
+    """Return the applied index that a `BroadcastStateMachine` has stored, or 0 if there is no such file."""
     if fs.kind(str(data.state_path)) is None:
         return 0
     with contextlib.closing(StatePersistence.open(data.state_path, fs=fs)) as state:
@@ -77,8 +79,11 @@ def _sole_member(settings: Settings, stored: Mapping[str, str]) -> ClusterConfig
     """Return the configuration whose only member is this peer. ``stored`` has the URLs of the old members, by id."""
     configured = settings.own_address
     own_url = stored.get(settings.id) if configured is None else configured.url
-    # Prefer a configured URL, because the bind address may not be reachable.
-    return ClusterConfiguration(((settings.id, own_url or parse_url(settings.bind_url)),))
+    if not own_url:
+        # The bind address is the last resort, because other hosts may not be able to reach it.
+        own_url = parse_url(settings.bind_url)
+    member = (settings.id, own_url)
+    return ClusterConfiguration((member,))
 
 
 # --- compaction -----------------------------------------------------------------------------------------------------
@@ -105,7 +110,8 @@ def load_state_machine(name: str, options: Mapping[str, Any]) -> StateMachineBas
         ConfigurationError: The class cannot be loaded, is not a state machine, or rejects the options.
     """
     try:
-        return load_class(name, StateMachineBase)(**options)
+        machine_class = load_class(name, StateMachineBase)
+        return machine_class(**options)
     except TypeError as error:
         raise ConfigurationError(f"{name!r} does not accept the options {sorted(options)}: {error}") from error
 
@@ -157,7 +163,7 @@ def compact_offline(
         settings: The peer settings.
         make_machine: Creates the state machine.
         index: A committed index to compact up to. Defaults to the last index known to be committed.
-        force: Compact beyond the prune index.
+        force: Also compact the entries whose request ids have not expired yet.
         prune: Delete obsolete files.
 
     Returns:
@@ -173,8 +179,10 @@ def compact_offline(
     with contextlib.ExitStack() as stack:
         stack.enter_context(lock_directory(settings.data.directory))
         with contextlib.closing(open_persistence(settings)) as state:
-            log = stack.enter_context(contextlib.closing(open_log(settings_for_log(settings, state))))
-        machine = stack.enter_context(contextlib.closing(make_machine()))
+            log = open_log(settings_for_log(settings, state))
+            stack.callback(log.close)
+        machine = make_machine()
+        stack.callback(machine.close)
         commit_index = index
         if commit_index is None:
             commit_index = _last_committed(settings, log, machine)
@@ -185,7 +193,8 @@ def compact_offline(
         if created:
             _compact(settings, log, machine, target)
         files = log.removable_files()
-        if prune and (remove := log.begin_prune()) is not None:
+        remove = log.begin_prune() if prune else None
+        if remove is not None:
             remove()
         return Compaction(log.snapshot.index, log.snapshot.term, log.snapshot.size, created, files)
 
@@ -193,7 +202,8 @@ def compact_offline(
 def _last_committed(settings: Settings, log: FileLog, machine: StateMachineBase) -> int:
     """Return the last index known to be committed, because a snapshot must not cover uncommitted entries."""
     # Applied entries are committed, and so is the whole log of a single-member cluster.
-    index = max(log.snapshot.index, machine.last_applied, min(_stored_last_applied(settings.data), log.last_index))
+    stored_applied = min(_stored_last_applied(settings.data), log.last_index)
+    index = max(log.snapshot.index, machine.last_applied, stored_applied)
     with contextlib.closing(open_persistence(settings)) as persistence:
         members = recover_configurations(settings, log, persistence).current.urls
     if set(members) == {settings.id}:
@@ -207,6 +217,7 @@ def _last_committed(settings: Settings, log: FileLog, machine: StateMachineBase)
 
 
 def _compact(settings: Settings, log: FileLog, machine: StateMachineBase, index: int) -> None:
+    """Apply the entries up to ``index``, and replace them with a snapshot of the state machine."""
     if machine.last_applied > index:
         raise ConfigurationError(f"compaction index {index} is below the last applied index {machine.last_applied}")
     with contextlib.closing(open_persistence(settings)) as persistence:
@@ -225,9 +236,11 @@ def _compact(settings: Settings, log: FileLog, machine: StateMachineBase, index:
         raise ConfigurationError(f"{type(machine).__name__} does not implement snapshot()")
     members, config_index = configuration_at(index, log, (configuration, config_index))
     context = SnapshotContext(members.to_value(), config_index, log.packed_requests(index), log.requests_expired_until)
-    snapshot = log.begin_snapshot(index, context)(rechunk(state))
+    write_snapshot = log.begin_snapshot(index, context)
+    snapshot = write_snapshot(rechunk(state))
     log.sync()
-    log.begin_compaction(snapshot)()
+    commit_snapshot = log.begin_compaction(snapshot)
+    commit_snapshot()
     log.compact(snapshot)
 
 
@@ -249,13 +262,14 @@ class RecoveryPlan:
     commit_index: int
     #: The term of the new configuration.
     term: int
-    #: Whether the old cluster has an id. If not, its members cannot be told from new ones, except by the secret.
+    #: Whether the old cluster has an id. If not, only a new secret can keep its members out of the new cluster.
     has_cluster_id: bool
     #: Whether the configured secret differs from the one that the data was written with.
     has_new_secret: bool
     #: The paths of the files that change.
     files: tuple[str, ...] = ()
-    #: Snapshots whose request id expiry time is in the future (clock skew). Recovery resets it to the current time.
+    #: The snapshots whose `SnapshotContext.requests_expired_until` is in the future, because a clock was ahead. The
+    #: recovery resets that time to the present.
     skewed_snapshots: tuple[str, ...] = ()
 
 
@@ -325,7 +339,7 @@ def _has_new_secret(settings: Settings, fs: FileSystem) -> bool:
 def _plan_recovery(
     settings: Settings, fs: FileSystem, random: Random, check_objects: Callable[[LogBase], None] | None
 ) -> RecoveryPlan:
-    """Return the plan, opening the data as at startup but on an overlay, so that nothing is modified."""
+    """Return the plan. The data is opened as at startup, but on an overlay that keeps all changes in memory."""
     overlay = OverlayFileSystem(fs)
     try:
         with (
@@ -337,33 +351,39 @@ def _plan_recovery(
             if check_objects is not None and AdmissionRecord.decode(state.admission).is_exclusive:
                 check_objects(log)
             history = recover_configurations(settings, log, state)
+            # The snapshot and the applied entries are known to be committed.
+            committed = max(_stored_last_applied(settings.data, overlay), log.snapshot.index)
             plan = RecoveryPlan(
                 peer_id=settings.id,
                 old=history.current,
                 new=_sole_member(settings, history.current.urls),
                 last_index=log.last_index,
                 last_term=log.last_term,
-                commit_index=min(max(_stored_last_applied(settings.data, overlay), log.snapshot.index), log.last_index),
+                commit_index=min(committed, log.last_index),
                 term=_first_term(max(state.current_term, log.last_term), random),
                 has_cluster_id=state.cluster_id is not None,
                 has_new_secret=_has_new_secret(settings, fs),
                 skewed_snapshots=_skewed_snapshots(settings.data, fs),
             )
     except StorageError as error:
+        # The overlay fails with EROFS if opening the log needs a change that it cannot simulate.
         if isinstance(error.__cause__, OSError) and error.__cause__.errno == errno.EROFS:
             raise ConfigurationError(
                 f"{settings.data.log_path} needs crash recovery; start the peer, stop it, and retry"
             ) from error
         raise
     changed = [path for path in overlay.changed_paths if fs.kind(path) == "file"]
-    return replace(plan, files=tuple(dict.fromkeys([str(settings.data.raft_path), *changed, *plan.skewed_snapshots])))
+    paths = [str(settings.data.raft_path), *changed, *plan.skewed_snapshots]
+    unique_paths = tuple(dict.fromkeys(paths))  # Unlike a set, this keeps the order.
+    return replace(plan, files=unique_paths)
 
 
 def _skewed_snapshots(data: DataSettings, fs: FileSystem) -> tuple[str, ...]:
     """Return the paths of the snapshots that would reject new request ids because a clock was ahead."""
     paths = []
     for path in (str(data.snapshot_path), f"{data.snapshot_path}{NEXT_SUFFIX}"):
-        # Opening the log has verified the current snapshot, and the peer discards a corrupt pending snapshot.
+        # Corruption can be ignored here. Opening the log has verified the current snapshot, and if the next one is
+        # corrupt, the peer discards it.
         with (
             contextlib.suppress(FileNotFoundError, CorruptionError),
             contextlib.closing(SnapshotFile.open(path, fs=fs)) as snapshot,
@@ -382,7 +402,8 @@ def _execute_recovery(settings: Settings, plan: RecoveryPlan, fs: FileSystem, ra
             SnapshotFile.create(path, snapshot.index, snapshot.term, snapshot.chunks(), fs=fs, context=context).close()
     if plan.has_new_secret:
         with contextlib.closing(_open_with_any_secret(settings, fs)) as old_state:
-            # Changing the secret ends the evidence that zmq-raft has written last, so the log must use it first.
+            # The state file shows whether zmq-raft was the last to write the data, and the log's crash recovery depends
+            # on that. Changing the secret rewrites the file and loses this fact, so open the log once before.
             open_log(settings_for_log(settings, old_state), fs=fs).close()
             old_state.change_secret(settings.secret)
     peers = plan.new.to_value()
@@ -392,7 +413,8 @@ def _execute_recovery(settings: Settings, plan: RecoveryPlan, fs: FileSystem, ra
         contextlib.closing(open_persistence(settings, fs=fs)) as state,
         contextlib.closing(open_log(settings_for_log(settings, state), fs=fs)) as log,
     ):
-        # The id comes first, so that no crash leaves a peer that leads alone under the old one.
+        # Store the new cluster id first. In the opposite order, a crash could leave a peer that leads alone, but still
+        # has the id of the old cluster.
         state.update_cluster_id(cluster_id)
         record = replace(AdmissionRecord.decode(state.admission), is_admitted=True, founders={}, cluster_id=cluster_id)
         state.update_admission(record.encode())
@@ -421,7 +443,7 @@ def _back_up(settings: Settings, path: str, fs: FileSystem) -> str:
 
 
 def move_offline(settings: Settings, check_stopped: Callable[[list[str]], None]) -> bool:
-    """Allow a stopped peer to start at the addresses in its settings, although its data has others.
+    """Allow a stopped peer to start at the addresses in its settings, although its data has other addresses.
 
     Args:
         settings: The peer settings.
@@ -445,8 +467,7 @@ def move_offline(settings: Settings, check_stopped: Callable[[list[str]], None])
         changes = changed_addresses(settings, stored)
         if not changes:
             return False
-        addresses = [(split_key(stored[peer.id])[0], peer) for peer in settings.known_peers if peer.id in stored]
-        check_stopped([old for old, peer in addresses if old not in (split_key(peer.url)[0], peer.plain)])
+        check_stopped(_old_addresses(settings, stored))
         with wrap_os_errors(f"record the move in {data.directory}"):
             for marker in data.directory.glob("moved-*"):
                 marker.unlink()
@@ -455,13 +476,25 @@ def move_offline(settings: Settings, check_stopped: Callable[[list[str]], None])
     return True
 
 
+def _old_addresses(settings: Settings, stored: Mapping[str, str]) -> list[str]:
+    """Return the stored address of each member for which the settings have another one."""
+    addresses = []
+    for peer in settings.known_peers:
+        if peer.id in stored:
+            old, _ = split_key(stored[peer.id])
+            new, _ = split_key(peer.url)
+            if old not in (new, peer.plain):
+                addresses.append(old)
+    return addresses
+
+
 # --- restore --------------------------------------------------------------------------------------------------------
 
 
 def check_restored_id(peer_id: str, peers: Sequence[PeerAddress]) -> None:
     """Raise ConfigurationError unless this is the one peer that may be restored."""
     first = min((peer.id for peer in peers), default=peer_id)
-    # Each restored peer would lead a cluster of its own.
+    # Only one peer may be restored, because each restored peer would lead a cluster of its own.
     if peer_id != first:
         raise ConfigurationError(
             f"restore {first}, not {peer_id}: only the peer with the lowest id is restored, and the others join it "
@@ -470,7 +503,7 @@ def check_restored_id(peer_id: str, peers: Sequence[PeerAddress]) -> None:
 
 
 def restore_offline(settings: Settings, load: Callable[[], tuple[int, Iterable[bytes]]]) -> None:
-    """Create the data of a new cluster with an exclusive state machine, whose only member is this peer.
+    """Create the data of a new cluster whose only member is this peer. Its snapshot holds replicated objects.
 
     Args:
         settings: The peer settings.
@@ -482,16 +515,18 @@ def restore_offline(settings: Settings, load: Callable[[], tuple[int, Iterable[b
         StorageError: The data cannot be written.
     """
     check_restored_id(settings.id, settings.peers)
-    peers = _sole_member(settings, {}).to_value()
+    peers = _sole_member(settings, stored={}).to_value()
     random = SystemRandom()
     data = settings.data
     with lock_directory(data.directory), _restoring(data, load) as (last_term, chunks):
         term = _first_term(last_term, random)
         context = SnapshotContext(peers, is_zmqraft=True)
-        SnapshotFile.create(data.snapshot_path, 1, term, chunks, context=context).close()
-        open_log(settings).close()
+        SnapshotFile.create(data.snapshot_path, index=1, term=term, chunks=chunks, context=context).close()
+        open_log(settings).close()  # This creates an empty log after the snapshot.
         with contextlib.closing(open_persistence(settings)) as state:
-            record = AdmissionRecord(random.randbytes(8).hex(), cluster_id=random.randbytes(8).hex(), is_exclusive=True)
+            incarnation = random.randbytes(8).hex()
+            cluster_id = random.randbytes(8).hex()
+            record = AdmissionRecord(incarnation=incarnation, cluster_id=cluster_id, is_exclusive=True)
             state.update_admission(record.encode())
             state.update_cluster_id(record.cluster_id)
             state.update_vote(term, settings.id)
@@ -499,7 +534,8 @@ def restore_offline(settings: Settings, load: Callable[[], tuple[int, Iterable[b
 
 @contextlib.contextmanager
 def _restoring(data: DataSettings, load: Callable[[], _T]) -> Iterator[_T]:
-    """Yield ``load()``, and keep the peer from starting, even as an empty one, until the block has succeeded."""
+    """Yield the result of ``load``, and mark the data directory until the block has succeeded."""
+    # A peer does not start while the marker file exists, even if the directory has no other data.
     marker = data.directory / RESTORING
     paths = (data.raft_path, data.log_path, data.snapshot_path, data.state_path)
     is_retry = marker.exists()
@@ -509,7 +545,7 @@ def _restoring(data: DataSettings, load: Callable[[], _T]) -> Iterator[_T]:
                 f"{path} exists, and a restore never overwrites data. Stop ALL peers of the cluster that you are "
                 f"replacing, move ALL of their data directories away (on this host, {data.directory}), and retry"
             )
-        # No peer has run since the marker was written, so this is from an interrupted restore.
+        # No peer has run since the marker was written, so this path is left from an interrupted restore.
         if path.is_dir():
             shutil.rmtree(path)
         else:
@@ -519,7 +555,7 @@ def _restoring(data: DataSettings, load: Callable[[], _T]) -> Iterator[_T]:
     try:
         loaded = load()
     except Exception:
-        # The backup or the revision was refused.
+        # The backup or the revision was refused, and no data was written. Leave the marker only if it was there before.
         if not is_retry:
             marker.unlink()
         raise

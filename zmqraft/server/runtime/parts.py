@@ -1,4 +1,4 @@
-"""Opens the parts of a peer from its settings. Every part is replaceable.
+"""Opens the parts of a peer from its settings: the state file, the log and the state machine. Each is replaceable.
 
 The data directory is locked before anything in it is opened. If a later step fails, everything is closed again.
 """
@@ -48,7 +48,7 @@ class Parts(NamedTuple):
     log: LogBase
     persistence: PersistenceBase
     state_machine: StateMachineBase | HostedMachine
-    #: Closes all of these but the state machine, which the peer must close in the right thread.
+    #: Closes the log and the persistence, and unlocks the directory. The peer closes the state machine itself.
     resources: contextlib.ExitStack
 
 
@@ -87,9 +87,10 @@ def peer_settings(
     check_peers(peers)
     if plain is not None:
         check_peers(plain)
+    plain_urls = plain or {}
     return Settings(
         id=me,
-        peers=tuple(PeerAddress(peer_id, url, plain=(plain or {}).get(peer_id)) for peer_id, url in peers.items()),
+        peers=tuple(PeerAddress(peer_id, url, plain=plain_urls.get(peer_id)) for peer_id, url in peers.items()),
         secret=options.secret_bytes,
         keys=cast("Keys | None", options.keys),
         data=DataSettings(data_dir, append_id_to_path=True),
@@ -99,7 +100,7 @@ def peer_settings(
 
 
 def check_peers(peers: object) -> None:
-    """Raise ConfigurationError unless the argument ``peers`` of a constructor is a mapping with some peers."""
+    """Raise ConfigurationError unless the argument ``peers`` of a constructor is a mapping, and is not empty."""
     if not isinstance(peers, Mapping) or not peers:
         raise ConfigurationError(
             f"the peers must be a dict of their ids and addresses, like {{'a': '10.0.0.1:8047'}}, not {shown(peers)}"
@@ -131,7 +132,7 @@ def _as_log(settings: Settings, opened: object) -> LogBase:
     """Return the result of a ``log`` factory as a log.
 
     Raises:
-        ConfigurationError: It has the wrong type, or is a store that would ignore the entries in existing log files.
+        ConfigurationError: The result has the wrong type, or is a store that would ignore the existing log files.
     """
     if isinstance(opened, LogBase):
         return opened
@@ -173,7 +174,8 @@ def open_parts(
     """Return the open parts of a peer. See `build_peer` for the arguments and the errors."""
     _check_misplaced_data(settings)
     with contextlib.ExitStack() as stack:
-        stack.callback(lock_directory(settings.data.directory).close)
+        directory_lock = lock_directory(settings.data.directory)
+        stack.callback(directory_lock.close)
         if (settings.data.directory / RESTORING).exists():
             raise ConfigurationError(
                 f"a restore to {settings.data.directory} was interrupted; run zmqraft restore again, or move that "
@@ -184,7 +186,11 @@ def open_parts(
         state = persistence(settings)
         stack.callback(state.close)
         settings = _check_cluster(settings, state)
-        entries = open_repaired(settings, lambda each: _as_log(each, log(each)), state, stopped)
+
+        def open_given_log(log_settings: Settings) -> LogBase:
+            return _as_log(log_settings, log(log_settings))
+
+        entries = open_repaired(settings, open_given_log, state, stopped)
         stack.callback(entries.close)
         _check_log(settings, entries, state)
         machine = state_machine(settings)
@@ -216,7 +222,7 @@ def _check_misplaced_data(settings: Settings) -> None:
     """Refuse to start without data if this peer's data is one directory level away.
 
     Some ways to configure a peer append its id to the path, and others do not. After a switch from one to the other,
-    all peers would be empty at once, and found a new cluster.
+    all peers would start without data at the same time, and would bootstrap a new cluster.
 
     Raises:
         ConfigurationError: The data directory is empty, and the peer has data in the other layout.
@@ -242,7 +248,10 @@ def _has_content(path: Path) -> bool:
 
 
 def _is_state_file_of(peer_id: str, path: Path) -> bool:
-    """Return whether there is a state file that does not name another peer as its owner. zmq-raft's name none."""
+    """Return whether ``path`` is a state file that may belong to this peer.
+
+    That is any state file that does not name another peer as its owner. The files of zmq-raft name no owner.
+    """
     if not _has_content(path):
         return False
     try:
@@ -250,7 +259,7 @@ def _is_state_file_of(peer_id: str, path: Path) -> bool:
     except ConfigurationError:
         return False
     except StorageError:
-        # Damage is no reason to start a new cluster beside the data.
+        # A damaged file may still belong to this peer, which must not start a new cluster beside its data.
         return True
     return True
 
@@ -258,7 +267,7 @@ def _is_state_file_of(peer_id: str, path: Path) -> bool:
 def _check_cluster(settings: Settings, state: PersistenceBase) -> Settings:
     """Check the settings against the stored configuration.
 
-    A mixed-up data directory could carry the votes and entries of one cluster into another.
+    The wrong data directory could carry the votes and entries of one cluster into another.
 
     Returns:
         The settings, with ``moved_urls`` set if the cluster has moved.
@@ -278,8 +287,9 @@ def _check_cluster(settings: Settings, state: PersistenceBase) -> Settings:
                 "member; use a configuration file that lists them all"
             )
         return settings
+    configured_ids = {settings.id, *(peer.id for peer in settings.peers)}
     # Skip this check if the state file records its owner, because all configured peers may have been replaced since.
-    if not state.is_identified and not set(stored) & {settings.id, *(peer.id for peer in settings.peers)}:
+    if not state.is_identified and configured_ids.isdisjoint(stored):
         raise ConfigurationError(
             f"{path} belongs to another cluster: its peers are {', '.join(sorted(stored))}, but the configuration "
             f"lists {', '.join(peer.id for peer in settings.peers)}; check data.path"
@@ -290,8 +300,10 @@ def _check_cluster(settings: Settings, state: PersistenceBase) -> Settings:
         # find each other only through this list: updating the stored configuration would require a leader.
         moved = {stored[peer.id]: peer.url for peer in settings.known_peers if peer.id in stored}
         return replace(settings, moved_urls={old: new for old, new in moved.items() if _has_moved(old, new)})
-    known = [*settings.peer_urls, *((spare.id, spare.url) for spare in settings.spares)]
-    if mismatched_ids := {peer_id for peer_id, _ in stored.items() - known}:
+    spare_urls = [(spare.id, spare.url) for spare in settings.spares]
+    configured = {*settings.peer_urls, *spare_urls}
+    mismatched_ids = [peer_id for peer_id, url in stored.items() if (peer_id, url) not in configured]
+    if mismatched_ids:
         logger.warning(
             "these members are missing from the peer list or have other URLs: %s. Editing the list only adds peers. "
             "To see the members, run: zmqraft member list -c FILE",
@@ -301,9 +313,13 @@ def _check_cluster(settings: Settings, state: PersistenceBase) -> Settings:
 
 
 def changed_addresses(settings: Settings, stored: Mapping[str, str]) -> dict[str, tuple[str, str]]:
-    """Return the stored and the configured address, by id, of the members that show that the data is somewhere else.
+    """Detect that the data was written at other addresses, as after a move, or in a copy of the data directory.
 
-    That is this peer or, if either list lacks this peer, all the members that both lists have.
+    If both ``stored`` and the settings list this peer, only its own address is compared. If not, the members that both
+    of them list are compared, and all of those must have changed.
+
+    Returns:
+        The stored and the configured address of each compared member, by id. Empty if no such change is detected.
     """
     peers = [peer for peer in settings.known_peers if peer.id in stored]
     if own := [peer for peer in peers if peer.id == settings.id]:
@@ -318,7 +334,10 @@ def changed_addresses(settings: Settings, stored: Mapping[str, str]) -> dict[str
 
 
 def move_marker(settings: Settings, changes: Mapping[str, tuple[str, str]]) -> Path:
-    """Return the file that confirms these `changed_addresses`. A copy of it confirms no other addresses."""
+    """Return the path of the file by which the operator confirms a move. ``changes`` are from `changed_addresses`.
+
+    The name depends on the addresses, so a copy of the file does not confirm a move to any other addresses.
+    """
     digest = hashlib.sha256(repr(sorted(changes.items())).encode()).hexdigest()
     return settings.data.directory / f"moved-{digest[:16]}"
 
@@ -326,15 +345,16 @@ def move_marker(settings: Settings, changes: Mapping[str, tuple[str, str]]) -> P
 def _check_move(settings: Settings, stored: Mapping[str, str], changes: Mapping[str, tuple[str, str]]) -> None:
     """Check that the operator has confirmed that the peer has moved.
 
-    A copy of the data looks like a move. But it has the cluster id and the addresses of the original, so it would send
-    its clients there, and nothing could tell the two apart.
+    A copy of the data looks like a move, but must not start. The copy has the cluster id and the addresses of the
+    original cluster. So it would redirect its clients to the original, and nothing could tell the two clusters apart.
 
     Raises:
         ConfigurationError: The move is not confirmed, or the peer cannot move.
     """
     peer_id, (old, new) = min(changes.items())
     found = f"the address of peer {peer_id!r} is {old} in {settings.data.raft_path}, but {new} in the configuration"
-    if not any(_has_moved(stored[peer.id], peer.url) for peer in settings.known_peers if peer.id in changes):
+    changed_peers = [peer for peer in settings.known_peers if peer.id in changes]
+    if not any(_has_moved(stored[peer.id], peer.url) for peer in changed_peers):
         raise ConfigurationError(
             f"{found}. {_COPY_ADVICE}. A url can change only if the key stays the same, so to move a peer without "
             "keys, replace it with a new id"

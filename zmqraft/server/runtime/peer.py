@@ -1,6 +1,7 @@
 """A running peer: `ZmqRaft` is the public interface and the lifecycle, and `_RealPlatform` gives its `Host` real I/O.
 
-The sockets and the engine are confined to the peer's thread. Other threads must use `ZmqRaft.call_soon`.
+The `Host` is the event loop, and its `Engine` runs Raft. The engine and the sockets are confined to the *peer's
+thread*, so other threads must use `ZmqRaft.call_soon`. The state machine runs in the *applier thread*.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ logger = get_logger(__name__)
 
 #: Milliseconds that a clean shutdown waits for the last replies to be sent.
 _CLOSE_LINGER_MS = 200
-#: Seconds that a closing peer waits for a thread that runs the application's code. Others are never abandoned.
+#: Seconds that a closing peer waits for a thread that runs the application's code. For other threads, it has no limit.
 _APPLICATION_TIMEOUT = 30.0
 #: The background threads other than the applier, in the order of their start, and the seconds to wait for each.
 _CLOSE_TIMEOUTS: dict[ThreadName, float | None] = {
@@ -59,6 +60,8 @@ _CLOSE_TIMEOUTS: dict[ThreadName, float | None] = {
 _HURRY_SECONDS = 0.1
 
 _Result = TypeVar("_Result")
+#: Opens the parts of a peer when it starts. Its argument is a function that returns whether to abort the start.
+_PartsOpener = Callable[[Callable[[], bool]], Parts]
 
 
 @functools.cache
@@ -145,7 +148,7 @@ class PeerProperties(ABC):
 
 
 def threaded_peer(peer: PeerProperties) -> ZmqRaft:
-    """Return the peer itself, or the one behind an asyncio peer."""
+    """Return the `ZmqRaft` that an asyncio peer wraps, or ``peer`` itself if it is not an asyncio peer."""
     return peer._threaded()
 
 
@@ -205,13 +208,11 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
     ) -> None:
         settings = peer_settings(me, peers, data_dir, secret=secret, keys=keys, bind=bind, pub=pub)
         self.state_machine: StateMachineBase | HostedMachine = state_machine
-        self._prepare(
-            settings, functools.partial(open_parts, settings, lambda _: state_machine, persistence, log), None
-        )
+        opener = functools.partial(open_parts, settings, lambda _: state_machine, persistence, log)
+        self._prepare(settings, opener, random=None)
 
-    def _prepare(
-        self, settings: Settings, parts: Parts | Callable[[Callable[[], bool]], Parts], random: Random | None
-    ) -> None:
+    def _prepare(self, settings: Settings, parts: Parts | _PartsOpener, random: Random | None) -> None:
+        """Initialize the peer. This is separate from `__init__`, so that `peer_from_parts` can use it."""
         ReadyEmitter.__init__(self)
         self.settings = settings
         self._parts = parts
@@ -228,6 +229,7 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
             self._open(parts)
 
     def _open(self, parts: Parts) -> None:
+        """Take ownership of the parts. If the platform cannot be created, close them."""
         with parts.resources:
             self.settings = parts.settings
             self.state_machine = parts.state_machine
@@ -237,7 +239,9 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
     @property
     def _opened(self) -> _RealPlatform:
         if self._platform is None:
-            raise ClosedError("the peer is closed" if self._is_closing or self._error else "the peer is not started")
+            if self._is_closing or self._error:
+                raise ClosedError("the peer is closed")
+            raise ClosedError("the peer is not started")
         return self._platform
 
     @property
@@ -246,7 +250,7 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
 
     @property
     def engine(self) -> Engine:
-        """The engine, which is internal, and belongs to the peer's thread."""
+        """The engine. It is internal, and only the peer's thread may use it."""
         return self._host.engine
 
     def _threaded(self) -> ZmqRaft:
@@ -277,6 +281,7 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
             self._thread = threading.Thread(target=self._run, name=f"zmqraft {self.id}", daemon=True)
             self._thread.start()
         try:
+            # Poll, because a peer that fails to start never becomes ready.
             while not self.wait_ready(0.1) and not self._stopped.is_set():
                 pass
         except BaseException:
@@ -303,12 +308,19 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
             platform = self._platform
         if platform is not None:
             platform.wake()
-        if thread is None and is_first:
-            self._finalize()
-        elif thread is None:
-            self._stopped.wait()
-        elif thread is not threading.current_thread() and not (platform is not None and platform.in_helper_thread()):
-            join(thread)
+        if thread is None:
+            # The peer was never started, so it has no thread that would release its resources.
+            if is_first:
+                self._finalize()
+            else:
+                self._stopped.wait()
+            return
+        # The peer's own threads cannot wait for the shutdown, because the shutdown waits for them.
+        if thread is threading.current_thread():
+            return
+        if platform is not None and platform.in_helper_thread():
+            return
+        join(thread)
 
     def wait_closed(self, timeout: float | None = None) -> bool:
         """Wait until the peer has stopped.
@@ -438,11 +450,11 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
     def compact(self, *, force: bool = False) -> Future[int]:
         """Snapshot the state machine, and replace the log up to the last applied entry with the snapshot.
 
-        If any member may be a zmq-raft peer, the future completes as soon as the snapshot is on disk, and the
-        compaction is deferred until all request ids up to its index have expired (``requestIdTtl``). Otherwise that
-        peer could receive the snapshot without the ids, and apply a retried update twice. A deferred snapshot survives
-        restarts, and no other snapshot is taken in the meantime. A leader likewise defers it while a follower or a
-        client is still reading those entries.
+        If any member may be a zmq-raft peer, the compaction is deferred until all request ids up to the snapshot's
+        index have expired (``requestIdTtl``). Such a peer receives a snapshot without the ids, so it could apply a
+        retried update twice. A leader also defers the compaction while a follower or a client is still reading the
+        entries. In both cases, the future completes as soon as the snapshot is on disk. A deferred snapshot survives
+        restarts, and no other snapshot is taken in the meantime.
 
         Args:
             force: Do not defer the compaction.
@@ -485,7 +497,7 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
         future.set_running_or_notify_cancel()
 
         def fail() -> None:
-            # The caller and the peer's thread may both detect the shutdown.
+            # The future may be done already, because the caller and the peer's thread may both detect the shutdown.
             with contextlib.suppress(InvalidStateError):
                 future.set_exception(ClosedError("the peer is closed"))
 
@@ -511,7 +523,8 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
         return self._host
 
     def _wake_for(self, request: Future[_Result]) -> Future[_Result]:
-        """Return a future for the outcome of a request to the compactor, for which the state machine cannot wait."""
+        """Wake the peer for a request to the compactor, and return a future for its outcome."""
+        # Unlike `request`, this future raises RuntimeError if the state machine waits for it, which would hang.
         future: Future[_Result] = self._host.local_updates.new_future()
 
         def copy(_: object) -> None:
@@ -530,8 +543,9 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
             if not self._is_closing:
                 self._opened.run(lambda: self._is_closing)
         except BaseException as error:
-            # Closing the peer interrupts its startup.
-            if not (isinstance(error, ClosedError) and self._is_closing and not self.is_ready):
+            # A `close` during the startup interrupts it with ClosedError, which is not a failure.
+            is_closed_early = self._is_closing and not self.is_ready
+            if not (is_closed_early and isinstance(error, ClosedError)):
                 self._fail(error)
         finally:
             self._finalize()
@@ -561,17 +575,15 @@ class ZmqRaft(PeerProperties, ReadyEmitter):
         self.emit("close")
 
 
-def peer_from_parts(
-    settings: Settings, parts: Parts | Callable[[Callable[[], bool]], Parts], random: Random | None = None
-) -> ZmqRaft:
-    """Return a peer that owns some open parts, or opens them at its start, with a function like `open_parts`."""
+def peer_from_parts(settings: Settings, parts: Parts | _PartsOpener, random: Random | None = None) -> ZmqRaft:
+    """Return a peer that owns ``parts``. If that is a function, the peer calls it at its start to open the parts."""
     peer = ZmqRaft.__new__(ZmqRaft)
     peer._prepare(settings, parts, random)
     return peer
 
 
 def local_updates_of(peer: ZmqRaft) -> LocalUpdates:
-    """Return what tracks the calls through a peer. Raises ClosedError if it has not been started."""
+    """Return the `LocalUpdates` of a peer. Raises ClosedError if the peer has not been started."""
     return peer._started().local_updates
 
 
@@ -589,7 +601,7 @@ def start_new_term(peer: ZmqRaft, reason: str) -> None:
 
 
 class _Worker(NamedTuple):
-    """A background thread and its jobs. The job None stops it."""
+    """A background thread and its queue of jobs. Putting None into the queue stops the thread."""
 
     thread: threading.Thread
     jobs: SimpleQueue[Callable[[], None] | None]
@@ -612,9 +624,12 @@ class _RealPlatform:
         self._threads: dict[str, _Worker] = {}
         self.peer_wakeup = Wakeup()
         self.applier_wakeup = Wakeup()
+        # Ends the applier thread's rest after a batch; see `HostedMachine.apply_delay`.
         self._rest = Wakeup()
+        # Until this time, the applier thread does not rest.
         self._hurry_until = -math.inf
         self._is_stopping = False
+        # Whether the shutdown has given up waiting for the applier thread.
         self._is_applier_busy = False
         parts.resources.callback(self._stop_applier_thread)
         try:
@@ -623,7 +638,9 @@ class _RealPlatform:
             parts.state_machine.close()
             raise
         parts.resources.callback(self._close_machine, machine)
-        limits = Limits(apply_size_max=0) if env_flag("ZMQRAFT_APPLY_SINGLY") else None
+        limits = None
+        if env_flag("ZMQRAFT_APPLY_SINGLY"):
+            limits = Limits(apply_size_max=0)  # A batch always has at least one entry.
         host = Host(settings, parts.log, parts.persistence, machine, self, limits)
         engine = host.engine
         self.host = host
@@ -636,7 +653,8 @@ class _RealPlatform:
         self._send_tracked = functools.partial(send_tracked, engine.unread)
         # Publishes entries once they are applied, unless the state machine is itself the publisher.
         self._publisher: BroadcastStateMachine | None = None
-        # The applier thread publishes, because passing each batch to the peer's thread would interrupt the commit loop.
+        # Protects _publisher, which both the peer's thread and the applier thread use. The applier thread publishes the
+        # entries itself, because passing each batch to the peer's thread would interrupt the compiled commit loop.
         self._publisher_lock = threading.Lock()
         if isinstance(parts.state_machine, BroadcastStateMachine):
             parts.state_machine.dropped = engine.dropped
@@ -656,7 +674,8 @@ class _RealPlatform:
             for name in _CLOSE_TIMEOUTS:
                 self._start_thread(name)
                 stack.callback(self._stop_thread, name)
-            # This aborts a snapshot, for which the compaction thread would otherwise be awaited.
+            # The callbacks run in reverse order. So this one aborts a snapshot in progress before the shutdown waits
+            # for the compaction thread.
             stack.callback(host.compactor.close)
             host.start()
             self._applier_jobs().put(self._run_applier)
@@ -685,14 +704,14 @@ class _RealPlatform:
         def run() -> None:
             while (job := jobs.get()) is not None:
                 job()
-                del job  # It may hold a batch or a snapshot.
+                del job  # Do not keep its batch or snapshot alive while this thread waits.
 
         thread = threading.Thread(target=run, name=f"zmqraft {self._settings.id} {name}", daemon=True)
         thread.start()
         self._threads[name] = _Worker(thread, jobs)
 
     def _stop_thread(self, name: ThreadName) -> None:
-        """Let a thread finish its jobs."""
+        """Let a thread finish its jobs, and wait for it to end."""
         thread, jobs = self._threads[name]
         jobs.put(None)
         timeout = _CLOSE_TIMEOUTS[name]
@@ -705,24 +724,29 @@ class _RealPlatform:
         is_stopping = False
         while not is_stopping:
             self.applier_wakeup.wait(math.inf)
+            # Read the flag first, so that the jobs from before the stop still run.
             is_stopping = self._is_stopping
             try:
                 while host.run_applier():
                     pass
             except BaseException as error:
                 host.on_applier_error(error)
-            if host.machine.apply_delay and not is_stopping and time.monotonic() >= self._hurry_until:
+            may_rest = host.machine.apply_delay > 0 and not is_stopping
+            if may_rest and time.monotonic() >= self._hurry_until:
                 self._rest.wait(host.machine.apply_delay)
 
     def _applier_jobs(self) -> SimpleQueue[Callable[[], None] | None]:
-        """Return the jobs of the applier thread, which lives from the state machine's first call to its last."""
+        """Return the job queue of the applier thread, and start that thread if necessary.
+
+        The thread lives from the state machine's first call to its last, which is longer than `run`.
+        """
         if "applier" not in self._threads:
             self._start_thread("applier")
         return self._threads["applier"].jobs
 
     def call_in_applier(self, function: Callable[[], _Result], timeout: float | None = None) -> _Result:
         future: Future[_Result] = Future()
-        self._applier_jobs()
+        self._applier_jobs()  # This starts the thread if necessary.
         self.submit("applier", function, future.set_result, future.set_exception)
         return future.result(timeout)
 
@@ -731,10 +755,11 @@ class _RealPlatform:
         return applier is not None and threading.current_thread() is applier.thread
 
     def _stop_applier(self) -> None:
-        """Let the applier thread finish its jobs."""
+        """End `_run_applier`, and wait for its remaining jobs. The thread stays, to close the state machine."""
         self._is_stopping = True
         self.applier_wakeup.set()
         try:
+            # This empty job runs once `_run_applier` has returned.
             self.call_in_applier(lambda: None, _APPLICATION_TIMEOUT)
         except TimeoutError:
             self._is_applier_busy = True
@@ -780,8 +805,9 @@ class _RealPlatform:
         return threading.current_thread() is self._thread
 
     def in_helper_thread(self) -> bool:
-        """Return whether the caller runs in a thread that calls the application, and that the shutdown joins."""
-        threads = [worker.thread for worker in [*self._threads.values()]]
+        """Return whether the caller runs in a background thread of this peer. The shutdown waits for all of those."""
+        workers = [*self._threads.values()]  # A copy, because another thread may add a worker.
+        threads = [worker.thread for worker in workers]
         return threading.current_thread() in threads or self.host.local_updates.in_client_thread()
 
     # --- sockets ------------------------------------------------------------------------------------------------------
@@ -846,7 +872,10 @@ class _RealPlatform:
         with self._publisher_lock:
             if self._publisher is not None:
                 due = self._publisher.tick(now)
-        return min(self._sockets.enforce_limits(now), math.inf if due is None else due)
+        deadline = self._sockets.enforce_limits(now)
+        if due is not None:
+            deadline = min(deadline, due)
+        return deadline
 
     def status(self) -> dict[str, Any]:
         """Return the peer's status (docs/monitoring.md, "Status")."""

@@ -1,4 +1,8 @@
-"""Opens a peer's log, and runs a `Repair` on real sockets while the log has corrupt entries."""
+"""Opens a peer's log, and runs a `Repair` on real sockets while the log has corrupt entries.
+
+A `Repair` fetches intact copies of those entries from the other members. It does no I/O on sockets itself. A *link* is
+an outgoing connection to another peer.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ from zmqraft.storage.fs.failure import wrap_os_errors
 
 #: The longest wait for a message, in milliseconds. It is also the interval at which links are maintained.
 _POLL_MS: Final = 20
-#: Maximum number of requests that are served between two looks at the links.
+#: Maximum number of requests that are served before the links are checked again.
 _REQUESTS_MAX: Final = 64
 #: Maximum number of replies queued for one connection.
 _ROUTER_SNDHWM: Final = 16
@@ -37,7 +41,8 @@ def open_repaired(
 ) -> LogBase:
     """Open a log, repairing corrupt entries from the other members in ``state``.
 
-    A repair blocks until one of them has a copy of the entries, or is the leader. Errors from ``open_log`` propagate.
+    A repair blocks until another member has a copy of the entries, or is the leader. Errors from ``open_log``
+    propagate.
 
     Returns:
         The open log.
@@ -78,7 +83,7 @@ class _RepairSockets:
             self._access = Access(settings.keys, allow_plaintext=settings.plain_url is not None)
             stack.enter_context(ZapAuthenticator(self._context, self._access, settings.id))
         self._router = new_router(self._context)
-        stack.callback(self._router.close, 0)
+        stack.callback(self._router.close, linger=0)
         self._router.setsockopt(zmq.MAXMSGSIZE, settings.message_size_max)
         self._router.sndhwm = _ROUTER_SNDHWM
         self._links: dict[str, ZmqRpcSocket] = {}
@@ -98,10 +103,11 @@ class _RepairSockets:
             for peer_id, frames in repair.take_requests(time.monotonic()):
                 if peer_id in self._links:
                     self._links[peer_id].send(frames, keep=True)
-            sockets = [self._router, *(link.socket for link in self._links.values() if link.socket is not None)]
-            zmq.select(sockets, [], [], _POLL_MS / 1000)
+            link_sockets = [link.socket for link in self._links.values() if link.socket is not None]
+            zmq.select(rlist=[self._router, *link_sockets], wlist=[], xlist=[], timeout=_POLL_MS / 1000)
             self._serve(repair)
             for peer_id, link in self._links.items():
+                # If the connection has just ended, `maintain` returns the responses that were still unread.
                 responses = link.maintain(time.monotonic())
                 if not responses:
                     responses = link.receive()
@@ -121,6 +127,7 @@ class _RepairSockets:
             self._links[peer_id] = ZmqRpcSocket(self._context, url, routing_id=routing_id, keys=keys, is_learner=True)
 
     def _serve(self, repair: Repair) -> None:
+        """Respond to the requests that have arrived from other peers."""
         for _ in range(_REQUESTS_MAX):
             try:
                 message = self._router.recv_multipart(zmq.DONTWAIT, copy=False)
@@ -129,14 +136,17 @@ class _RepairSockets:
             if self._is_allowed(message):
                 reply = repair.receive([frame.bytes for frame in message], time.time())
                 if reply is not None:
-                    send_message(self._router, reply, None)
+                    send_message(self._router, reply)
 
     def _is_allowed(self, message: list[zmq.Frame]) -> bool:
+        """Return whether the sender's key may send this message. Without keys, every message is allowed."""
         if self._access is None:
             return True
+        # A message begins with three frames: the sender's identity, the message id and the type.
         if len(message) < 3:
             return False
         try:
+            # The authenticator has stored the sender's public key in this property.
             key = str(message[-1].get("User-Id"))
         except zmq.ZMQError:
             # The message has arrived at the plaintext endpoint.

@@ -12,7 +12,7 @@ from zmqraft.constants import RESULT_SIZE_MAX
 from zmqraft.errors import CommandError, RequestError
 from zmqraft.protocol.results import FORGOTTEN, VALUE_TYPES, Result, failure, size_of
 
-#: The bytes of results from which a response takes no further one.
+#: A response takes no further results once it holds this many bytes of them.
 REPLY_SIZE: Final = 4 * 1024 * 1024
 #: The memory for recent results, in bytes.
 CACHE_SIZE_MAX: Final = 32 * 1024 * 1024
@@ -23,7 +23,10 @@ _BATCH_OVERHEAD: Final = 256
 
 
 def checked(value: object, what: str) -> Result:
-    """Return the result for a value from the state machine. ``what`` says what has happened, for error messages."""
+    """Return the result for a value from the state machine. An invalid value becomes a failure.
+
+    ``what`` begins the message of that failure, as in "entry 7 was applied".
+    """
     if isinstance(value, CommandError):
         return failure(CommandError, str(value))
     if value is None:
@@ -36,10 +39,13 @@ def checked(value: object, what: str) -> Result:
 
 
 class _Batch(NamedTuple):
+    """The results of consecutive entries."""
+
     first_index: int
     last_index: int
     #: None if each result is None.
     results: Sequence[Result] | None
+    #: The approximate bytes of memory.
     size: int
 
 
@@ -61,14 +67,12 @@ class ResultCache:
             size += content_size + _RESULT_OVERHEAD * len(results)
         batches = self._batches
         with self._lock:
-            if (
-                results is None
-                and batches
-                and batches[-1].results is None
-                and batches[-1].last_index + 1 == first_index
-            ):
-                batches[-1] = _Batch(batches[-1].first_index, last_index, None, size)
-                return None
+            if results is None and batches:
+                # Adjacent batches without results are merged, so they take no further memory.
+                previous = batches[-1]
+                if previous.results is None and previous.last_index + 1 == first_index:
+                    batches[-1] = _Batch(previous.first_index, last_index, None, size)
+                    return None
             if self._size + size > self._size_max:
                 self._evict(size)
             batches.append(_Batch(first_index, last_index, results, size))
@@ -76,7 +80,7 @@ class ResultCache:
         return results
 
     def _evict(self, needed_size: int) -> None:
-        """Free more than is needed, because each eviction moves the whole list."""
+        """Drop the oldest batches. Free a sixteenth more than is needed, because each eviction moves the whole list."""
         target = self._size_max * 15 // 16 - needed_size
         count = 0
         while count < len(self._batches) and self._size > target:
@@ -85,14 +89,16 @@ class ResultCache:
         del self._batches[:count]
 
     def get(self, first_index: int, last_index: int) -> list[Result]:
-        """Return the results of some applied entries."""
+        """Return the results of a range of applied entries, with FORGOTTEN for each one that is not in the cache."""
         results: list[Result] = []
-        index = first_index
+        index = first_index  # The first entry that is not in `results` yet.
         with self._lock:
             batches = self._batches
             position = bisect_left(batches, first_index, key=attrgetter("last_index"))
-            while position < len(batches) and index <= last_index and batches[position].first_index <= last_index:
+            while position < len(batches) and index <= last_index:
                 first, last, known, _ = batches[position]
+                if first > last_index:
+                    break
                 start = max(first, index)
                 stop = min(last, last_index) + 1
                 results += [FORGOTTEN] * (start - index)
@@ -108,6 +114,7 @@ class ResultCache:
 
 def _checked_batch(first_index: int, values: Sequence[Any]) -> tuple[list[Result], int]:
     """Return the results for the values of consecutive entries, and their total size."""
+    # A fast path without a Python loop: all values are bytes or None, and even their total size is within the limit.
     if VALUE_TYPES.issuperset(map(type, values)):
         size = sum(map(len, filter(None, values)))
         if size <= RESULT_SIZE_MAX:
@@ -117,7 +124,8 @@ def _checked_batch(first_index: int, values: Sequence[Any]) -> tuple[list[Result
 
 
 def fitting(results: list[Result]) -> list[Result]:
-    """Return as many leading results as one response takes."""
+    """Return the first results, as many as fit into one response."""
+    # A fast path without a Python loop, for the usual case that all of them fit.
     if sum(map(len, filter(None, results))) < REPLY_SIZE:  # type: ignore[arg-type]
         return results
     size = 0
