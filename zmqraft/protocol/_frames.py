@@ -1,13 +1,15 @@
 """Frame and message codecs (docs/protocol.md, "Frames"). The pure-Python fallback for _speedups/frames.pyx.
 
+A ZeroMQ message is a list of *frames*, each of which is a string of bytes that encodes one value.
+
 For any input, ``encode_*`` raises only LocalProtocolError, and ``decode_*`` and ``check_*`` raise only
-RemoteProtocolError. Import them from `zmqraft.protocol.frames`.
+RemoteProtocolError. Import these functions from `zmqraft.protocol.frames`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from zmqraft import _msgpack
 from zmqraft.constants import ABSENT, ENTRY_HEADER_SIZE, INTEGER_MAX, REQUEST_ID_SIZE
@@ -16,9 +18,10 @@ from zmqraft.errors import LocalProtocolError, RemoteProtocolError, shown
 #: A frame from a socket. A memoryview must be contiguous, with one dimension and format "B".
 Frame: TypeAlias = "bytes | bytearray | memoryview"
 
-#: The maximum accepted size of a uint. INTEGER_MAX needs 7 bytes.
+#: The maximum size in bytes of an unsigned integer that is received. INTEGER_MAX itself needs only 7 bytes.
 UINT_SIZE_MAX: Final = 8
 
+# The header of a log entry is its request id, its type (1 byte) and its term (7 bytes).
 _TYPE_OFFSET = REQUEST_ID_SIZE
 _TERM_OFFSET = REQUEST_ID_SIZE + 1
 _ENTRY_TYPE_MAX = 2
@@ -29,8 +32,10 @@ def is_frame(value: object) -> bool:
     """Return whether a value is a contiguous sequence of bytes."""
     if isinstance(value, (bytes, bytearray)):
         return True
+    if not isinstance(value, memoryview):
+        return False
     try:
-        return isinstance(value, memoryview) and value.format == "B" and value.ndim == 1 and value.contiguous
+        return value.format == "B" and value.ndim == 1 and value.contiguous
     except ValueError:  # The memoryview was released.
         return False
 
@@ -97,7 +102,8 @@ def encode_uint(value: int) -> bytes:
         raise LocalProtocolError(f"expected an int, not {type(value).__name__}")
     if not 0 <= value <= INTEGER_MAX:
         raise LocalProtocolError(f"an integer must be 0 to {INTEGER_MAX}, not {shown(value)}")
-    return int(value).to_bytes((value.bit_length() + 7) // 8 or 1, "little")
+    size = (value.bit_length() + 7) // 8 or 1  # Zero takes one byte, too.
+    return int(value).to_bytes(size, "little")
 
 
 def decode_uint(frame: Frame) -> int:
@@ -218,7 +224,8 @@ def encode_entry(request_id: Frame, entry_type: int, term: int, data: Frame) -> 
         raise LocalProtocolError(f"a term must be 0 to {INTEGER_MAX}, not {shown(term)}")
     if len(data) == 0:
         raise LocalProtocolError("the data of a log entry must not be empty")
-    return b"%b%c%b%b" % (bytes(request_id), entry_type, int(term).to_bytes(_TERM_SIZE, "little"), bytes(data))
+    term_bytes = int(term).to_bytes(_TERM_SIZE, "little")
+    return b"%b%c%b%b" % (bytes(request_id), entry_type, term_bytes, bytes(data))
 
 
 def check_entry(frame: Frame) -> None:
@@ -235,7 +242,9 @@ def check_entries(data: Frame, ends: Sequence[int]) -> None:
     size = len(data)
     start = 0
     for end in ends:
-        if (type(end) is not int and not _is_integer(end)) or not start < end <= size:
+        # The first test only saves a function call in the common case.
+        is_integer = type(end) is int or _is_integer(end)
+        if not is_integer or not start < end <= size:
             raise RemoteProtocolError(f"a log entry ends at {shown(end)}, outside of {start} to {size}")
         _check_header(data, start, end)
         start = end
@@ -270,25 +279,39 @@ def _decode_entry_frame(frame: Frame) -> bytes:
 
 # --- messages -------------------------------------------------------------------------------------------------------
 
-#: For each kind of frame: its encoder, its decoder, and the value of a missing frame.
-_KINDS: Final[dict[str, tuple[Callable[[Any], bytes], Callable[[Any], Any], object]]] = {
-    "b": (encode_bytes, decode_bytes, None),
-    "s": (encode_string, decode_string, None),
-    "u": (encode_uint, decode_uint, None),
-    "n": (encode_nuint, decode_nuint, None),
-    "t": (encode_bool, decode_bool, None),
-    "j": (encode_json, decode_json, ABSENT),
-    "r": (encode_request_id, decode_request_id, None),
-    "e": (_encode_entry_frame, _decode_entry_frame, None),
+
+class _Kind(NamedTuple):
+    """How one kind of frame is converted."""
+
+    encode: Callable[[Any], bytes]
+    decode: Callable[[Any], Any]
+    #: The value that stands for a missing frame.
+    absent: object = None
+
+
+#: The kinds of frames, by the letters that `zmqraft.protocol.schema` assigns to them.
+_KINDS: Final = {
+    "b": _Kind(encode_bytes, decode_bytes),
+    "s": _Kind(encode_string, decode_string),
+    "u": _Kind(encode_uint, decode_uint),
+    "n": _Kind(encode_nuint, decode_nuint),
+    "t": _Kind(encode_bool, decode_bool),
+    "j": _Kind(encode_json, decode_json, absent=ABSENT),
+    "r": _Kind(encode_request_id, decode_request_id),
+    "e": _Kind(_encode_entry_frame, _decode_entry_frame),
 }
 
 
 class MessageCodec:
     """Converts between the frames of a message and a tuple of values. `FramesProtocol` builds it from a schema.
 
-    ``kinds`` has one letter per field. Fields from position ``required`` on are optional. With ``repeated``, the last
-    field matches any number of frames. If ``first`` is given, the first field must be required, of type bytes, and
-    equal to it.
+    Args:
+        name: The name of the message, for error messages.
+        fields: The names of the fields, for error messages.
+        kinds: One letter per field, which selects its encoding in `_KINDS`.
+        required: The number of leading fields that must be present. The other fields are optional.
+        repeated: Whether the last field is a list, which matches any number of frames.
+        first: The value that the first frame must have, or None for any. That field must be required, and be bytes.
     """
 
     __slots__ = ("_absent", "_decoders", "_encoders", "_fields", "_first", "_name", "_repeated", "_required")
@@ -302,9 +325,9 @@ class MessageCodec:
             raise ValueError(f"{name}: the first field is not bytes, or not required")
         self._name = name
         self._fields = tuple(fields)
-        self._encoders = tuple(_KINDS[kind][0] for kind in kinds)
-        self._decoders = tuple(_KINDS[kind][1] for kind in kinds)
-        self._absent = tuple(_KINDS[kind][2] for kind in kinds)
+        self._encoders = tuple(_KINDS[kind].encode for kind in kinds)
+        self._decoders = tuple(_KINDS[kind].decode for kind in kinds)
+        self._absent = tuple(_KINDS[kind].absent for kind in kinds)
         self._required = required
         self._repeated = repeated
         self._first = first
@@ -315,25 +338,29 @@ class MessageCodec:
             raise LocalProtocolError(f"{self._name}: expected a tuple of values, not {type(values).__name__}")
         if len(values) > len(self._fields):
             raise LocalProtocolError(f"{self._name} can have at most {len(self._fields)} fields, not {len(values)}")
-        last: Sequence[Any] = ()
+        # The items of the repeated field, each of which becomes one frame.
+        items: Sequence[Any] = ()
         if self._repeated and len(values) == len(self._fields):
-            *values, last = values
-            if not isinstance(last, (list, tuple)):
+            *values, items = values
+            if not isinstance(items, (list, tuple)):
                 field = self._fields[-1]
-                raise LocalProtocolError(f"{self._name}: {field}: expected a list, not {type(last).__name__}")
+                raise LocalProtocolError(f"{self._name}: {field}: expected a list, not {type(items).__name__}")
         count = self._present(values)
-        if count < self._required or (last and count < len(self._fields) - 1):
+        # Frames are identified by position, so the repeated field needs all fields before it, even optional ones.
+        has_gap = items and count < len(self._fields) - 1
+        if count < self._required or has_gap:
             raise LocalProtocolError(f"{self._name}: {self._fields[count]} is missing")
         frames: list[bytes] = []
+        # The field that is being encoded, for the error message.
         position = 0
         try:
             if self._first is not None and encode_bytes(values[0]) != self._first:
                 raise LocalProtocolError(f"expected {self._first!r}, not {shown(values[0])}")
             for position in range(count):
                 frames.append(self._encoders[position](values[position]))
-            if last:
+            if items:
                 position = len(self._fields) - 1
-                frames += map(self._encoders[position], last)
+                frames += map(self._encoders[position], items)
         except LocalProtocolError as error:
             raise LocalProtocolError(f"{self._name}: {self._fields[position]}: {error}") from None
         return frames
@@ -348,6 +375,7 @@ class MessageCodec:
         single = len(self._fields) - 1 if self._repeated else len(self._fields)
         present = min(len(frames), single)
         values: list[Any] = []
+        # The field that is being decoded, for the error message.
         position = 0
         try:
             if self._first is not None and _to_bytes(frames[0]) != self._first:
@@ -365,6 +393,9 @@ class MessageCodec:
     def _present(self, values: Sequence[Any]) -> int:
         """Return the number of values, ignoring trailing ones that represent missing frames."""
         count = len(values)
-        while count > self._required and (values[count - 1] is self._absent[count - 1] or values[count - 1] is ABSENT):
+        while count > self._required:
+            value = values[count - 1]
+            if value is not self._absent[count - 1] and value is not ABSENT:
+                break
             count -= 1
         return count

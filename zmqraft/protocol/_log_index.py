@@ -19,15 +19,17 @@ from zmqraft.errors import LocalProtocolError, RemoteProtocolError, shown
 from zmqraft.protocol._frames import Frame, check_entries, check_entry, encode_entry, is_frame
 from zmqraft.protocol.log_entry import EntryType, LogEntry, decode_checked_entry
 
+# The header of a log entry is its request id, its type (1 byte) and its term (7 bytes).
 _TYPE_OFFSET: Final = REQUEST_ID_SIZE
 _TERM_OFFSET: Final = REQUEST_ID_SIZE + 1
-#: An empty batch may follow the last entry of the longest possible log.
+#: The highest first index of a batch. An empty batch may start after the last entry of the longest possible log.
 _INDEX_MAX: Final = INTEGER_MAX + 1
 #: The largest offset in the table of an index file.
 _OFFSET_MAX: Final = 2**32 - 1
 
 
 def _checked_index(index: object) -> int:
+    """Return ``index``, or raise LocalProtocolError if it cannot be the first index of a batch."""
     if not isinstance(index, int) or isinstance(index, bool) or not 0 <= index <= _INDEX_MAX:
         raise LocalProtocolError(f"the first index of a batch must be 0 to {_INDEX_MAX}, not {shown(index)}")
     return index
@@ -44,8 +46,8 @@ def _frozen(data: Frame) -> Frame:
 class EntryBatch:
     """An immutable sequence of consecutive log entries in one contiguous buffer.
 
-    Iterating yields `LogEntry` objects. An *index* is a log index. A *position* counts from 0 within the batch, and an
-    invalid one raises `IndexError`.
+    Iterating yields `LogEntry` objects. An *index* is a log index. A *position* counts from 0 within the batch. An
+    invalid position raises `IndexError`.
 
     Args:
         first_index: The log index of the first entry.
@@ -63,9 +65,10 @@ class EntryBatch:
         data = _frozen(data)
         ends = [*ends]
         check_entries(data, ends)
-        # A view of its own stays valid if the caller releases the original one.
+        # The batch needs a memoryview of its own, because the caller may release the view that it has passed.
         self._buffer = data if isinstance(data, bytes) else memoryview(data)
-        #: Entry boundaries in the buffer. Slices share them, and this batch starts at position `_low`.
+        # The boundaries of the entries in the buffer. A slice of a batch shares the buffer and this list, so the first
+        # entry of a batch starts at ``_offsets[_low]``.
         self._offsets: Sequence[int] = [0, *ends]
         self._low = 0
         self._count = len(self._offsets) - 1
@@ -86,7 +89,7 @@ class EntryBatch:
     @classmethod
     def empty(cls, first_index: int) -> EntryBatch:
         """Return an empty batch whose next entry would have ``first_index``."""
-        return cls._part(_checked_index(first_index), b"", (0,), 0, 0)
+        return cls._part(_checked_index(first_index), b"", offsets=(0,), low=0, count=0)
 
     @classmethod
     def from_frames(cls, first_index: int, frames: Iterable[Frame]) -> EntryBatch:
@@ -95,7 +98,8 @@ class EntryBatch:
         parts = list(frames)
         for frame in parts:
             check_entry(frame)
-        return cls._part(first_index, b"".join(parts), [0, *accumulate(map(len, parts))], 0, len(parts))
+        offsets = [0, *accumulate(map(len, parts))]
+        return cls._part(first_index, b"".join(parts), offsets, low=0, count=len(parts))
 
     @classmethod
     def from_table(cls, first_index: int, data: Frame, table: array[int], low: int, high: int) -> EntryBatch:
@@ -155,17 +159,19 @@ class EntryBatch:
             offsets += [base + end for end in batch.ends]
             next_index += len(batch)
         data = b"".join([batch.data for batch in batches])
-        return cls._part(batches[0].first_index, data, offsets, 0, len(offsets) - 1)
+        return cls._part(batches[0].first_index, data, offsets, low=0, count=len(offsets) - 1)
 
     @property
     def first_index(self) -> int:
-        """The index of the first entry, or of the next one if the batch is empty."""
+        """The index of the first entry, or, in an empty batch, the index that a first entry would have."""
         return self._first_index
 
     @property
     def data(self) -> memoryview:
         """The bytes of all entries."""
-        return memoryview(self._buffer)[self._offsets[self._low] : self._offsets[self._low + self._count]]
+        start = self._offsets[self._low]
+        end = self._offsets[self._low + self._count]
+        return memoryview(self._buffer)[start:end]
 
     @property
     def ends(self) -> tuple[int, ...]:
@@ -189,6 +195,7 @@ class EntryBatch:
         return self._offsets[self._low + self._count] - self._offsets[self._low]
 
     def _at(self, position: int) -> int:
+        """Convert a position in the batch to a position in `_offsets`, or raise IndexError."""
         position = to_index(position)
         if not 0 <= position < self._count:
             raise IndexError(f"position {shown(position)} is not in a batch of {self._count} entries")
@@ -218,7 +225,8 @@ class EntryBatch:
 
     def type(self, position: int) -> int:
         """Return the type of the entry at a position, as in `EntryType`."""
-        return self._buffer[self._offsets[self._at(position)] + _TYPE_OFFSET]
+        start = self._offsets[self._at(position)]
+        return self._buffer[start + _TYPE_OFFSET]
 
     def request_id(self, position: int) -> bytes:
         """Return the request id of the entry at a position."""
@@ -233,12 +241,12 @@ class EntryBatch:
     def term_runs(self) -> list[tuple[int, int]]:
         """Return ``(index, term)`` for the first entry of each run of equal terms."""
         runs: list[tuple[int, int]] = []
-        last = -1
+        previous_term = None
         for position in range(self._count):
             term = self.term(position)
-            if term != last:
+            if term != previous_term:
                 runs.append((self._first_index + position, term))
-                last = term
+                previous_term = term
         return runs
 
     def config_positions(self) -> list[int]:
@@ -265,7 +273,9 @@ class EntryBatch:
         """Return how many of the first entries fit in ``size_max`` bytes, possibly 0."""
         size_max = to_index(size_max)
         low = self._low
-        stop = bisect_right(self._offsets, self._offsets[low] + size_max, low, self._low + self._count + 1)
+        end_max = self._offsets[low] + size_max
+        stop = bisect_right(self._offsets, end_max, lo=low, hi=low + self._count + 1)
+        # The offsets from ``low`` to ``stop`` fit. The first of them is the start of the batch, and ends no entry.
         return max(stop - 1 - low, 0)
 
     def prefix_of_size(self, size_max: int) -> EntryBatch:
@@ -331,7 +341,8 @@ class BatchBuilder:
 
     def finish(self, first_index: int) -> EntryBatch:
         """Return the entries so far as a batch with this first index, and empty the builder."""
-        batch = EntryBatch._part(_checked_index(first_index), b"".join(self._parts), self._offsets, 0, len(self._parts))
+        data = b"".join(self._parts)
+        batch = EntryBatch._part(_checked_index(first_index), data, self._offsets, low=0, count=len(self._parts))
         self._clear()
         return batch
 

@@ -36,13 +36,17 @@ def send_message(
     Raises:
         ValueError: ``frames`` is empty.
     """
+    # Other buffers are copied. `memoryview` rejects an int, which `bytes` alone would turn into that many zeros.
     message = [frame if type(frame) is bytes else bytes(memoryview(frame)) for frame in frames]
     if not message:
         raise ValueError("a message must have at least one frame before its entries")
     if entries is not None:
         message += entries.frames()
+    flags: int = zmq.DONTWAIT
+    if more:
+        flags |= zmq.SNDMORE
     try:
-        socket.send_multipart(message, zmq.DONTWAIT | (zmq.SNDMORE if more else 0))
+        socket.send_multipart(message, flags)
     except zmq.Again:
         return False
     return True

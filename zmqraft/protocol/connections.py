@@ -12,6 +12,7 @@ import zmq
 
 from zmqraft.errors import ConfigurationError
 
+#: The errors which mean that the process, or the system, has run out of file descriptors.
 NO_DESCRIPTOR_ERRORS = (errno.EMFILE, errno.ENFILE)
 #: The retry limit of `with_descriptor`.
 _ATTEMPTS = 200
@@ -26,6 +27,7 @@ _Result = TypeVar("_Result")
 
 def check_platform() -> None:
     """Raise ConfigurationError if this platform cannot run a peer or open its files. Clients run everywhere."""
+    # The `resource` module exists only on Unix.
     if importlib.util.find_spec("resource") is None:
         raise ConfigurationError("a peer and its files need Linux or macOS; on other systems, use a client")
 
@@ -44,9 +46,12 @@ def with_descriptor(opener: Callable[[], _Result]) -> _Result:
         try:
             return opener()
         except (OSError, zmq.ZMQError) as error:
-            if error.errno not in NO_DESCRIPTOR_ERRORS or not any(reclaim() for reclaim in reclaimers):
+            if error.errno not in NO_DESCRIPTOR_ERRORS:
                 raise
-        # libzmq closes the descriptors asynchronously.
+            has_reclaimed = any(reclaim() for reclaim in reclaimers)
+            if not has_reclaimed:
+                raise
+        # Wait before the next attempt, because libzmq closes the descriptors asynchronously.
         time.sleep(_RETRY_DELAY)
     return opener()
 
@@ -61,10 +66,11 @@ def source_of(frame: zmq.Frame) -> int:
 
 def key_of(frame: zmq.Frame) -> str:
     """Return the public key of a frame's sender, or an empty string for a plaintext connection."""
+    # The peer's authentication handler stores the key in the User-Id property.
     # A plaintext client can forge this property, but gains nothing: plaintext connections already have full access.
     try:
         return str(frame.get("User-Id"))
     except zmq.ZMQError:
         return ""
     except UnicodeDecodeError:
-        return "?"
+        return "?"  # The property is forged, and matches no key.

@@ -2,6 +2,9 @@
 
 libzmq resolves names in its I/O thread, where one slow lookup stalls every connection of the context. Results are
 shared by the whole process, because a lookup may outlast the connection attempt that started it.
+
+This module also *probes* servers: it opens a plain TCP connection, and reads from the server's ZeroMQ greeting whether
+the server uses encryption. The result helps to explain a failed handshake.
 """
 
 from __future__ import annotations
@@ -31,10 +34,12 @@ _PROBE_TIMEOUT_S = 2.0
 _PROBE_INTERVAL_S = 1.0
 #: How long the result of a probe stays valid, in seconds.
 _PROBE_TTL_S = 5.0
-#: The start of a ZMTP greeting (https://rfc.zeromq.org/spec/23/).
+#: The start of a greeting in ZMTP, ZeroMQ's wire protocol: the signature, and version 3.0
+#: (https://rfc.zeromq.org/spec/23/).
 _GREETING = b"\xff" + bytes(8) + b"\x7f\3\0"
 #: The mechanism field in the server's greeting.
 _MECHANISM = slice(12, 32)
+#: ZeroMQ's names for its security mechanisms without and with encryption.
 PLAIN = "NULL"
 ENCRYPTED = "CURVE"
 
@@ -49,15 +54,18 @@ class Endpoint:
         self.port = port
         #: The last known addresses, in the order in which to try them.
         self.addresses: tuple[str, ...] = ()
+        # If the host is a numeric address, it is the only address, and is never looked up.
         with contextlib.suppress(ValueError):
             self.addresses = (str(ipaddress.ip_address(host)),)
         self.is_numeric = bool(self.addresses)
         #: The error from the last lookup, or None if it succeeded.
         self.error: str | None = None
         self._lock = threading.Lock()
+        # None while no lookup is in flight.
         self._lookup_started_at: float | None = None
         self._next_lookup_at = math.inf if self.is_numeric else -math.inf
         self._delay_s = _LOOKUP_DELAY_MIN_S
+        # The result of the last probe, or "" if it is unknown.
         self._mechanism = ""
         self._probed_at = -math.inf
 
@@ -74,26 +82,36 @@ class Endpoint:
     def is_resolving(self) -> bool:
         """Whether a lookup is in flight that is worth waiting for."""
         started_at = self._lookup_started_at
-        return started_at is not None and (not self.addresses or time.monotonic() < started_at + _LOOKUP_WAIT_S)
+        if started_at is None:
+            return False
+        if not self.addresses:
+            return True
+        # The addresses from an earlier lookup can be used instead, so wait only briefly.
+        return time.monotonic() < started_at + _LOOKUP_WAIT_S
 
     def _look_up(self) -> None:
+        # None means that the last known addresses stay in use.
         found: list[str] | None
         try:
             results = socket.getaddrinfo(self.host, self.port, type=socket.SOCK_STREAM)
             resolved = [str(socket_address[0]) for *_, socket_address in results]
             # IPv4 first: zmq-raft peers, and peers bound to 0.0.0.0, do not listen on IPv6.
-            found = sorted(resolved, key=lambda address: ":" in address)
+            ipv4 = [address for address in resolved if ":" not in address]
+            ipv6 = [address for address in resolved if ":" in address]
+            found = ipv4 + ipv6
             error = None
         except OSError as failure:
-            # The old address of a deleted name may belong to another machine by now.
+            # Keep the old addresses after a failure, unless the name no longer exists. The old address of a deleted
+            # name may belong to another machine by now.
             found = [] if failure.errno == socket.EAI_NONAME else None
             error = failure.strerror or str(failure)
         with self._lock:
             if found is not None:
-                # Known addresses keep their order, so that demoted ones stay behind the others.
+                # Known addresses keep their order, so that an address that has failed stays behind the others.
                 kept = [old for old in self.addresses if old in found]
-                self.addresses = tuple(dict.fromkeys(kept + found))
-            if error and self.error:
+                self.addresses = tuple(dict.fromkeys(kept + found))  # Removes duplicates, and keeps the order.
+            has_failed_again = error and self.error
+            if has_failed_again:
                 self._delay_s = min(2 * self._delay_s, _LOOKUP_DELAY_MAX_S)
             else:
                 self._delay_s = _LOOKUP_DELAY_MIN_S
@@ -102,14 +120,16 @@ class Endpoint:
             self._lookup_started_at = None
 
     def demote(self, address: str) -> None:
-        """Move an address to the end of `addresses`."""
+        """Move an address that has failed to the end of `addresses`, so that it is tried last."""
         with self._lock:
-            self.addresses = tuple(sorted(self.addresses, key=lambda candidate: candidate == address))
+            if address in self.addresses:
+                others = [other for other in self.addresses if other != address]
+                self.addresses = (*others, address)
 
     def mechanism(self, address: str) -> str:
         """Return the server's cached security mechanism, or "" if unknown, and refresh it in the background.
 
-        libzmq does not distinguish most key-related handshake failures from a closed connection.
+        libzmq reports most handshake failures that keys cause as a mere disconnect. The mechanism tells them apart.
         """
 
         def probe() -> None:
@@ -129,6 +149,7 @@ class Endpoint:
         return known
 
 
+#: Returns the same `Endpoint` for the same host and port.
 _endpoint = functools.lru_cache(_ENDPOINTS_MAX)(Endpoint)
 
 
@@ -149,7 +170,10 @@ def read_mechanism(connection: socket.socket) -> str | None:
     greeting = b""
     with contextlib.suppress(ConnectionError):
         connection.sendall(_GREETING)
-        while len(greeting) < _MECHANISM.stop and (part := connection.recv(_MECHANISM.stop)):
+        while len(greeting) < _MECHANISM.stop:
+            part = connection.recv(_MECHANISM.stop)
+            if not part:
+                break
             greeting += part
     if not greeting:
         return None

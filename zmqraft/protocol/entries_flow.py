@@ -1,13 +1,18 @@
 """Ordering and flow control for one RequestEntries stream (docs/protocol.md, "RequestEntries").
 
-An `EntriesFlow` yields items without gaps or duplicates, whatever the peers send, even after a failover.
+With RequestEntries, a client streams committed entries from the leader. If the leader has already compacted the first
+entries, it sends its snapshot first, in chunks. The client acknowledges a response by repeating its request with the
+new position, and each acknowledgement allows the leader to send one more response.
+
+An `EntriesFlow` is the client's side of a stream. It yields entries and chunks without gaps or duplicates, whatever
+the peers send, even after a failover.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
+from typing import TypeAlias, TypeGuard
 
 from zmqraft.constants import ENTRIES_LAST, ENTRIES_MORE, REQUEST_ENTRIES
 from zmqraft.errors import OutOfOrderError, RemoteProtocolError, shown
@@ -44,7 +49,8 @@ class SnapshotChunk:
 
 
 EntriesItem: TypeAlias = "EntryBatch | SnapshotChunk"
-#: The previous index, count and snapshot offset of a request or an acknowledgement.
+#: The arguments of a request or an acknowledgement: the index after which the stream continues, the number of remaining
+#: entries (None for no limit), and the byte offset at which a snapshot continues (None for no snapshot).
 Position: TypeAlias = "tuple[int, int | None, int | None]"
 
 
@@ -52,7 +58,11 @@ def encode_position(secret: bytes, position: Position, *, is_zmqraft: bool) -> l
     """Encode a request or an acknowledgement. With ``is_zmqraft``, allow packed entries in the response."""
     index, count, offset = position
     if is_zmqraft:
-        return Protocols.REQUEST_PACKED_ENTRIES.encode_request(REQUEST_ENTRIES, secret, index, count, offset or 0, True)
+        accepts_packed = True
+        # Another frame follows the offset here, so the offset cannot be omitted. The peer treats 0 as missing.
+        offset = offset or 0
+        protocol = Protocols.REQUEST_PACKED_ENTRIES
+        return protocol.encode_request(REQUEST_ENTRIES, secret, index, count, offset, accepts_packed)
     return Protocols.REQUEST_ENTRIES.encode_request(REQUEST_ENTRIES, secret, index, count, offset)
 
 
@@ -65,7 +75,7 @@ class Received:
         acknowledgement: The position to send so that the peer sends one more response, or None.
         finished: Whether the stream is complete.
         restart: Whether the stream must be requested again from its current position.
-        repeated: Whether the response was a duplicate, which means that both sides are out of sync.
+        repeated: Whether the response was a duplicate, which means that the client and the peer are out of sync.
     """
 
     item: EntriesItem | None
@@ -98,9 +108,13 @@ class EntriesFlow:
         self.count = count
         #: The minimum index that the stream must reach, unless ``count`` ends it first.
         self.least_index = 0
+        # The snapshot that is being received, if any.
         self._snapshot: _Snapshot | None = None
+        # The offset at which the caller wants a snapshot to resume. It applies only until the stream has advanced.
         self._snapshot_offset = snapshot_offset
+        # Whether the last response has announced further responses.
         self._more_follow = False
+        # Whether the stream was restarted while further responses were announced, and no new entry has arrived since.
         self._expects_more = False
 
     @property
@@ -110,16 +124,19 @@ class EntriesFlow:
         return self.previous_index, self.count, offset
 
     def restart(self, same_peer: bool) -> None:
-        """Prepare to request the stream again. On another peer, a snapshot restarts, as its bytes may differ."""
+        """Prepare to request the stream again. ``same_peer`` says whether the request goes to the same peer."""
         if self._more_follow:
             self._expects_more = True
         self._more_follow = False
+        # Another peer's snapshot may have different bytes, so it must be received from the start.
         if not same_peer and self._snapshot is not None:
             self._snapshot = None
             self._snapshot_offset = None
 
     def receive_entries(self, status: int, value: object, last_index: int | None, frames: Sequence[bytes]) -> Received:
-        """Handle a response with status 1 or 2, whose entries are packed if ``value`` is True.
+        """Handle a response with entries, whose status is `ENTRIES_LAST` or `ENTRIES_MORE`.
+
+        ``value`` is the response's JSON field. If it is True, the entries are packed into two frames; see ``packing``.
 
         Returns:
             The new entries and the next action.
@@ -129,6 +146,7 @@ class EntriesFlow:
             RemoteProtocolError: The response is malformed.
         """
         is_packed = value is True and len(frames) == 2
+        # The response has only the last index. So the batch starts at index 0 for now, and is renumbered below.
         batch = unpack(0, *frames) if is_packed else EntryBatch.from_frames(0, frames)
         if status not in (ENTRIES_MORE, ENTRIES_LAST) or last_index is None or last_index < len(batch):
             raise RemoteProtocolError(
@@ -146,7 +164,7 @@ class EntriesFlow:
         return self._receive_batch(status, batch)
 
     def receive_chunk(self, value: object, index: int | None, frames: Sequence[bytes]) -> Received:
-        """Handle a response with status 3, whose ``value`` is ``[byte offset, total size, snapshot term]``.
+        """Handle a response with a snapshot chunk. ``value`` is ``[byte offset, total size, snapshot term]``.
 
         Returns:
             The chunk and the next action.
@@ -162,6 +180,7 @@ class EntriesFlow:
         if current is None:
             self._check_first_offset(chunk)
         elif (current.index, current.term, current.size) != (chunk.index, chunk.term, chunk.size):
+            # The peer has switched to another snapshot, which is usable only from its start.
             if chunk.offset > 0:
                 self.restart(same_peer=False)
                 return Received(None, restart=True)
@@ -174,20 +193,24 @@ class EntriesFlow:
     def _receive_no_entries(self, status: int) -> Received:
         if status == ENTRIES_MORE:
             raise RemoteProtocolError(f"RequestEntries reply: status {status} requires at least one entry")
-        # If the previous peer had more entries, retry: they are committed, so this peer will apply them too.
-        return Received(None, finished=not self._expects_more and self.previous_index >= self.least_index)
+        # If the previous peer has announced more entries, the stream is not finished, and the request is retried. Those
+        # entries are committed, so the current peer will have them soon.
+        finished = not self._expects_more and self.previous_index >= self.least_index
+        return Received(None, finished=finished)
 
     def _receive_batch(self, status: int, batch: EntryBatch) -> Received:
         new = batch.slice(self.previous_index + 1, batch.last_index)
         if self.count is not None:
             new = new.slice(new.first_index, new.first_index + self.count - 1)
         if not new:
-            return Received(None, finished=status == ENTRIES_LAST and not self._expects_more, repeated=True)
+            finished = status == ENTRIES_LAST and not self._expects_more
+            return Received(None, finished=finished, repeated=True)
         self.previous_index = new.last_index
         self._snapshot_offset = None
         if self.count is not None:
             self.count -= len(new)
-        ended_early = status == ENTRIES_LAST and self.count != 0 and self.previous_index < self.least_index
+        needs_more = self.count != 0 and self.previous_index < self.least_index
+        ended_early = status == ENTRIES_LAST and needs_more
         finished = status == ENTRIES_LAST or self.count == 0
         self._more_follow = not finished
         self._expects_more = False
@@ -203,23 +226,32 @@ class EntriesFlow:
             self.previous_index = chunk.index
             self._snapshot = None
             self._snapshot_offset = None
-            return Received(chunk, (chunk.index, self.count, None))
+            return Received(chunk, acknowledgement=(chunk.index, self.count, None))
         self._snapshot = _Snapshot(chunk.index, chunk.term, chunk.size, chunk.offset + len(chunk.data))
-        return Received(chunk, (self.previous_index, self.count, self._snapshot.offset))
+        return Received(chunk, acknowledgement=(self.previous_index, self.count, self._snapshot.offset))
 
     def _check_first_offset(self, chunk: SnapshotChunk) -> None:
+        """Raise OutOfOrderError unless a snapshot starts at the requested offset, or at 0."""
+        # If the requested offset is beyond the end, the peer sends one empty chunk at the end.
         expected = min(self._snapshot_offset or 0, chunk.size)
         if chunk.offset not in (expected, 0):
             raise OutOfOrderError(f"the snapshot begins at byte {chunk.offset} instead of {expected}")
 
 
+def _is_three_uints(value: object) -> TypeGuard[list[int]]:
+    if not isinstance(value, list) or len(value) != 3:
+        return False
+    return all(type(item) is int and item >= 0 for item in value)
+
+
 def _decode_chunk(value: object, index: int | None, frames: Sequence[bytes]) -> SnapshotChunk:
-    if not (isinstance(value, list) and len(value) == 3 and all(type(v) is int and v >= 0 for v in value)):
+    if not _is_three_uints(value):
         raise RemoteProtocolError(f"RequestEntries reply: a snapshot must be [offset, size, term], not {shown(value)}")
     offset, size, term = value
     if index is None or len(frames) != 1:
         raise RemoteProtocolError(f"RequestEntries reply: a chunk must have an index and one frame, not {len(frames)}")
     end = offset + len(frames[0])
-    if end > size or (end == offset and offset < size):
+    is_empty_before_end = end == offset and offset < size
+    if end > size or is_empty_before_end:
         raise RemoteProtocolError(f"RequestEntries reply: bytes {offset} to {end} of a snapshot of {size}")
     return SnapshotChunk(index, term, offset, size, bytes(frames[0]))

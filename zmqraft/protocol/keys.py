@@ -1,6 +1,9 @@
 """Key files, and CURVE encryption and authentication for sockets. See docs/security.md, "Keys".
 
-Files store each key as 64 hexadecimal digits.
+CURVE is ZeroMQ's public-key encryption. ZAP is the protocol by which libzmq asks the application whether to accept a
+client's key.
+
+Each line of a key file has a kind ("secret" or a role), a key of 64 hexadecimal digits, and an optional name.
 """
 
 from __future__ import annotations
@@ -41,13 +44,13 @@ class Caller(NamedTuple):
 
     #: The public key, or "" on a connection without keys.
     key: str
-    #: The label in the authorized keys, or the member's id, or "".
+    #: The key's name in the authorized keys file, or the id of the member that has the key. Empty if there is neither.
     name: str
     role: KeyRole
 
 
-#: The caller on a connection without keys.
-ANONYMOUS = Caller("", "", KeyRole.PEER)
+#: The caller on a connection without keys, which has full access.
+ANONYMOUS = Caller(key="", name="", role=KeyRole.PEER)
 
 #: The roles that a file can grant. The peer role comes only from the cluster configuration.
 _ROLES = {role.name.lower(): role for role in KeyRole if role is not KeyRole.PEER}
@@ -80,10 +83,13 @@ def read_key_file(path: Path) -> Iterator[KeyLine]:
             reason += "; the file and its directory must belong to the user who runs this process"
         raise ConfigurationError(f"{path}: {reason}") from None
     for number, line in enumerate(lines, 1):
-        words = line.partition("#")[0].split(maxsplit=2)
+        content, _, _comment = line.partition("#")
+        words = content.split(maxsplit=2)
         if not words:
             continue
-        kind, key, name = (*words, "", "")[:3]
+        kind = words[0]
+        key = words[1] if len(words) > 1 else ""
+        name = words[2] if len(words) > 2 else ""
         if kind not in (_SECRET, *_ROLES):
             # Do not quote the line, which may contain a secret.
             raise ConfigurationError(f"{path}, line {number}: must begin with {', '.join(_ROLES)} or {_SECRET}")
@@ -101,7 +107,7 @@ def read_authorized_keys(path: Path) -> dict[str, tuple[KeyRole, str]]:
     Raises:
         ConfigurationError: The file is invalid, or other users can write to it.
     """
-    _check_mode(path, stat.S_IWGRP | stat.S_IWOTH, "change")
+    _check_mode(path, forbidden=stat.S_IWGRP | stat.S_IWOTH, action="change")
     keys: dict[str, tuple[KeyRole, str]] = {}
     for line in read_key_file(path):
         if line.kind == _SECRET:
@@ -113,13 +119,13 @@ def read_authorized_keys(path: Path) -> dict[str, tuple[KeyRole, str]]:
 
 
 def _check_mode(path: Path, forbidden: int, action: str) -> None:
-    """Raise ConfigurationError if other users have access to a file. A missing file is reported when it is read."""
+    """Raise ConfigurationError if a file has any ``forbidden`` mode bit. ``action`` says what those bits allow."""
     if not hasattr(os, "geteuid"):
         return  # Windows has access control lists instead, and reports every file as readable by all.
     try:
         status = path.stat()
     except OSError:
-        return
+        return  # `read_key_file` reports a missing file.
     if status.st_mode & forbidden:
         remedy = "go-rwx" if action == "read" else "go-w"
         raise ConfigurationError(f"{path}: other users can {action} this file; run: chmod {remedy} {path}")
@@ -136,7 +142,7 @@ def check_private(path: Path) -> None:
     forbidden = stat.S_IRWXO | stat.S_IWGRP
     if not belongs_to_root:
         forbidden |= stat.S_IRWXG
-    _check_mode(path, forbidden, "read")
+    _check_mode(path, forbidden, action="read")
 
 
 class Keys:
@@ -148,10 +154,12 @@ class Keys:
     Attributes:
         path: The key file.
         public: The public key, as 64 hexadecimal digits.
-        members: The public keys of the cluster members. A peer keeps them up to date, and authorizes them.
-        learners: The public keys of the learners, which have the writer role.
-        presumed_members: The public keys of the learners that may have become members unnoticed. They have the peer
-            role.
+        members: The public keys of the cluster members. A peer keeps this set up to date, and gives these keys the
+            peer role.
+        learners: The public keys of the learners, which are configured peers that are not members yet. These keys have
+            the writer role.
+        presumed_members: The public keys of the learners that may have become members in a membership change that this
+            peer has missed. These keys have the peer role.
 
     Raises:
         ConfigurationError: The file is missing or malformed, or other users can read it.
@@ -174,14 +182,15 @@ class Keys:
 
     @property
     def authorized_path(self) -> Path:
-        """The optional file of public keys that peers accept in addition to those of members."""
+        """The optional file of public keys that peers accept in addition to the members' keys."""
         return self.path.with_name(AUTHORIZED_NAME)
 
     def secure_server(self, socket: zmq.Socket[Any]) -> None:
         """Require CURVE and ZAP authentication on a socket. This affects only later binds."""
         socket.setsockopt(zmq.CURVE_SERVER, 1)
         socket.setsockopt(zmq.CURVE_SECRETKEY, bytes.fromhex(self._secret))
-        # With an enforced domain, libzmq rejects all connections if there is no ZAP handler. Otherwise it accepts all.
+        # By default, libzmq accepts every client while no ZAP handler is running. Enforcing a domain makes libzmq
+        # reject every client instead.
         socket.setsockopt(zmq.ZAP_DOMAIN, b"zmqraft")
         socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
 
@@ -199,6 +208,7 @@ def connect(socket: zmq.Socket[Any], url: str, keys: Keys | None) -> None:
         ConfigurationError: ``keys`` is given, but the URL has no public key.
     """
     address, key = split_key(url)
+    # A URL with ``?key=none`` explicitly asks for a connection without encryption.
     if keys is not None and key != NO_KEY:
         check_has_key(url)
         keys.secure_client(socket, key)
@@ -207,7 +217,8 @@ def connect(socket: zmq.Socket[Any], url: str, keys: Keys | None) -> None:
 
 def check_has_key(url: str) -> None:
     """Raise ConfigurationError if a canonical URL has no public key."""
-    if not split_key(url)[1]:
+    _, key = split_key(url)
+    if not key:
         raise ConfigurationError(
             f"{url} needs the public key of its peer, because keys is set: write it as {url}?key=..., with "
             "the key that `zmqraft keys public` prints"
@@ -231,4 +242,7 @@ def new_secret_key() -> str:
 
 def public_key_of(secret: str) -> str:
     """Derive the public key from a secret key."""
-    return z85.decode(zmq.curve_public(z85.encode(bytes.fromhex(secret)))).hex()
+    # libzmq takes and returns keys in its Z85 text encoding.
+    secret_z85 = z85.encode(bytes.fromhex(secret))
+    public_z85 = zmq.curve_public(secret_z85)
+    return z85.decode(public_z85).hex()

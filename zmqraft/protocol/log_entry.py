@@ -8,6 +8,7 @@ from dataclasses import dataclass, fields
 from zmqraft.constants import CHECKPOINT_DATA, ENTRY_HEADER_SIZE, REQUEST_ID_NONE, REQUEST_ID_SIZE
 from zmqraft.protocol.frames import check_entry, encode_entry
 
+# An encoded entry is its request id, its type (1 byte), its term (7 bytes) and its data.
 _TYPE_OFFSET = REQUEST_ID_SIZE
 _TERM_OFFSET = REQUEST_ID_SIZE + 1
 
@@ -18,7 +19,7 @@ class EntryType(enum.IntEnum):
     Attributes:
         STATE: A client's update, for the state machine.
         CONFIG: A cluster configuration.
-        CHECKPOINT: A no-op entry, which a leader appends after its election, and to admit a peer.
+        CHECKPOINT: A no-op entry. A leader appends one after its election, and when a joining peer needs a new commit.
     """
 
     STATE = 0
@@ -93,7 +94,9 @@ class LogEntry:
         return cls(index, term, EntryType.CHECKPOINT, REQUEST_ID_NONE, CHECKPOINT_DATA)
 
 
+#: The entry types by value. Indexing this tuple is faster than calling `EntryType`.
 _TYPES = tuple(EntryType)
+# The setters of the slots of `LogEntry`, in the order of its fields. They work although the dataclass is frozen.
 _set_index, _set_term, _set_type, _set_request_id, _set_data = (
     vars(LogEntry)[field.name].__set__ for field in fields(LogEntry)
 )

@@ -1,7 +1,10 @@
 """Outgoing connections of peers, clients and subscribers. See docs/design.md, "Connections".
 
 Name resolution and reconnection are done here, not by libzmq. Each attempt gets a new socket with one numeric address,
-and nothing is sent before the handshake succeeds. The owner therefore knows which TCP connection carried each message.
+and nothing is sent before the handshake succeeds. The *owner* (the object that uses an `OutgoingConnection`) therefore
+knows which TCP connection carried each message.
+
+libzmq reports the events of a socket, such as a completed handshake, on a second socket, called its *monitor*.
 """
 
 from __future__ import annotations
@@ -24,15 +27,16 @@ from zmqraft.protocol.keys import AUTHORIZED_NAME, Keys, check_has_key, connect
 from zmqraft.protocol.url import NO_KEY, parse_url, split_key, tcp_url, with_key
 from zmqraft.protocol.zmq_io import receive_messages
 
-#: TCP keepalive options, which detect a dead idle connection 3 s after the last packet. ZMTP heartbeats would queue
-#: behind a large message.
+#: TCP keepalive options, which detect a dead idle connection 3 s after the last packet. ZeroMQ's own heartbeats are
+#: not used, because they would queue behind a large message, and close a healthy connection.
 KEEPALIVE: Mapping[int, int] = {
     zmq.TCP_KEEPALIVE: 1,
     zmq.TCP_KEEPALIVE_IDLE: 1,
     zmq.TCP_KEEPALIVE_INTVL: 1,
     zmq.TCP_KEEPALIVE_CNT: 2,
 }
-#: `KEEPALIVE`, plus a timeout for unacknowledged data. On Linux, it also applies while the receive window is zero.
+#: `KEEPALIVE`, plus a timeout for unacknowledged data, in milliseconds. On Linux, that timeout also applies while the
+#: receiver's window is zero.
 DEAD_CONNECTION_TIMEOUTS: Mapping[int, int] = {**KEEPALIVE, zmq.TCP_MAXRT: 2500}
 if sys.platform == "win32":
     # Wine lacks that timeout, and libzmq fails every connection on which it cannot set an option.
@@ -47,15 +51,16 @@ _CONNECT_TIMEOUT_S = 2.0
 #: The connect timeout while untried addresses remain.
 _NEXT_ADDRESS_TIMEOUT_S = 1.0
 _HANDSHAKE_TIMEOUT_S = 5.0
-#: The minimum duration of an abandoned attempt for its address to be demoted.
+#: If an attempt is abandoned after it has taken this long, its address is tried last in the future.
 _DEMOTION_THRESHOLD_S = 0.25
-#: The backoff doubles up to a limit, which is low so that a restarted peer is found quickly.
+#: The delay between attempts doubles up to this limit. The limit is low, so that a restarted peer is found quickly.
 _BACKOFF_MAX_S = 0.08
 _KEY_ERROR_BACKOFF_MAX_S = 1.0
-#: The minimum connection lifetime that resets the backoff.
+#: The backoff is reset after a connection that has lasted this long.
 _BACKOFF_RESET_S = 1.0
 #: From Linux's struct tcp_info: retransmits, last_data_sent, last_data_recv (ms ago), and notsent_bytes.
 _TCP_INFO = struct.Struct("=2xB41xI4xI88xI")
+#: The times in `_TCP_INFO` are coarse, so smaller differences than this are ignored.
 _TCP_INFO_RESOLUTION_S = 0.02
 
 _monitor_numbers = itertools.count()
@@ -77,7 +82,7 @@ class Failure(enum.Enum):
 
     NO_SOCKET = "cannot be reached, because this process cannot open a socket ({detail})"
     UNRESOLVED = "has a host name that does not resolve ({detail})"
-    # libzmq does not report the errno.
+    # libzmq does not report the errno, so these two causes cannot be told apart.
     REFUSED = "refuses connections or is unreachable"
     TIMED_OUT = "does not respond to connection attempts (timed out)"
     NO_HANDSHAKE = "accepts connections but does not complete the ZeroMQ handshake"
@@ -99,13 +104,13 @@ class Failure(enum.Enum):
 
 
 class Problem(str):
-    """The description of a `Failure`, as in ``RequestTimeoutError.problem``."""
+    """The text that describes a `Failure`, as in ``RequestTimeoutError.problem``. It also carries that failure."""
 
     failure: Failure
 
 
 class SocketPoller(Protocol):
-    """Polls the sockets of connections."""
+    """The owner's poller, which a connection notifies whenever it opens or closes a socket."""
 
     def watch(self, socket: zmq.Socket[bytes], monitor_fd: int, /) -> None:
         """Start polling a socket for messages, and ``monitor_fd`` for events to pass to `advance`."""
@@ -151,12 +156,14 @@ class OutgoingConnection:
         self.endpoint = endpoint_of(parse_url(url))
         self.state = ConnectionState.WAITING
         self.deadline = -math.inf
-        #: The socket of the latest attempt. After a connection has ended, it stays open until it is drained.
+        #: The socket of the latest attempt. After a disconnect, the socket stays open until the owner has read all its
+        #: messages.
         self.socket: zmq.Socket[bytes] | None = None
+        #: The descriptor that becomes readable when the socket has events, or -1 if there is no socket.
         self.monitor_fd = -1
         #: The numeric address of the latest attempt.
         self.address: str | None = None
-        #: The latest failure after trying all addresses.
+        #: Why the connection last failed. It is set once all addresses have failed, and cleared by a handshake.
         self.failure: Failure | None = None
         #: The number of consecutive failures.
         self.failures = 0
@@ -166,15 +173,20 @@ class OutgoingConnection:
         self.setup_s = 0.0
         self._socket_type = socket_type
         self._context = context
-        self._keys = None if split_key(url)[1] == NO_KEY else keys
-        self._options = {**(options or {})}
+        _, server_key = split_key(url)
+        # A URL with ``?key=none`` explicitly asks for a connection without encryption.
+        self._keys = None if server_key == NO_KEY else keys
+        self._options = dict(options or {})
         self._watcher = watcher
         self._monitor: zmq.Socket[bytes] | None = None
+        # libzmq's descriptor of the latest TCP connection, or -1 before the first.
         self._tcp_fd = -1
         # The start time of the current lookup or attempt.
         self._started_at = -math.inf
+        # The host's addresses are tried in turn. These are the remaining addresses, and the failures of the others.
         self._untried: list[str] = []
         self._observed: list[Failure] = []
+        # The text of the last error from opening a socket.
         self._detail = ""
 
     def advance(self, now: float) -> None:
@@ -187,19 +199,22 @@ class OutgoingConnection:
                 self._await_lookup(now)
             else:
                 self._time_out(now)
-            # `monitor_fd` is edge-triggered, so a new monitor must be drained before it signals.
+            # `monitor_fd` is edge-triggered, so it signals only after all events of a new monitor have been read.
             self._read_events(now)
 
     def explain(self, failure: Failure) -> Problem:
         """Describe a failure of this connection for an error message."""
         address, key = split_key(self.url)
-        if self.address not in (None, self.endpoint.host) and failure is not Failure.UNRESOLVED:
+        was_resolved = self.address is not None and self.address != self.endpoint.host
+        if was_resolved and failure is not Failure.UNRESOLVED:
             address += f" ({self.address})"
-        detail = self.endpoint.error or "no response from the resolver"
+        detail = self._detail
+        if failure is Failure.UNRESOLVED:
+            detail = self.endpoint.error or "no response from the resolver"
         text = failure.value.format(
-            detail=detail if failure is Failure.UNRESOLVED else self._detail,
+            detail=detail,
             key=key,
-            own_key=self._keys and self._keys.public,
+            own_key=self._keys.public if self._keys else None,
             authorized=AUTHORIZED_NAME,
         )
         problem = Problem(f"{address} {text}")
@@ -218,7 +233,9 @@ class OutgoingConnection:
         return by_state.get(self.state, Failure.TIMED_OUT)
 
     def progress_at(self, received_at: float, now: float) -> float:
-        """Detect transfer progress of the first handshake or of an incomplete message.
+        """Ask the kernel when the first handshake, or an incomplete message, last made progress.
+
+        This lets the owner tell a slow transfer from a peer that does not respond.
 
         Args:
             received_at: The time at which the owner last read a complete message.
@@ -227,10 +244,8 @@ class OutgoingConnection:
         Returns:
             The time at which bytes were last transferred, or ``-inf`` if unknown.
         """
-        is_open = self.state is ConnectionState.CONNECTED or (
-            self.state is ConnectionState.HANDSHAKE and not self.failures
-        )
-        if not is_open:
+        is_first_handshake = self.state is ConnectionState.HANDSHAKE and not self.failures
+        if self.state is not ConnectionState.CONNECTED and not is_first_handshake:
             return -math.inf
         info = _tcp_info(self._tcp_fd)
         if info is None:
@@ -239,9 +254,12 @@ class OutgoingConnection:
         sent_at = now - sent_ms / 1000
         arrived_at = now - arrived_ms / 1000
         if self.state is ConnectionState.CONNECTED:
+            # The bytes of the completed handshake are not part of a message.
             received_at = max(received_at, self._started_at + self.setup_s)
+        # If bytes have arrived since the last message, but no message is ready, a message is still incomplete.
         is_receiving = arrived_at > received_at + _TCP_INFO_RESOLUTION_S and not self._has_input()
-        # The kernel of a frozen process still acknowledges small requests, so only a backlog counts.
+        # The kernel of a frozen peer still acknowledges small requests, so a completed send proves nothing. Sending
+        # counts as progress only while more data is waiting, and nothing is being retransmitted.
         is_sending = unsent_size > 0 and not retransmits
         receive_progress_at = arrived_at if is_receiving else -math.inf
         send_progress_at = sent_at if is_sending else -math.inf
@@ -249,11 +267,9 @@ class OutgoingConnection:
 
     def abandon(self, now: float) -> None:
         """Close the connection. If an attempt has stalled, the next connection to this URL tries another address."""
-        if (
-            self.address
-            and self.state in (ConnectionState.CONNECTING, ConnectionState.HANDSHAKE)
-            and now > self._started_at + _DEMOTION_THRESHOLD_S
-        ):
+        is_attempting = self.state in (ConnectionState.CONNECTING, ConnectionState.HANDSHAKE)
+        has_stalled = is_attempting and now > self._started_at + _DEMOTION_THRESHOLD_S
+        if self.address and has_stalled:
             self.endpoint.demote(self.address)
         self.close()
 
@@ -272,10 +288,14 @@ class OutgoingConnection:
         self._close_socket()
 
     def _has_input(self) -> bool:
-        return self.socket is not None and bool(int(self.socket.getsockopt(zmq.EVENTS)) & zmq.POLLIN)
+        if self.socket is None:
+            return False
+        events = int(self.socket.getsockopt(zmq.EVENTS))
+        return bool(events & zmq.POLLIN)
 
     def _start(self, now: float) -> None:
         if self._has_input():
+            # Closing the old socket would drop its messages, so give the owner time to read them.
             self.deadline = now + _BACKOFF_MAX_S
             return
         self._close_socket()
@@ -289,8 +309,10 @@ class OutgoingConnection:
 
     def _await_lookup(self, now: float) -> None:
         if self.endpoint.is_resolving and now < self._started_at + _CONNECT_TIMEOUT_S:
-            # Polling avoids a cross-thread wake-up mechanism in every owner. Most lookups finish before the first poll.
-            self.deadline = now + min(0.001 + (now - self._started_at) / 2, _BACKOFF_MAX_S)
+            # Poll for the result, at growing intervals, so that the lookup's thread need not wake up the owner. Most
+            # lookups finish before the first poll.
+            elapsed_s = now - self._started_at
+            self.deadline = now + min(0.001 + elapsed_s / 2, _BACKOFF_MAX_S)
             return
         addresses = self.endpoint.addresses
         if addresses:
@@ -318,9 +340,13 @@ class OutgoingConnection:
         self._close_socket()
         sock = self._context.socket(self._socket_type)
         self.socket = sock
-        set_options(sock, {zmq.LINGER: 0, zmq.IPV6: int(":" in address), **DEAD_CONNECTION_TIMEOUTS, **self._options})
+        is_ipv6 = ":" in address
+        defaults = {zmq.LINGER: 0, zmq.IPV6: int(is_ipv6), **DEAD_CONNECTION_TIMEOUTS}
+        set_options(sock, {**defaults, **self._options})
+        # These options are set last, so that the owner's options cannot enable libzmq's reconnection.
         set_options(sock, {zmq.RECONNECT_IVL: _RECONNECT_NEVER_MS, zmq.RECONNECT_IVL_MAX: 0})
-        # Create the receiver first. If that failed after `monitor`, `disable_monitor` would block forever.
+        # Create the monitor's receiving socket before monitoring starts. The creation can fail, and if monitoring had
+        # started without a receiver, `disable_monitor` would block forever.
         monitor = self._context.socket(zmq.PAIR)
         self._monitor = monitor
         monitor_url = f"inproc://zmqraft.monitor.{next(_monitor_numbers)}"
@@ -330,7 +356,8 @@ class OutgoingConnection:
         if self._watcher is not None:
             self._watcher.watch(sock, self.monitor_fd)
         _, key = split_key(self.url)
-        connect(sock, with_key(tcp_url(address, self.endpoint.port), key), self._keys)
+        numeric_url = with_key(tcp_url(address, self.endpoint.port), key)
+        connect(sock, numeric_url, self._keys)
 
     def _close_socket(self) -> None:
         if self.socket is None:
@@ -341,15 +368,20 @@ class OutgoingConnection:
         with contextlib.suppress(zmq.ZMQError):
             self.socket.disable_monitor()
         if self._monitor is not None:
-            self._monitor.close(0)
-        self.socket.close(0)
+            self._monitor.close(linger=0)
+        self.socket.close(linger=0)
         self.socket = None
         self._monitor = None
         self.monitor_fd = -1
 
     def _read_events(self, now: float) -> None:
-        while self._monitor is not None and (messages := receive_messages(self._monitor, 1)):
-            # pyzmq's parser would leak memory: it makes an enum member of each value, even of a random retry interval.
+        # Handling an event can close or replace the monitor, so the events are read one at a time.
+        while self._monitor is not None:
+            messages = receive_messages(self._monitor, 1)
+            if not messages:
+                return
+            # The event is parsed here because pyzmq's parser leaks memory. That parser creates a permanent enum member
+            # for each value that it sees, even for a random retry interval.
             header, _endpoint = messages[0]
             event, value = struct.unpack("=Hi", header)
             if self.state is not ConnectionState.WAITING:
@@ -362,7 +394,8 @@ class OutgoingConnection:
             self._tcp_fd = value
         elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
             if self.failure is Failure.REFUSED:
-                self.failures = 0  # This is a new process, so the backoff says nothing about it.
+                # The server was not listening before, so it is a new process. Earlier failures say nothing about it.
+                self.failures = 0
             self.state = ConnectionState.CONNECTED
             self.deadline = math.inf
             self.failure = None
@@ -382,10 +415,15 @@ class OutgoingConnection:
             self._attempt_failed(self._diagnose_disconnect(), now)
 
     def _diagnose_disconnect(self) -> Failure:
+        """Return the most likely reason why the server closed the connection during the handshake."""
         assert self.address is not None
-        mechanism = "" if zmq.SOCKS_PROXY in self._options else self.endpoint.mechanism(self.address)
+        # The server's security mechanism, or "" if it is unknown. A server behind a proxy cannot be asked for it.
+        mechanism = ""
+        if zmq.SOCKS_PROXY not in self._options:
+            mechanism = self.endpoint.mechanism(self.address)
         if not mechanism and self.failure in (Failure.KEYS_NEEDED, Failure.NO_KEYS):
-            # libzmq reports a mismatch only if it reads the server's greeting before the server disconnects.
+            # Keep the earlier diagnosis. libzmq reports a mismatch of mechanisms only in some attempts: those in which
+            # it reads the server's greeting before the server disconnects.
             return self.failure
         if mechanism == ENCRYPTED:
             return Failure.OTHER_KEY if self._keys else Failure.KEYS_NEEDED
@@ -417,7 +455,9 @@ class OutgoingConnection:
             limit_s = _BACKOFF_MAX_S
         self.state = ConnectionState.WAITING
         self.failure = failure
-        self.deadline = now + min(self._backoff_min_s * 2 ** min(self.failures, 10), limit_s)
+        doubling_count = min(self.failures, 10)  # The cap prevents an overflow.
+        delay_s = self._backoff_min_s * 2**doubling_count
+        self.deadline = now + min(delay_s, limit_s)
         self.failures += 1
 
 
@@ -441,7 +481,8 @@ def _tcp_info(descriptor: int) -> tuple[int, ...] | None:
     """Return the `_TCP_INFO` of one of libzmq's descriptors, or None if the system does not provide it."""
     if sys.platform == "linux":
         with contextlib.suppress(OSError, struct.error):
-            # With SOCK_NONBLOCK, Python does not modify the descriptor's flags. It may have been reused by now.
+            # The descriptor belongs to libzmq, and may even have been reused for another file, so it must not be
+            # changed or closed. SOCK_NONBLOCK keeps Python from changing its flags, and `detach` keeps it open.
             borrowed = socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK, 0, descriptor)
             try:
                 return _TCP_INFO.unpack(borrowed.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))

@@ -1,6 +1,7 @@
 """Packs a whole batch of entries into two frames (docs/protocol.md, "Packed entries").
 
-The frames are the offset table and the data of an index file, so the per-entry cost is negligible.
+The first frame has the end offset of each entry, and the second frame has the concatenated entries. Index files and
+`EntryBatch` use the same layout, so packing costs almost nothing per entry.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ def pack_updates(updates: Iterable[tuple[bytes, bytes]]) -> list[bytes]:
     builder = BatchBuilder()
     for request_id, data in updates:
         builder.append_entry(request_id, EntryType.STATE, 0, data)
+    # The frames contain no indexes, so any first index will do.
     return pack(builder.finish(0))
 
 

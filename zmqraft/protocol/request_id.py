@@ -20,6 +20,7 @@ __all__ = [
     "request_id_to_base64",
 ]
 
+#: The counter is the last 3 bytes of an id, and wraps around.
 _COUNTER_MODULUS = 1 << 24
 
 
@@ -30,15 +31,16 @@ class _Generator:
         self.reseed()
 
     def reseed(self) -> None:
-        # Random, because containers can share a host name and process id.
-        self._origin = secrets.randbits(40) << 24  # the low 24 bits are the counter
+        # The 5 bytes that identify this process, shifted into their place before the counter. They are random, because
+        # containers can share a host name and process id.
+        self._origin = secrets.randbits(40) << 24
         self._counter = itertools.count(secrets.randbelow(_COUNTER_MODULUS))
 
     def next(self, seconds: int, count: int) -> list[bytes]:
-        first = seconds << 64 | self._origin
-        # `itertools.count` needs no lock.
+        prefix = (seconds << 64) | self._origin
+        # No lock is needed, because `itertools.count` returns each number to only one thread.
         return [
-            (first | number % _COUNTER_MODULUS).to_bytes(REQUEST_ID_SIZE, "big")
+            (prefix | (number % _COUNTER_MODULUS)).to_bytes(REQUEST_ID_SIZE, "big")
             for number in itertools.islice(self._counter, count)
         ]
 
@@ -59,7 +61,7 @@ def new_request_id(seconds: float | None = None) -> bytes:
     """
     if seconds is None:
         seconds = time.time()
-    (request_id,) = _generator.next(int(seconds) & 0xFFFFFFFF, 1)
+    (request_id,) = _generator.next(int(seconds) & 0xFFFFFFFF, count=1)
     return request_id
 
 

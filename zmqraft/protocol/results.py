@@ -1,7 +1,8 @@
 """The frames of the extensions Apply and Query. See docs/protocol.md, "Results and queries".
 
-Results travel as a MessagePack array. A response may have fewer results than the request has items, to limit its size.
-The client then sends the other items again.
+An Apply request has a batch of updates, and a Query request has a batch of read-only queries. The response has the
+state machine's result for each item, in a MessagePack array. To limit its size, a response may have fewer results than
+the request has items. The client then sends the remaining items again.
 """
 
 from __future__ import annotations
@@ -16,12 +17,13 @@ import msgpack
 from zmqraft.constants import UPDATES_MAX
 from zmqraft.errors import CommandError, RemoteProtocolError, RequestError, ResultForgottenError
 
-#: A value, a failure as (position in `_ERRORS`, message), or `FORGOTTEN`.
+#: A result as it is sent: a value (bytes or None), a failure, or `FORGOTTEN`. A failure is a pair of the error's
+#: position in `_ERRORS` and its message.
 Result: TypeAlias = bytes | tuple[int, str] | Literal[False] | None
 #: What a caller receives: a value to return, or an exception to raise.
 Outcome: TypeAlias = bytes | Exception | None
 
-#: Stands for the result of an entry that the peer no longer has.
+#: Replaces a result that the peer no longer remembers, although the entry was applied.
 FORGOTTEN: Final = False
 #: The types of the results that are values.
 VALUE_TYPES: Final = frozenset({bytes, type(None)})
@@ -34,7 +36,9 @@ _TABLE_ITEM_SIZE: Final = 4
 
 def failure(kind: type[CommandError | RequestError], message: str) -> Result:
     """Return the result that raises an error in the caller."""
-    return _ERRORS.index(kind), message[:_MESSAGE_SIZE_MAX].encode(errors="replace").decode()
+    # Replace lone surrogates, which MessagePack cannot encode.
+    text = message[:_MESSAGE_SIZE_MAX].encode(errors="replace").decode()
+    return _ERRORS.index(kind), text
 
 
 def size_of(result: Result) -> int:
@@ -46,13 +50,13 @@ def size_of(result: Result) -> int:
 
 
 def encode_results(results: Sequence[Result]) -> bytes:
-    """Return the frame with some results."""
+    """Encode results as one frame."""
     frame: bytes = msgpack.packb(results)
     return frame
 
 
 def encode_redirect(leader_id: str | None) -> bytes:
-    """Return the response to a query from a peer that is not the leader."""
+    """Return the frame with which a peer that is not the leader responds to a query."""
     frame: bytes = msgpack.packb(leader_id)
     return frame
 
@@ -66,7 +70,7 @@ def decode(frame: bytes) -> Any:
 
 
 def to_outcomes(results: object, count_max: int, first_index: int = 0) -> Sequence[Outcome]:
-    """Replace the failures among some results by exceptions.
+    """Convert results to outcomes: values stay as they are, and failures become exceptions.
 
     Args:
         results: The results, which may come from the network.
@@ -77,10 +81,11 @@ def to_outcomes(results: object, count_max: int, first_index: int = 0) -> Sequen
         The outcomes, in the same order.
 
     Raises:
-        RemoteProtocolError: These are not 1 to ``count_max`` results.
+        RemoteProtocolError: ``results`` is not a sequence of 1 to ``count_max`` valid results.
     """
     if not isinstance(results, (tuple, list)) or not 0 < len(results) <= count_max:
         raise RemoteProtocolError(f"expected 1 to {count_max} results, not {results!r:.100}")
+    # Usually, all results are plain values, and need no conversion.
     if VALUE_TYPES.issuperset(map(type, results)):
         return results
     return [_to_outcome(result, index) for index, result in enumerate(results, first_index)]
@@ -90,7 +95,7 @@ def _to_outcome(result: object, index: int) -> Outcome:
     match result:
         case bytes() | None:
             return result
-        case False:
+        case False:  # FORGOTTEN
             return ResultForgottenError(index)
         case (int(kind), str(message)) if 0 <= kind < len(_ERRORS):
             return _ERRORS[kind](message)
@@ -99,7 +104,9 @@ def _to_outcome(result: object, index: int) -> Outcome:
 
 def pack_queries(queries: Sequence[bytes]) -> tuple[bytes, bytes]:
     """Return the table of end offsets, and the data, of a batch of queries."""
-    return struct.pack(f"<{len(queries)}I", *accumulate(map(len, queries))), b"".join(queries)
+    ends = accumulate(map(len, queries))
+    table = struct.pack(f"<{len(queries)}I", *ends)
+    return table, b"".join(queries)
 
 
 def unpack_queries(table: bytes, data: bytes) -> list[bytes]:

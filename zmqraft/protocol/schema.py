@@ -10,6 +10,7 @@ from zmqraft.protocol.frames import MessageCodec
 
 __all__ = ["FramesProtocol", "Protocols"]
 
+#: The letter by which `MessageCodec` knows each type of a schema.
 _KINDS: Final = {
     "bytes": "b",
     "string": "s",
@@ -27,12 +28,13 @@ _REQUEST_HEAD: Final = "type:bytes secret:bytes"
 class FramesProtocol:
     """Encodes and decodes the request and response of one message type.
 
-    The frames are those after the message id, so a request starts with ``[type, secret, ...]``. Each schema field maps
-    to one value, in order. A repeated field maps to one list.
+    The message id is not included in the frames, so a request starts with ``[type, secret, ...]``. Each schema field
+    maps to one value, in order. A repeated field maps to one list.
 
     A schema has one ``name:type`` per frame, separated by spaces. The types are bytes, string, uint, nuint, bool, json,
-    entry and reqid (docs/protocol.md, "Frames"). The suffix ``?`` marks an optional frame, which only optional frames
-    may follow. The suffix ``*`` marks a repeated frame, which must be last.
+    entry and reqid (docs/protocol.md, "Frames"). A nuint is a uint or None, and a json value is sent as MessagePack.
+    The suffix ``?`` marks an optional frame, which only optional frames may follow. The suffix ``*`` marks a repeated
+    frame, which must be last.
 
     - Decoding returns a value for every field. A missing frame becomes None, or `ABSENT` for json, where None means
       null. Extra frames are ignored for forward compatibility, as in zmq-raft.
@@ -59,7 +61,7 @@ class FramesProtocol:
         self.name = name
         self.message_type = message_type
         self._request, self.request_fields = _codec(f"{name} request", f"{head} {request}", message_type)
-        self._response, self.response_fields = _codec(f"{name} reply", response, None)
+        self._response, self.response_fields = _codec(f"{name} reply", response, first=None)
 
     def encode_request(self, *values: Any) -> list[bytes]:
         """Encode a request.
@@ -122,8 +124,10 @@ class FramesProtocol:
 
 
 def _codec(name: str, schema: str, first: bytes | None) -> tuple[MessageCodec, tuple[str, ...]]:
+    """Parse a schema, and return its codec and its field names. ``first`` is the required first frame, if any."""
     fields: list[str] = []
     kinds = ""
+    # The number of required fields. It is known once the first optional or repeated field is reached.
     required: int | None = None
     repeated = False
     for item in schema.split():
@@ -148,7 +152,10 @@ def _codec(name: str, schema: str, first: bytes | None) -> tuple[MessageCodec, t
 
 
 class Protocols:
-    """The `FramesProtocol` of every message. Extensions are messages or fields that only zmqraft has."""
+    """The `FramesProtocol` of every message. Its arguments are the name, the type, the request and the response.
+
+    An *extension* is a message or a field that only zmqraft has. A *run id* is a random id of one peer process.
+    """
 
     REQUEST_VOTE: Final = FramesProtocol(
         "RequestVote",
@@ -189,9 +196,10 @@ class Protocols:
         "RequestUpdate",
         constants.REQUEST_UPDATE,
         "data:bytes",
-        # The second field is the index of the applied update, or the leader's id. ABSENT means accepted if ``ok``, and
-        # permanently rejected otherwise. Extension: ``reason`` explains why a leader is temporarily rejecting updates.
-        # The leader id is then null, so that zmq-raft clients retry.
+        # With ``ok``, the second field is the index of the applied update, or is missing if the update is only accepted
+        # so far. Without ``ok``, the field is the leader's id, or is missing if the update is permanently rejected.
+        # Extension: ``reason`` explains why a leader is temporarily rejecting updates. The leader id is then null, so
+        # that zmq-raft clients retry.
         "ok:bool index_or_leader_id:json? reason:string?",
     )
     CONFIG_UPDATE: Final = FramesProtocol(
@@ -215,8 +223,8 @@ class Protocols:
         # Depending on the status, the last frames are log entries (not validated yet) or one chunk of the snapshot.
         "status:uint leader_id_or_snapshot:json last_index:uint? entries_or_chunk:bytes*",
     )
-    #: Extension: RequestEntries from a zmqraft client to a known zmqraft leader. An offset of 0 counts as missing. The
-    #: json field of the response is true if its entries are packed.
+    #: Extension: RequestEntries from a zmqraft client to a known zmqraft leader. A snapshot offset of 0 counts as
+    #: missing. The json field of the response is true if the entries are packed into two frames.
     REQUEST_PACKED_ENTRIES: Final = FramesProtocol(
         "RequestEntries",
         constants.REQUEST_ENTRIES,
@@ -230,8 +238,8 @@ class Protocols:
         "is_leader:bool leader_id:json peers:json",
     )
     #: Extension: RequestConfig from a zmqraft peer or client. zmq-raft ignores ``is_peer``, and omits the extra
-    #: response frames: the cluster id and, for a peer, the configuration as in CONFIG entries, its index, and the
-    #: commit index.
+    #: response frames. A client receives only ``cluster_id``. A peer also receives the configuration (as in CONFIG
+    #: entries), the index of that configuration, and the commit index.
     REQUEST_CONFIGURATION: Final = FramesProtocol(
         "RequestConfig",
         constants.REQUEST_CONFIG,
@@ -247,7 +255,7 @@ class Protocols:
         " snapshot_size:uint prune_index:uint",
     )
     #: Extension: RequestLogInfo from a zmqraft client, with an empty ``peer_id``. zmq-raft ignores that frame, and
-    #: omits the extra response frame: what blocks compaction, if anything.
+    #: omits the extra response frame, which says what blocks compaction, if anything does.
     REQUEST_LOG_STATUS: Final = FramesProtocol(
         "RequestLogInfo",
         constants.REQUEST_LOG_INFO,
@@ -255,7 +263,8 @@ class Protocols:
         "is_leader:bool leader_id:json term:uint first_index:uint last_applied:uint commit_index:uint last_index:uint"
         " snapshot_size:uint prune_index:uint compaction_waits_for:string?",
     )
-    #: Extension: RequestLogInfo from a zmqraft peer. The extra response frames are the fields of a ``Report``.
+    #: Extension: RequestLogInfo from a zmqraft peer, which polls other peers while peers start or join. The extra
+    #: response frames are the fields of a ``Report``; see docs/protocol.md, "Admission".
     POLL: Final = FramesProtocol(
         "RequestLogInfo",
         constants.REQUEST_LOG_INFO,
@@ -298,22 +307,23 @@ class Protocols:
         "",
         "snapshot_index:uint requests_expired_until:uint request_ids:bytes removed:string*",
     )
-    #: Extension: any member's entries from ``first_index`` on, packed, whether or not they are committed. There are
-    #: none if it lacks that entry.
+    #: Extension: ask any member for its entries from ``first_index`` on, whether or not they are committed. The entries
+    #: are packed. The response has no entries if the member lacks the entry at ``first_index``.
     COPY_ENTRIES: Final = FramesProtocol(
         "CopyEntries",
         constants.COPY_ENTRIES,
         "first_index:uint last_index:uint",
         "snapshot_index:uint first_index:uint table:bytes data:bytes",
     )
-    #: Extension: a chunk of any member's snapshot. Only the chunk at offset 0 comes with the context.
+    #: Extension: ask any member for a chunk of its snapshot. Only the chunk at offset 0 comes with the context, which
+    #: holds the snapshot's configuration and request ids.
     COPY_SNAPSHOT: Final = FramesProtocol(
         "CopySnapshot",
         constants.COPY_SNAPSHOT,
         "offset:uint",
         "index:uint term:uint size:uint offset:uint context:bytes chunk:bytes removed:string*",
     )
-    #: Extension: the leader's commit index, for a follower that has all entries up to it. No response.
+    #: Extension: the leader sends its commit index to a follower that has all committed entries. No response.
     COMMIT_NOTICE: Final = FramesProtocol(
         "CommitNotice",
         constants.COMMIT_NOTICE,
@@ -336,8 +346,9 @@ class Protocols:
         "leader_id:string term:uint token:uint",
         "term:uint token:uint",
     )
-    #: Extension: a fragment of the request ``message_id``, whose length-prefixed frames total ``size`` bytes. The
-    #: response has the number of bytes received. The last fragment gets the response to the request itself.
+    #: Extension: one piece of a large request, whose id is ``message_id``. The frames of that request are prefixed with
+    #: their lengths and concatenated, which gives ``size`` bytes. The response has the number of bytes received so far.
+    #: The last fragment is answered with the response to the whole request instead.
     FRAGMENT: Final = FramesProtocol(
         "Fragment",
         constants.FRAGMENT,
@@ -351,7 +362,7 @@ class Protocols:
         "",
         "marker:bytes reason:string responder_id:string",
     )
-    #: Extension: force a peer to bootstrap without the listed peers that are unreachable.
+    #: Extension: make a peer found a new cluster, although some of the peers in its peer list are unreachable.
     BOOTSTRAP: Final = FramesProtocol(
         "Bootstrap",
         constants.BOOTSTRAP,
@@ -366,8 +377,8 @@ class Protocols:
         "target_id:string",
         "ok:bool reason:string timeout_ms:uint",
     )
-    #: Extension: the leader transfers leadership to ``target_id``, whose log is up to date. Other peers may vote for it
-    #: despite recent leader contact. ``reason`` is shown to operators. No response.
+    #: Extension: the leader transfers leadership to ``target_id``, whose log is up to date. Other peers may vote for
+    #: the target even if they have just heard from the leader. ``reason`` is shown to operators. No response.
     TRANSFER_NOTICE: Final = FramesProtocol(
         "TransferNotice",
         constants.TRANSFER_NOTICE,
@@ -375,16 +386,16 @@ class Protocols:
         "",
     )
     #: Extension: a batch of updates (see ``packing.pack_updates``). If the updates are consecutive in the log, the
-    #: response is the RequestUpdate response for the last update. Otherwise it is false, and the client resends each
-    #: update individually.
+    #: response is the RequestUpdate response for the last update. If they are not, ``ok`` is false, and the client
+    #: resends each update individually.
     UPDATES: Final = FramesProtocol(
         "Updates",
         constants.UPDATES,
         "table:bytes data:bytes",
         "ok:bool index_or_leader_id:json?",
     )
-    #: Extension: like UPDATES, with the results (see `zmqraft.protocol.results`) after the index. If the message id is
-    #: the request id of its only update, a negative response is that of RequestUpdate.
+    #: Extension: like UPDATES, with the results (see `zmqraft.protocol.results`) after the index. A request with a
+    #: single update may use that update's request id as its message id. A rejection then has the form of RequestUpdate.
     APPLY: Final = FramesProtocol(
         "Apply",
         constants.APPLY,

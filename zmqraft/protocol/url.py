@@ -15,13 +15,14 @@ from zmqraft.errors import ConfigurationError
 _SCHEME = "tcp://"
 _WILDCARD = "*"
 _PORT_MAX = 65535
-#: Host names of RFC 1123, and underscores, which container networks use.
+#: One dot-separated part of a host name, as in RFC 1123. Underscores are allowed too, because containers use them.
 _LABEL = r"[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?"
+#: Labels separated by dots. The lookahead limits the whole name to 253 characters.
 _HOST_NAME = re.compile(rf"(?=.{{1,253}}\Z){_LABEL}(\.{_LABEL})*\Z")
 _LOOKS_LIKE_IPV4 = re.compile(r"[0-9.]+\Z")
 _PORT = re.compile(r"[0-9]{1,5}\Z")
 _KEY = re.compile(r"key=([0-9a-fA-F]{64}|none)\Z")
-#: A placeholder for the key in a URL. It allows processes with keys to connect to that URL without encryption.
+#: The key in ``tcp://host:port?key=none``. A process that has keys connects to such a URL without encryption.
 NO_KEY = "none"
 
 
@@ -38,21 +39,27 @@ def parse_url(text: str) -> str:
     Raises:
         ConfigurationError: The URL is invalid, or its host is a wildcard (``*``, ``0.0.0.0`` or ``[::]``).
     """
-    address, mark, option = str(text).partition("?")
-    if mark and not _KEY.match(option):
+    address, question_mark, option = str(text).partition("?")
+    if question_mark and not _KEY.match(option):
         raise ConfigurationError(
             f"invalid url {text!r}: the query must be key= and a public key of 64 hexadecimal digits"
         )
-    host, port = _parse_tcp(address if mark else text)
+    # Without a query, pass ``text`` itself, so that `_parse_tcp` rejects a value that is not a string.
+    host, port = _parse_tcp(address if question_mark else text)
     if host in (_WILDCARD, "0.0.0.0", "[::]"):
         raise ConfigurationError(f"invalid url {text!r}: {host} is a wildcard; use a reachable address")
-    return f"{_SCHEME}{host}:{port}{mark}{option.lower()}"
+    return f"{_SCHEME}{host}:{port}{question_mark}{option.lower()}"
 
 
 def split_key(url: str) -> tuple[str, str]:
     """Split a canonical URL into its address and its key, which may be "" or `NO_KEY`."""
     address, _, option = url.partition("?")
     return address, option.removeprefix("key=")
+
+
+def _key_of(url: str) -> str:
+    _, key = split_key(url)
+    return key
 
 
 def with_key(url: str, key: str) -> str:
@@ -64,13 +71,16 @@ def with_key(url: str, key: str) -> str:
 def urls_with_keys(members: Iterable[tuple[str, str]], known: Mapping[str, str]) -> dict[str, str]:
     """Return the URL to use for each member of a cluster, by id.
 
-    If the locally configured URLs in ``known`` have keys, they take precedence over unencrypted member URLs.
+    ``members`` are the ``(id, url)`` pairs that the cluster reports, and ``known`` are the locally configured URLs. If
+    any known URL has a key, a member whose URL has no key is reached at its known URL. If that member has no known URL,
+    its own URL is marked with `NO_KEY`.
     """
     urls = dict(members)
-    if any(split_key(url)[1] for url in known.values()):
-        for peer_id, url in urls.items():
-            if split_key(url)[1] in ("", NO_KEY):
-                urls[peer_id] = known.get(peer_id, with_key(url, NO_KEY))
+    if not any(_key_of(url) for url in known.values()):
+        return urls
+    for peer_id, url in urls.items():
+        if _key_of(url) in ("", NO_KEY):
+            urls[peer_id] = known.get(peer_id, with_key(url, NO_KEY))
     return urls
 
 
@@ -83,9 +93,11 @@ def parse_bind_url(text: str) -> str:
 def parse_host_port(text: str, rest: str, port_default: int) -> tuple[str, int]:
     """Parse ``rest``, the part of the URL ``text`` after its scheme. Raises ConfigurationError if it is invalid."""
     host, separator, port = _split(text, rest)
-    if separator and not (_PORT.match(port) and 1 <= int(port) <= _PORT_MAX):
-        raise _error(text, f"the port must be between 1 and {_PORT_MAX}, not {port!r}")
-    port_number = int(port) if separator else port_default
+    port_number = port_default
+    if separator:
+        if not _PORT.match(port) or not 1 <= int(port) <= _PORT_MAX:
+            raise _error(text, f"the port must be between 1 and {_PORT_MAX}, not {port!r}")
+        port_number = int(port)
     return _canonical_host(text, host), port_number
 
 
@@ -120,10 +132,11 @@ def _parse_tcp(text: str) -> tuple[str, int]:
 
 
 def _split(text: str, rest: str) -> tuple[str, str, str]:
-    """Return the host (with its brackets), the separator and the port."""
+    """Split ``rest`` into the host (with its brackets), the colon and the port. ``text`` is for error messages."""
     if rest.startswith("["):
         host, bracket, suffix = rest.partition("]")
-        if not bracket or (suffix and not suffix.startswith(":")):
+        is_suffix_valid = not suffix or suffix.startswith(":")
+        if not bracket or not is_suffix_valid:
             raise _error(text, "write an IPv6 address as [address] or [address]:port")
         return host + bracket, suffix[:1], suffix[1:]
     if rest.count(":") > 1:

@@ -1,6 +1,6 @@
 """Durable storage: the log, its snapshots and the state files of a peer.
 
-Each subpackage imports only from those listed before it:
+Each subpackage imports only from the subpackages that are listed before it:
 
 - ``fs``: file system access and the building blocks of all file formats.
 - ``state``: state files, which hold the term, the vote and the configuration.

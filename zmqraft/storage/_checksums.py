@@ -1,8 +1,11 @@
 """CRC32C and the 4-byte entry checksums of index files. Pure-Python fallback for _speedups/checksums.pyx.
 
-An entry's checksum covers its bytes, its index, its end offset and a mark from 0 to 2, so it is valid only for that
-entry at that position. The low two bits hold the mark and the other 30 come from the CRC. 0 means "no checksum"; a
-checksum that would be 0 is stored as 4.
+An entry's checksum covers its bytes, its index, its end offset and its *sync mark*, so the checksum is valid only for
+that entry at that position. The sync mark is a number from 0 to 2, which tells crash recovery which earlier entries
+were durable; see ``log/checksum_segment.py``.
+
+The low two bits of a checksum hold the mark, and the other 30 bits come from the CRC. A stored 0 means "no checksum",
+so a checksum that would be 0 is stored as 4. A *slot* is the place of one entry's checksum in an index file.
 """
 
 from __future__ import annotations
@@ -17,7 +20,12 @@ from zmqraft.protocol._log_index import EntryBatch
 
 #: Upper bound for offsets and CRCs.
 _UINT32_MAX: Final = 2**32 - 1
+#: Exclusive upper bound for log indexes.
 _INDEX_LIMIT: Final = 1 << 62
+#: Selects the sync mark of a checksum.
+_MARK_BITS: Final = 3
+#: The one value of those two bits that is not a sync mark.
+_INVALID_MARK: Final = 3
 #: XOR masks by sync mark (NONE, DURABLE, SYNCING; see ``log/checksum_segment.py``). They spread the mark over all bits,
 #: so that a corrupt mark is detected.
 MARK_MASKS: Final = (0, 0xA5A5A5A4, 0x5A5A5A58)
@@ -26,10 +34,11 @@ POSITION: Final = struct.Struct("<QI")
 
 
 def _make_table() -> tuple[int, ...]:
+    """Return the lookup table for computing the CRC32C one byte at a time."""
     table = []
     for value in range(256):
         for _ in range(8):
-            value = value >> 1 ^ (0x82F63B78 if value & 1 else 0)
+            value = (value >> 1) ^ (0x82F63B78 if value & 1 else 0)
         table.append(value)
     return tuple(table)
 
@@ -40,7 +49,7 @@ _TABLE: Final = _make_table()
 def _update_crc(crc: int, data: bytes | memoryview) -> int:
     table = _TABLE
     for byte in data:
-        crc = table[(crc ^ byte) & 255] ^ crc >> 8
+        crc = table[(crc ^ byte) & 255] ^ (crc >> 8)
     return crc
 
 
@@ -87,7 +96,8 @@ def checksum_bytes(batch: EntryBatch, base: int, mark: int) -> bytes:
     checksums = []
     start = 0
     for index, end in enumerate(batch.ends, batch.first_index):
-        checksums.append(_entry_checksum(_update_crc(0xFFFFFFFF, data[start:end]), index, base + end, mark))
+        crc = _update_crc(0xFFFFFFFF, data[start:end])
+        checksums.append(_entry_checksum(crc, index, base + end, mark))
         start = end
         mark = 0
     return struct.pack(f"<{len(checksums)}I", *checksums)
@@ -120,7 +130,8 @@ def count_matching(
     first_index = to_index(first_index)
     low = to_index(low)
     high = to_index(high)
-    if not (0 <= low <= high <= len(ends) and high - low <= len(slots) and 0 <= first_index < _INDEX_LIMIT):
+    is_in_tables = 0 <= low <= high <= len(ends) and high - low <= len(slots)
+    if not is_in_tables or not 0 <= first_index < _INDEX_LIMIT:
         raise ValueError(f"positions {shown(low)} to {shown(high)} are not in tables of {len(ends)} and {len(slots)}")
     view = memoryview(data).cast("B")
     base = ends[low - 1] if low else 0
@@ -131,7 +142,9 @@ def count_matching(
         if not start <= end <= base + len(view):
             return position - low
         crc = _update_crc(0xFFFFFFFF, view[start - base : end - base])
-        if slot == 0 or slot & 3 == 3 or slot != _entry_checksum(crc, first_index + position, end, slot & 3):
+        mark = slot & _MARK_BITS
+        is_valid = slot != 0 and mark != _INVALID_MARK
+        if not is_valid or slot != _entry_checksum(crc, first_index + position, end, mark):
             return position - low
         start = end
     return high - low
@@ -163,17 +176,21 @@ def find_end(
     low = to_index(low)
     high = to_index(high)
     slot = to_index(slot)
-    if not (0 <= index < _INDEX_LIMIT and 0 <= start <= low <= _UINT32_MAX and step >= 1 and 0 <= slot <= _UINT32_MAX):
+    is_entry_valid = 0 <= index < _INDEX_LIMIT and 0 <= slot <= _UINT32_MAX
+    is_search_valid = 0 <= start <= low <= _UINT32_MAX and step >= 1
+    if not (is_entry_valid and is_search_valid):
         raise ValueError(f"entry {shown(index)} cannot begin at {shown(start)} and end at {shown(low)} or later")
     view = memoryview(data).cast("B")
-    # No entry matches a missing checksum, or one with an invalid mark.
-    if slot == 0 or slot & 3 == 3:
+    mark = slot & _MARK_BITS
+    # No entry matches a missing checksum, or a checksum with an invalid mark.
+    if slot == 0 or mark == _INVALID_MARK:
         return None
     crc = 0xFFFFFFFF
+    # The CRC covers the data up to this offset, and is extended for each candidate.
     done = start
     for end in range(low, min(high, start + len(view) + 1, _UINT32_MAX), step):
         crc = _update_crc(crc, view[done - start : end - start])
         done = end
-        if _entry_checksum(crc, index, end, slot & 3) == slot:
+        if _entry_checksum(crc, index, end, mark) == slot:
             return end
     return None

@@ -1,11 +1,13 @@
 """Map request ids to log indexes for deduplication. Pure-Python fallback for _speedups/request_index.pyx.
 
+A request id begins with the time at which the client created it. Old ids expire, so that the index stays small.
+
 One invariant prevents duplicate writes, whatever the clocks do: every id ever added is either still indexed, or its
 timestamp is at or below the watermark `RequestIndex.expired_until`, which never decreases. A leader accepts an
 unknown id only if its timestamp is above the watermark.
 
-Ids expire as entries are added, once they are old relative to both the newest ids and the local clock. Neither a client
-nor a wrong clock alone can therefore push the watermark into the future, where it would reject every write.
+A watermark in the future would make the leader reject every write. So an id expires only once it is old compared with
+both the newest ids and the local clock. Neither a client nor a wrong local clock can push the watermark ahead alone.
 
 An id takes about 170 bytes here, and at most 64 in the compiled module.
 """
@@ -34,18 +36,20 @@ _SECONDS_MAX: Final = 2**32 - 1
 _RECORD_SIZE: Final = REQUEST_ID_SIZE + 8
 #: Memory used by one id and its index.
 _ID_MEMORY_SIZE: Final = sys.getsizeof(REQUEST_ID_NONE) + sys.getsizeof(2**32)
-#: Number of entries between expiry runs, and number of newest ids whose timestamps a run uses. All of those timestamps
-#: must agree, so a few outliers are harmless.
+#: Expiry runs once per this many entries. It compares old ids with this many of the newest ids, and uses the earliest
+#: of their timestamps, so a few ids from a fast clock expire nothing.
 _RECENT_COUNT: Final = 16
 #: Maximum number of ids expired per run, which bounds the pause to a few milliseconds.
-_FORGOTTEN_MAX: Final = 65536
+_EXPIRED_PER_RUN_MAX: Final = 65536
 #: Minimum retention in seconds when there are more than ``count_max`` ids. Evicting younger ids would reject clients
 #: whose clock is slightly behind.
 _WINDOW_MIN: Final = 60
 
 
 def _checked_limit(limit: object, name: str) -> int | None:
-    if limit is not None and (not isinstance(limit, int) or isinstance(limit, bool) or limit < 1):
+    if limit is None:
+        return None
+    if not isinstance(limit, int) or isinstance(limit, bool) or limit < 1:
         raise ValueError(f"{name} must be 1 or more, or None, not {shown(limit)}")
     return limit
 
@@ -57,7 +61,7 @@ class RequestIndex:
     Args:
         ttl_s: An id expires when ids that are this many seconds newer are added. None disables expiry.
         count_max: Above this many ids, the oldest are evicted early. None means no limit.
-        clock: Returns seconds since the epoch. Timestamps ahead of it do not age other ids.
+        clock: Returns seconds since the epoch. Ids with timestamps ahead of this clock do not make other ids expire.
     """
 
     __slots__ = ("_ahead", "_expired_until", "_indexes", "_order", "clock", "count_max", "ttl_s")
@@ -74,8 +78,9 @@ class RequestIndex:
         self._indexes: dict[bytes, int] = {}
         # The keys of _indexes in log order.
         self._order: deque[bytes] = deque()
-        # Far-future ids from a wrong clock, moved here when they reach the head of the queue. Expiring them would
-        # reject every write until their timestamp; leaving them at the head would block the expiry of all other ids.
+        # A separate index for ids whose timestamp is far in the future, because a client's clock was wrong. Such an id
+        # moves here when it reaches the head of `_order`, where it would block the expiry of all other ids. It must not
+        # expire either, because the watermark would then reject every write until that timestamp.
         self._ahead: RequestIndex | None = None
         self._expired_until = 0
 
@@ -125,6 +130,7 @@ class RequestIndex:
 
     def _recent_seconds(self) -> tuple[int, int]:
         """Return the minimum and maximum timestamps of the newest ids. The index must not be empty."""
+        # Ids begin with a big-endian timestamp, so they sort by time.
         newest = list(islice(reversed(self._order), _RECENT_COUNT))
         return request_id_seconds(min(newest)), request_id_seconds(max(newest))
 
@@ -135,18 +141,22 @@ class RequestIndex:
             return
         earliest, latest = self._recent_seconds()
         earliest = min(earliest, int(self.clock()))
-        for _ in range(_FORGOTTEN_MAX):
+        for _ in range(_EXPIRED_PER_RUN_MAX):
             oldest = order[0]
             seconds = request_id_seconds(oldest)
             is_full = self.count_max is not None and len(order) > self.count_max
-            if seconds + self.ttl_s < earliest or (is_full and seconds + _WINDOW_MIN < earliest):
+            is_too_old = seconds + self.ttl_s < earliest
+            is_evicted = is_full and seconds + _WINDOW_MIN < earliest
+            if is_too_old or is_evicted:
                 # At least 1, because 0 means that nothing has expired.
                 self._expired_until = max(self._expired_until, seconds, 1)
                 del self._indexes[order.popleft()]
             elif seconds > latest + self.ttl_s:
                 if self._ahead is None:
                     self._ahead = RequestIndex()
-                self._ahead._insert(order.popleft(), self._indexes.pop(oldest))
+                order.popleft()
+                index = self._indexes.pop(oldest)
+                self._ahead._insert(oldest, index)
             else:
                 return
 
@@ -156,9 +166,11 @@ class RequestIndex:
         if not self._order:
             return 0
         _, latest = self._recent_seconds()
-        end = latest + (_SECONDS_MAX if self.ttl_s is None else self.ttl_s)
+        # Timestamps above this limit are far in the future.
+        limit = latest + (_SECONDS_MAX if self.ttl_s is None else self.ttl_s)
         known = takewhile(lambda request_id: self._indexes[request_id] <= last_index, self._order)
-        return max((seconds for seconds in map(request_id_seconds, known) if seconds <= end), default=0)
+        timestamps = map(request_id_seconds, known)
+        return max((seconds for seconds in timestamps if seconds <= limit), default=0)
 
     def packed(self, last_index: int, after_seconds: int = -1, first_index: int = 0) -> bytes:
         """Serialize the ids from ``first_index`` to ``last_index`` whose timestamp is after ``after_seconds``.
@@ -239,7 +251,7 @@ class RequestIndex:
     def prune_index(self, last_index: int) -> int:
         """Return the index before the first indexed entry, or ``last_index`` if there is none.
 
-        Far-future ids are ignored, because snapshots carry them.
+        Far-future ids are ignored, because they are stored in snapshots.
 
         Returns:
             The highest log index whose entry is no longer needed for deduplication.

@@ -30,6 +30,7 @@ class MemorySnapshot(SnapshotBase):
         context: The configuration and request ids at ``index``.
     """
 
+    # These attributes replace the abstract properties of `SnapshotBase`.
     index = 0
     term = 0
     size = 0
@@ -108,7 +109,9 @@ class MemoryLog(IndexedLog):
         requests.expire_until(snapshot.context.requests_expired_until)
         requests.add_packed(snapshot.context.request_ids, snapshot.index)
         super().__init__("the in-memory log", LogIndexes(requests), snapshot, snapshot.index)
+        # The encoded entries after the snapshot.
         self._frames: list[bytes] = []
+        # The same list as of the last sync. These entries survive a crash.
         self._durable_frames: list[bytes] = []
         # Length of the prefix that both lists are known to share.
         self._common_count = 0
@@ -118,7 +121,8 @@ class MemoryLog(IndexedLog):
         self._syncing: Callable[[], None] | None = None
 
     def append(self, batch: EntryBatch) -> None:
-        self._indexes.add(batch, self._check_append(batch))
+        runs = self._check_append(batch)
+        self._indexes.add(batch, runs)
         self._frames += batch.frames()
         self._last_index += len(batch)
 
@@ -144,6 +148,7 @@ class MemoryLog(IndexedLog):
         count = len(self._frames)
 
         def finish() -> None:
+            # `_finish_sync` may have called this function already. A second call must do nothing.
             if self._syncing is finish:
                 self._syncing = None
                 self._make_durable(count)
@@ -152,22 +157,29 @@ class MemoryLog(IndexedLog):
         return finish
 
     def _finish_sync(self) -> None:
+        """Complete the pending background sync, if any. A log on disk would wait for it."""
         if self._syncing is not None:
             self._syncing()
 
     @property
     def _is_dirty(self) -> bool:
-        return not self._common_count == len(self._frames) == len(self._durable_frames)
+        has_new_entries = len(self._frames) != self._common_count
+        has_truncated_entries = len(self._durable_frames) != self._common_count
+        return has_new_entries or has_truncated_entries
 
     def _make_durable(self, count: int) -> None:
+        """Make the durable entries equal to the first ``count`` entries."""
         self._durable_frames[self._common_count :] = self._frames[self._common_count : count]
         self._common_count = count
 
     def read(self, first: int, last: int, size_max: int) -> EntryBatch:
         self._check_range(first, last)
         frames: list[bytes] = []
-        for frame in self._frames[first - self.first_index : last - self._snapshot.index]:
+        start = first - self.first_index
+        stop = last - self._snapshot.index
+        for frame in self._frames[start:stop]:
             size_max -= len(frame)
+            # The first entry is returned even if it exceeds the limit.
             if size_max < 0 and frames:
                 break
             frames.append(frame)
@@ -211,8 +223,9 @@ class MemoryLog(IndexedLog):
         if self.term_at(snapshot.index) == snapshot.term:
             self.compact(snapshot)
         else:
-            # Start over as an empty log, but stay the same object.
-            vars(self).update(vars(self._empty(snapshot)))
+            # The caller keeps using this object, so overwrite all its attributes with those of an empty log.
+            empty = self._empty(snapshot)
+            vars(self).update(vars(empty))
 
     def _empty(self, snapshot: SnapshotBase) -> MemoryLog:
         """Return an empty log with the same settings."""
@@ -233,7 +246,9 @@ class MemoryLog(IndexedLog):
         log = self._empty(self._durable_snapshot)
         # Request ids below the snapshot survive, as they do on disk.
         log._restore_requests(self.request_index)
-        frames = self._durable_frames[log.last_index - self._snapshot.index :]
+        # The durable snapshot may be newer than the current snapshot, and then covers some of the durable entries.
+        covered_count = log.last_index - self._snapshot.index
+        frames = self._durable_frames[covered_count:]
         if frames:
             log.append(EntryBatch.from_frames(log.first_index, frames))
             log.sync()

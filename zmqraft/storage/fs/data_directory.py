@@ -13,14 +13,15 @@ from zmqraft.errors import ConfigurationError
 from zmqraft.storage.fs.failure import describe
 from zmqraft.storage.fs.file_system import OS_FILE_SYSTEM, FileSystem, call_after_fork
 
-#: Free space that writes must leave, in bytes. It covers the preallocated next index file (up to 16 MiB), writes until
-#: the next check, state files, and entries that a follower must still store when its leader has more space.
+#: The reserve: the free bytes below which a leader rejects writes. The reserve has to hold the preallocated next index
+#: file (up to 16 MiB), the writes that arrive before the next check, and the state files. On a follower, it also holds
+#: the entries of a leader that has more free space, which the follower must still store.
 _RESERVE_MAX: Final = 64 << 20
-#: Divisor of the disk size that gives the reserve on a small disk.
+#: On a small disk, the reserve is the disk size divided by this number.
 _RESERVE_DIVISOR: Final = 8
-#: Free inodes that writes must leave, for index files, snapshots and state files.
+#: The reserve of free inodes, for index files, snapshots and state files.
 _RESERVE_INODES: Final = 64
-#: The fraction of each reserve that not even deletes and snapshots may use.
+#: Deletes and snapshots may use the reserves, because they lead to free space. They must leave this fraction of each.
 _FLOOR: Final = 0.25
 
 
@@ -58,20 +59,22 @@ def lock_directory(path: str | PurePath, *, fs: FileSystem = OS_FILE_SYSTEM) -> 
         ConfigurationError: Another process holds the lock, or the directory cannot be created or opened.
     """
     path = str(PurePath(path))
-    lock = contextlib.ExitStack()
+    cleanup = contextlib.ExitStack()
     try:
         ensure_directory(fs, path)
-        lock.callback(fs.close, fs.lock(path))
+        handle = fs.lock(path)
+        cleanup.callback(fs.close, handle)
     except BlockingIOError as error:
         raise ConfigurationError(
             f"the data directory {path} is in use by another process; stop it, or set another data.path"
         ) from error
     except OSError as error:
         raise ConfigurationError(f"cannot use the data directory {path}: {describe(error)}") from error
-    _locks.add(lock)
-    return lock
+    _locks.add(cleanup)
+    return cleanup
 
 
+#: The results of `lock_directory`. Closing one releases its lock.
 _locks: weakref.WeakSet[contextlib.ExitStack] = weakref.WeakSet()
 
 
@@ -100,7 +103,7 @@ class DiskSpace:
     def shortage(self, snapshot_size: int = 0) -> str | None:
         """Check whether there are enough free bytes and inodes to accept writes.
 
-        After a shortage the reserve is 25% higher, to prevent flapping.
+        A shortage ends only when 25% more than the reserve is free, to prevent flapping.
 
         Args:
             snapshot_size: The bytes that must stay free for the next snapshot, in addition to the reserve.

@@ -2,7 +2,7 @@
 
 A failed sync must never be retried: the kernel may have dropped the data and would then report success
 (tests/faults.md, row W15). Every write therefore runs inside `FailStop.writing` or reports to `FailStop.write_failed`.
-Any exception there, including KeyboardInterrupt, permanently fails the object.
+After any exception during a write, including KeyboardInterrupt, the object rejects all further writes.
 """
 
 from __future__ import annotations
@@ -80,13 +80,21 @@ def wrap_os_errors(action: str) -> Iterator[None]:
     try:
         yield
     except ZmqRaftError:
-        raise  # A timeout is also an OSError.
+        raise  # Our timeout errors are OSErrors too, and must pass unchanged.
     except OSError as error:
         raise StorageError(f"cannot {action}: {describe(error)}") from error
 
 
 def lost_sectors(data: bytes, offset: int) -> list[range]:
-    """Split ``data``, written at ``offset``, at the sector boundaries, and return the parts that are all zeros."""
+    """Find the sectors of a write that a crash may have lost. A lost sector reads as zeros.
+
+    Args:
+        data: The bytes that were read back.
+        offset: The file offset of ``data``, which determines the sector boundaries.
+
+    Returns:
+        A range of offsets within ``data`` for each sector whose part of ``data`` is all zeros.
+    """
     parts = []
     start = 0
     while start < len(data):

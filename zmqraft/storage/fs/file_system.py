@@ -19,8 +19,9 @@ from typing import Final
 
 from zmqraft.protocol.connections import check_platform, with_descriptor
 
+#: The fcntl command that flushes the drive's cache on macOS, or None on other systems.
 _FULL_SYNC: int | None = None
-# Windows lacks O_DIRECTORY and fcntl, but `check_platform` fails there before either is used.
+# Windows lacks O_DIRECTORY and fcntl, but on Windows `check_platform` raises before either is used.
 _DIRECTORY: Final[int] = getattr(os, "O_DIRECTORY", 0)
 with contextlib.suppress(ImportError):
     import fcntl
@@ -199,9 +200,11 @@ def _open(path: str, flags: int) -> int:
 def open_guarded(path: str, flags: int) -> int:
     """Return a descriptor as `os.open` does, but keep root from writing through a link in another user's directory.
 
-    That user could otherwise make a command that an operator runs with sudo overwrite any file.
+    An operator may run a command with sudo. If that command followed symbolic links, the owner of the directory could
+    make it overwrite any file.
     """
-    if flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT) and _is_root() and Path(path).parent.stat().st_uid != 0:
+    is_write = flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT)
+    if is_write and _is_root() and Path(path).parent.stat().st_uid != 0:
         flags |= os.O_NOFOLLOW
     return os.open(path, flags, 0o666)
 
@@ -213,7 +216,7 @@ def _is_root() -> bool:
 def inherit_owner(path: str) -> None:
     """If this process is root, give a new file or directory to the owner of its parent directory, if possible.
 
-    Otherwise, a command that an operator runs with sudo would leave files that the service cannot open.
+    The service must be able to open the files that an operator's command creates under sudo.
     """
     if not _is_root():
         return
@@ -225,7 +228,8 @@ def inherit_owner(path: str) -> None:
         # Anyone may use a world-writable directory, so its owner says nothing about the service.
         if owner.st_uid == 0 or owner.st_mode & stat.S_IWOTH:
             return
-        # That user could replace the name with a link to someone else's file.
+        # The directory's owner could replace the new file with a link to someone else's file, in order to get that
+        # file. O_NOFOLLOW rules out a symbolic link, and the link count rules out a hard link.
         handle = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=parent)
         stack.callback(os.close, handle)
         status = os.fstat(handle)
@@ -262,6 +266,7 @@ class OsFileSystem(FileSystem):
         data = os.pread(handle, size, offset)
         if len(data) in (0, size):
             return data
+        # The read was short. Continue until all bytes are read, or the file ends.
         parts = [data]
         while data:
             offset += len(data)
@@ -363,9 +368,12 @@ class OsFileSystem(FileSystem):
 
     def is_locked_by_another(self, path: str) -> bool:
         try:
-            if any(os.path.samestat(os.stat(path), os.fstat(handle)) for handle in [*self._locks]):
-                return False
-            self.close(self.lock(path))
+            for own_handle in list(self._locks):
+                if os.path.samestat(os.stat(path), os.fstat(own_handle)):
+                    return False
+            # Test the lock by acquiring it briefly.
+            handle = self.lock(path)
+            self.close(handle)
         except BlockingIOError:
             return True
         except OSError:
@@ -382,7 +390,8 @@ class OsFileSystem(FileSystem):
                 lines = [line.split() for line in locks]
         except OSError:  # not on Linux
             return None
-        # "1: FLOCK ADVISORY WRITE 4711 08:01:131074 0 EOF"; a line with "->" is a waiter.
+        # A line looks like "1: FLOCK ADVISORY WRITE 4711 08:01:131074 0 EOF", where 4711 is the PID. The line of a
+        # waiting process has "->" before "FLOCK", so it does not match. The slices tolerate short lines.
         for fields in lines:
             if fields[1:2] == ["FLOCK"] and fields[5:6] == [inode]:
                 return int(fields[4])

@@ -1,6 +1,6 @@
 """A copy-on-write file system for dry runs of opening a log.
 
-It never modifies the disk or disturbs a running peer: locking fails and syncs do nothing.
+The overlay never modifies the disk, and never disturbs a running peer: locking fails, and syncs do nothing.
 """
 
 from __future__ import annotations
@@ -8,6 +8,12 @@ from __future__ import annotations
 import errno
 
 from zmqraft.storage.fs.file_system import FileSystem
+
+
+def _extend_with_zeros(content: bytearray, size: int) -> None:
+    """Make ``content`` at least ``size`` bytes long."""
+    if len(content) < size:
+        content.extend(bytes(size - len(content)))
 
 
 class OverlayFileSystem(FileSystem):
@@ -18,6 +24,7 @@ class OverlayFileSystem(FileSystem):
 
     def __init__(self, base: FileSystem) -> None:
         self._base = base
+        #: The path of each open handle.
         self._paths: dict[int, str] = {}
         #: The full content of each modified file.
         self._changed: dict[str, bytearray] = {}
@@ -49,19 +56,20 @@ class OverlayFileSystem(FileSystem):
 
     def pwrite(self, handle: int, data: bytes | memoryview, offset: int) -> None:
         content = self._content(handle)
-        content.extend(bytes(max(offset - len(content), 0)))
+        _extend_with_zeros(content, offset)
         content[offset : offset + len(data)] = data
 
     def truncate(self, handle: int, size: int) -> None:
         content = self._content(handle)
-        content.extend(bytes(max(size - len(content), 0)))
+        _extend_with_zeros(content, size)
         del content[size:]
 
     def _content(self, handle: int) -> bytearray:
         """Return the in-memory copy of a file, creating it on first write."""
         path = self._paths[handle]
         if path not in self._changed:
-            self._changed[path] = bytearray(self._base.pread(handle, self._base.size(handle), 0))
+            size = self._base.size(handle)
+            self._changed[path] = bytearray(self._base.pread(handle, size, 0))
         return self._changed[path]
 
     def size(self, handle: int) -> int:

@@ -1,5 +1,7 @@
 """Replace a file or directory, keeping the old version under a timestamped name like ``snap-2026-11-23-025359-4920``.
 
+An old version under such a name is called *rotated*.
+
 Replacing a file is atomic: even after a crash, its path refers to the complete old or the complete new content.
 """
 
@@ -30,7 +32,9 @@ _TIMESTAMP: Final = r"-\d{4}-\d{2}-\d{2}-\d{6}-\d{4}"
 
 
 def _rotated_name(fs: FileSystem, path: str) -> str:
-    """Return an unused name with the UTC time, milliseconds and a counter digit. Collisions advance the time."""
+    """Return an unused name for an old version of ``path``."""
+    # The name ends with the UTC time, the milliseconds and one counter digit. If all ten digits are taken, the next
+    # millisecond is used, so that the names still sort by age.
     now_ms = int(fs.now_seconds() * 1000)
     attempt = 0
     while True:
@@ -52,7 +56,9 @@ def rotated_paths(fs: FileSystem, path: str, kept_max: int) -> list[str]:
     except OSError as error:
         _log.warning("cannot look for old versions of %s: %s", path, describe(error))
         return []
-    return names[: max(len(names) - kept_max, 0)]
+    # The names are sorted, so the oldest versions come first.
+    surplus_count = max(len(names) - kept_max, 0)
+    return names[:surplus_count]
 
 
 def try_remove(fs: FileSystem, names: list[str]) -> bool:
@@ -69,8 +75,8 @@ def try_remove(fs: FileSystem, names: list[str]) -> bool:
 def replace_file(fs: FileSystem, source: str, path: str, *, kept_max: int = ROTATED_FILES_MAX) -> None:
     """Rename the already durable file ``source`` over ``path``, keeping ``kept_max`` rotated versions.
 
-    The old file is hard-linked to its rotated name first, so ``path`` always exists. Without hard links, the old file
-    is not kept.
+    The old file is hard-linked to its rotated name first, so ``path`` always exists. On a file system without hard
+    links, the old file is not kept.
 
     Raises:
         OSError: Linking, renaming or syncing failed.

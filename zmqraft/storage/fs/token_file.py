@@ -1,7 +1,7 @@
 """The segment format of index files and snapshots (docs/protocol.md, "Token files").
 
-A segment is a 4-byte ASCII token, a 4-byte length, the data, and zero padding to a multiple of 4 bytes. A marker
-segment ends the header; the file's payload follows it.
+A segment is a 4-byte ASCII token, a 4-byte length, the data, and zero padding to a multiple of 4 bytes. A file's
+header is a sequence of segments. The last of them is an empty *marker segment*, which the file's payload follows.
 
 Readers skip unknown tokens, so the format is extended by adding segments.
 """
@@ -17,6 +17,7 @@ import msgpack
 from zmqraft.errors import RESYNC_REMEDY, CorruptionError
 from zmqraft.storage.fs.file_system import FileSystem
 
+#: Token, length.
 _HEAD: Final = struct.Struct("<4sI")
 #: Maximum number of segments in a valid header. This bounds the time spent parsing garbage.
 _SEGMENTS_MAX: Final = 64
@@ -52,13 +53,20 @@ class Segment(NamedTuple):
     length: int
 
 
+def padding_size(length: int) -> int:
+    """Return the number of zero bytes that pad ``length`` bytes of segment data to a multiple of 4."""
+    return -length % 4
+
+
 def encode_segment(token: bytes, data: bytes | memoryview = b"") -> bytes:
     """Encode one segment, including its padding."""
-    return b"".join((_HEAD.pack(token, len(data)), data, bytes(-len(data) % 4)))
+    head = _HEAD.pack(token, len(data))
+    padding = bytes(padding_size(len(data)))
+    return b"".join((head, data, padding))
 
 
 def read_segments(fs: FileSystem, handle: int, path: str, first: bytes, last: bytes) -> dict[bytes, Segment]:
-    """Parse a header from token ``first`` to token ``last`` into segments by token, or raise CorruptionError."""
+    """Return the segments of a header by token, or raise CorruptionError. Its tokens run from ``first`` to ``last``."""
     size = fs.size(handle)
     segments: dict[bytes, Segment] = {}
     offset = 0
@@ -69,7 +77,7 @@ def read_segments(fs: FileSystem, handle: int, path: str, first: bytes, last: by
             raise corruption_error(path, problem, offset, kind=IncompleteHeaderError)
         token, length = _HEAD.unpack(head)
         if not segments and token != first:
-            raise corruption_error(path, f"begins with {token!r} where {first!r} is expected", 0)
+            raise corruption_error(path, f"begins with {token!r} where {first!r} is expected", offset=0)
         data_offset = offset + _HEAD.size
         if token == last:
             segments[token] = Segment(data_offset, length)
@@ -79,7 +87,7 @@ def read_segments(fs: FileSystem, handle: int, path: str, first: bytes, last: by
             raise corruption_error(path, problem, offset, kind=IncompleteHeaderError)
         # If a token occurs twice, the first segment wins.
         segments.setdefault(token, Segment(data_offset, length))
-        offset = data_offset + length + -length % 4
+        offset = data_offset + length + padding_size(length)
     raise corruption_error(path, f"no segment {last!r} among the first {_SEGMENTS_MAX}", offset)
 
 
@@ -90,7 +98,8 @@ def iso_date(seconds: float) -> str:
 
 def encode_meta(fs: FileSystem) -> bytes:
     """Encode a META segment with the creation time and host name."""
-    return encode_segment(b"META", msgpack.packb({"created": iso_date(fs.now_seconds()), "hostname": fs.host_name()}))
+    meta = {"created": iso_date(fs.now_seconds()), "hostname": fs.host_name()}
+    return encode_segment(b"META", msgpack.packb(meta))
 
 
 def read_meta(fs: FileSystem, handle: int, segments: dict[bytes, Segment]) -> dict[str, Any]:

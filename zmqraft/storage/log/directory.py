@@ -1,6 +1,6 @@
 """The log directory: list, create and remove index files durably.
 
-The parent directory of a new file or directory is synced before anything relies on it.
+After a file or directory is created, its parent directory is synced, so that the new name survives a crash.
 """
 
 from __future__ import annotations
@@ -63,7 +63,8 @@ class LogDirectory:
 
     def archive(self) -> None:
         """Durably rename the log to a timestamped name. Until `finish_replacement`, the log may be missing."""
-        self.fs.close(self.fs.open(self._replaced_path, write=True, truncate=True))
+        marker = self.fs.open(self._replaced_path, write=True, truncate=True)
+        self.fs.close(marker)
         self.fs.sync_directory(str(PurePath(self.path).parent))
         rotate_directory(self.fs, self.path)
 
@@ -78,6 +79,7 @@ class LogDirectory:
                 yield name
 
     def _index_of(self, digits: str, directory: str, name: str) -> int:
+        """Return the first index in a file's name, which must begin with ``digits``, the names of its directories."""
         if not name.lower().startswith(digits.lower()):
             raise CorruptionError(
                 f"{directory}/{name}: the file does not belong in this directory; move it back, or {RESYNC_REMEDY}",
@@ -100,7 +102,8 @@ class LogDirectory:
     def create_spare(self, first_index: int, capacity: int) -> IndexFile:
         """Create an empty index file next to the log directory, for `install_spare` to move into the log.
 
-        zmq-raft rejects a log in which an empty file follows a partially filled file, so it cannot be created in place.
+        The file cannot be created inside the log, because zmq-raft rejects a log in which an empty file follows a
+        partially filled file.
 
         Returns:
             The durable, open file.
@@ -118,7 +121,8 @@ class LogDirectory:
         self.fs.sync_directory(directory)
 
     def remove_spare(self) -> None:
-        """Remove the spare file. It is never reused: after a crash, it may be a hard link to a file in the log."""
+        """Remove the spare file, if it exists."""
+        # An old spare file is never reused. After a crash during `install_spare`, the same file may have both names.
         self._remove(self._spare_path)
 
     def _remove(self, path: str) -> None:

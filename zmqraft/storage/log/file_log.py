@@ -4,18 +4,17 @@ The log recovers from a crash at any point, because every operation orders its w
 
 - **Append.** `FileLog.append` writes the entries, then their checksums, then their offsets. `FileLog.sync` makes them
   durable with one fdatasync. If a crash comes first, the checksums show what was lost (see ``torn_tail``).
-- **Rollover.** Only the newest file can have unsynced entries. It is synced before the next file is added, and
-  marked as continued afterward. That mark, and the next file's header, name and directories, are durable before the
-  next file receives an entry.
+- **Rollover.** Only the newest file can have unsynced entries. When that file is full, it is synced, the next file is
+  added, and the full file is marked as continued. All of this is durable before the next file receives an entry.
 - **Preallocation.** The newest file is allocated ahead of the entries, so a sync need not update the file size.
-  `FileLog.preallocate` extends that allocation and creates a spare next file, possibly in another thread. The spare is
-  renamed into place when needed.
+  `FileLog.preallocate` extends that allocation, possibly in another thread. It also creates the next file ahead of
+  time. This *spare file* is renamed into the log at the next rollover.
 - **Truncation.** `FileLog.truncate_after` durably empties files from the newest backward, ending with the file that
   holds the new last entry. Only then does it unlink the emptied files, newest first. A crash leaves a longer log, but
   never a gap.
 - **Compaction.** The new snapshot is durably renamed over the old snapshot before the first index advances.
-  `FileLog.begin_prune` then unlinks obsolete files, oldest first. Files whose request ids the snapshot lacks are kept
-  until the ids expire.
+  `FileLog.begin_prune` then unlinks obsolete files, oldest first. If the snapshot lacks the request ids of a file's
+  entries, the file is kept until those ids expire.
 - **Snapshot installation.** A leader's snapshot is also renamed over the old snapshot. If the log does not contain the
   snapshot's last entry, the log directory is archived and replaced with an empty log. After a crash in between, the log
   ends before the snapshot or conflicts with its term, and opening the log completes the replacement (see ``opening``).
@@ -62,10 +61,11 @@ from zmqraft.storage.request_index import RequestIndex
 _OPEN_FILES_MAX: Final = 64
 #: Preallocation step in bytes. An append that has to allocate synchronously uses a quarter step.
 _ALLOCATION_SIZE: Final = 4 << 20
-#: Average batch size in bytes below which the spare file is zero-filled. Zero-filling makes syncs up to
-#: three times as fast. With larger batches, the disk is busy anyway.
+#: The spare file is filled with zeros if the average batch is smaller than this many bytes. The zeros make syncs up to
+#: three times as fast. With larger batches the disk is busy anyway, so the spare file is only allocated.
 _FILLED_BATCH_SIZE_MAX: Final = 128 << 10
-#: The bytes of data after which a new file is started while the disk is nearly full.
+#: While the disk is nearly full, a file with this many bytes of data may end before it is full, so that a compaction
+#: can delete it.
 _EARLY_ROLLOVER_SIZE: Final = 8 << 20
 #: The cap on `LogTail.allocated`, in bytes. It stands for "unlimited" if the file is not preallocated.
 _TAIL_ALLOCATION_MAX: Final = 1 << 40
@@ -74,7 +74,7 @@ _FIRST_INDEX: Final = attrgetter("first_index")
 
 
 class _FileLimits(NamedTuple):
-    """See `FileLog.open`."""
+    """The size limits of a log. `FileLog.open` describes each of them."""
 
     capacity: int
     data_size_max: int
@@ -90,9 +90,11 @@ class LogTail(NamedTuple):
     Sizes and offsets are in bytes.
     """
 
+    #: The cached entries that the caller of `FileLog.open_tail` asked for.
     batches: list[EntryBatch]
+    #: The newest file.
     file: IndexFile
-    #: The file's descriptor if it belongs to the operating system, or else -1.
+    #: The file's descriptor, or -1 if the file system is not the operating system's, as in a simulation.
     descriptor: int
     data_offset: int
     checksums_offset: int
@@ -108,7 +110,9 @@ class LogTail(NamedTuple):
     allocation_size: int
     #: The entry count at which the next file, the spare, must be created.
     spare_count: int
+    #: Whether the file has writes that no sync covers yet.
     is_dirty: bool
+    #: Whether a background sync is running.
     is_syncing: bool
 
 
@@ -133,7 +137,7 @@ class FileLog(IndexedLog):
         self._directory = directory
         self._space = DiskSpace(directory.fs, directory.path)
         self._files = contents.files
-        # The file that takes no more entries, although it is not full.
+        # A file that must take no more entries although it is not full, so that a compaction can delete it.
         self._file_to_end: IndexFile | None = None
         # The newest file, if the disk is nearly full and deleting the file would free enough space to matter. Unlike
         # `_file_to_end`, it may take entries until a compaction reaches it.
@@ -144,7 +148,8 @@ class FileLog(IndexedLog):
         self._dirty = False
         # Held from `begin_sync` until the sync has returned.
         self._syncing = threading.Lock()
-        # The last index that a background sync has made durable. Reset to 0 before anything that may remove entries.
+        # The last index that a background sync has made durable, or 0 if unknown. A truncation would make this index
+        # wrong, so `_wait_for_sync` resets it.
         self._background_index = 0
         self._tail = TailCache(limits.tail_cache_size_max)
         # LRU list of open files, excluding the newest.
@@ -232,12 +237,13 @@ class FileLog(IndexedLog):
             stack.callback(contents.close)
             if not contents.files:
                 if must_exist:
-                    # The only file may have had no header.
+                    # Check again: `open_log` may have deleted the only file, because its header was incomplete.
                     directory.check_exists()
                 first_index = snapshot.index + 1
                 contents.files.append(directory.create_file(first_index, capacity_at(first_index, capacity)))
             directory.finish_replacement()
             newest = contents.files[-1]
+            # Allocate a quarter step now. `preallocate` adds more later.
             newest.fill(newest.data_size + allocation_size // 4)
             stack.pop_all()
         first = contents.files[0]
@@ -281,7 +287,7 @@ class FileLog(IndexedLog):
             return
         if batch.size >= self._limits.data_size_max:
             self._check_entry_sizes(batch)
-        # `append` and `sync` inline `writing`, to keep its call overhead off the write path.
+        # This does the same as ``with self.writing(...)``, which is too slow for the write path. So does `sync`.
         try:
             self._write(batch)
             self._add(batch, runs)
@@ -297,11 +303,14 @@ class FileLog(IndexedLog):
         self._last_index = batch.last_index
 
     def open_tail(self, first: int, size_max: int) -> LogTail | None:
-        """Let the commit loop append, until the next call of a method other than `adopt` and `adopt_sync`.
+        """Allow the commit loop to append to the newest file; see `LogTail`.
+
+        The permission ends with the next call of any method other than `adopt` and `adopt_sync`.
 
         Returns:
-            None if the entries from ``first`` on are not cached or exceed ``size_max`` bytes, or if the log needs more
-            than plain appends. Always None in a subclass that overrides `append` or `sync`, as the loop bypasses them.
+            The end of the log, with the entries from ``first`` on. None if these entries are not cached or exceed
+            ``size_max`` bytes, or if the log needs more than plain appends. Always None in a subclass that overrides
+            `append` or `sync`, because the commit loop would bypass these methods.
         """
         file = self._files[-1]
         limits = self._limits
@@ -309,8 +318,8 @@ class FileLog(IndexedLog):
         batches: list[EntryBatch] | None = []
         if first <= self._last_index:
             batches = self._tail.suffix(first, size_max)
-        is_plain = type(self).append is FileLog.append and type(self).sync is FileLog.sync
-        if batches is None or not is_plain:
+        is_overridden = type(self).append is not FileLog.append or type(self).sync is not FileLog.sync
+        if batches is None or is_overridden:
             return None
         # `allocated` is negative after a partial allocation, which `IndexFile.allocate` must release first.
         if self.failure is not None or not file.has_checksums or file.allocated < 0:
@@ -361,11 +370,13 @@ class FileLog(IndexedLog):
             start = end
 
     def _write(self, batch: EntryBatch) -> None:
+        """Write entries without syncing them, and start a new file whenever the newest file is full."""
         while len(batch):
             file = self._files[-1]
             available = self._limits.data_size_max - file.data_size - 1
             count = min(file.capacity - file.count, batch.count_within(available))
-            if count == 0 or (file is self._file_to_end and file.count):
+            ends_early = file is self._file_to_end and file.count > 0
+            if count == 0 or ends_early:
                 self._start_file(batch.first_index)
                 continue
             part = batch.slice(batch.first_index, batch.first_index + count - 1)
@@ -383,10 +394,11 @@ class FileLog(IndexedLog):
             batch = batch.slice(batch.first_index + count, batch.last_index)
 
     def _mark(self) -> int:
-        """Return the mark for the first entry of a sync group; see ``checksum_segment``."""
+        """Return the sync mark for the first entry that is written after a sync has begun; see ``checksum_segment``."""
         if self._syncing.locked():
             return MARK_SYNCING
-        # If the last sync has failed, it set `failure` before it released the lock.
+        # The last sync has returned, but DURABLE is true only if it succeeded. A failed sync sets `failure` before it
+        # releases the lock, so this check cannot miss the failure.
         self.check_writable()
         return MARK_DURABLE
 
@@ -425,7 +437,10 @@ class FileLog(IndexedLog):
     def _needs_spare(self) -> bool:
         newest = self._files[-1]
         spare = self._spare
-        return 2 * newest.count > newest.capacity and (spare is None or spare.first_index != newest.next_file_index)
+        is_half_full = 2 * newest.count > newest.capacity
+        if not is_half_full:
+            return False
+        return spare is None or spare.first_index != newest.next_file_index
 
     @property
     def _needs_allocation(self) -> bool:
@@ -450,7 +465,8 @@ class FileLog(IndexedLog):
             limits = self._limits
             if self.failure is None and self._needs_allocation:
                 with self.writing(f"allocate {newest.path}"):
-                    newest.allocate(min(newest.data_size + limits.allocation_size, limits.data_size_max), is_idle=False)
+                    size = min(newest.data_size + limits.allocation_size, limits.data_size_max)
+                    newest.allocate(size, is_idle=False)
             if self.failure is None and self._needs_spare:
                 self._create_spare(newest)
 
@@ -461,10 +477,13 @@ class FileLog(IndexedLog):
         with self.writing(f"preallocate the file for entry {first_index}"):
             self._close_spare()
             self._spare = self._directory.create_spare(first_index, capacity_at(first_index, limits.capacity))
-            # The next file will probably have about as much data as the newest file.
-            size = max(newest.data_size * limits.capacity // newest.count, limits.allocation_size // 4)
+            # The entries of the next file will probably be as large as those of the newest file.
+            expected_size = newest.data_size * limits.capacity // newest.count
+            # Allocate between a quarter step and four steps.
+            size = max(expected_size, limits.allocation_size // 4)
             size = min(size, 4 * limits.allocation_size, limits.data_size_max)
-            if newest.data_size < _FILLED_BATCH_SIZE_MAX * self._batch_count:
+            has_small_batches = newest.data_size < _FILLED_BATCH_SIZE_MAX * self._batch_count
+            if has_small_batches:
                 self._spare.fill(size, should_stop=lambda: self._files_contended)
             else:
                 self._spare.allocate(size)
@@ -489,7 +508,7 @@ class FileLog(IndexedLog):
 
     def _truncate_files(self, index: int) -> None:
         files = self._files
-        # The file with the new last entry. If no entry is left, the first file, which is then empty.
+        # The position of the file with the new last entry. If no entry is left, the first file is kept, empty.
         newest = max(self._position_of(index), 0)
         for file in reversed(files[newest:]):
             file.truncate(max(index + 1 - file.first_index, 0))
@@ -499,6 +518,7 @@ class FileLog(IndexedLog):
             self._recent.pop(file.first_index, None)
             file.close()
         self._directory.remove_files([file.path for file in reversed(emptied)])
+        # This file is the newest now, and the newest file must never be released.
         self._recent.pop(files[-1].first_index, None)
 
     def begin_sync(self) -> Callable[[], None] | None:
@@ -559,14 +579,15 @@ class FileLog(IndexedLog):
             self._check_in_place()
             shortage = self._space.shortage(snapshot_size)
             newest = self._files[-1]
-            # A compaction cannot delete the newest file.
+            # A compaction cannot delete the newest file. To free that file's space, a new file must be started early.
             self._file_to_free = None
+            is_worth_freeing = shortage and snapshot_size and newest.data_size >= _EARLY_ROLLOVER_SIZE
             # `spare_size` is about free disk space, and unrelated to the spare file.
-            if shortage and snapshot_size and newest.data_size >= _EARLY_ROLLOVER_SIZE and self._space.spare_size():
+            if is_worth_freeing and self._space.spare_size():
                 self._file_to_free = newest
-                # zmq-raft cannot read past a file that ends early. So unless this log has such files anyway, the file
-                # ends only once a compaction has reached it; see `_release_newest`.
-                # With a lowered size limit, files already end before they reach their capacity.
+                # zmq-raft cannot read past a file that ends before its capacity. So the file normally ends only once a
+                # compaction has reached it; see `_release_newest`. But with a lowered size limit, this log has such
+                # files anyway, and the file can end at once.
                 if self._limits.data_size_max < INDEX_FILE_DATA_SIZE_MAX:
                     self._file_to_end = newest
             return shortage
@@ -578,7 +599,8 @@ class FileLog(IndexedLog):
     def _check_in_place(self) -> None:
         """Raise FileNotFoundError if the log was deleted or replaced.
 
-        Checks two files, because the newest may have been created after the deletion, in new directories.
+        The last two files are checked. If the log was deleted just before a rollover, the newest file exists, because
+        the rollover has created its directories again.
         """
         for file in self._files[-2:]:
             self._touch(file)
@@ -598,7 +620,8 @@ class FileLog(IndexedLog):
                 with wrap_os_errors(f"read {file.path}"):
                     self._touch(file)
                     end = file.file_offset(min(last, file.last_index) + 1)
-                    size += end - file.file_offset(max(first, file.first_index))
+                    start = file.file_offset(max(first, file.first_index))
+                    size += end - start
         return size
 
     def begin_snapshot(self, index: int, context: SnapshotContext) -> Callable[[Iterable[bytes]], SnapshotBase]:
@@ -710,7 +733,7 @@ class FileLog(IndexedLog):
         self._close_spare()
         self._directory.remove_spare()
         self._recent.clear()
-        self._tail.truncate_after(-1)
+        self._tail.truncate_after(-1)  # Drops all entries.
         self._dirty = False
         self._batch_count = 0
         contents = discard_log(self._directory, self._indexes, snapshot, Findings())
@@ -728,7 +751,7 @@ class FileLog(IndexedLog):
         self._closed = True
         with self._syncing, self._locked_files():
             if self.failure is None and not self._dirty:
-                # On failure, the next open recovers the file as after a crash.
+                # If this fails, the next `open` recovers the file as it does after a crash.
                 with contextlib.suppress(OSError):
                     self._files[-1].finish()
             if self._spare is not None:
@@ -737,7 +760,7 @@ class FileLog(IndexedLog):
                 with contextlib.suppress(OSError):
                     self._directory.remove_spare()
             self.fail(StorageError("it is closed"))
-        self._tail = TailCache(0)
+        self._tail = TailCache(size_max=0)
         self._indexes.close()
         if self._receiver is not None:
             self._receiver.abort()

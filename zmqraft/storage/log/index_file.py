@@ -12,7 +12,11 @@ On disk (docs/protocol.md, "Index files"; integers are little-endian)::
           A closed file ends with its last entry.
 
 An entry exists if its offset and all earlier offsets are nonzero. An append therefore writes the data, then the
-checksums, then the table. One `IndexFile.sync` covers all three, because the checksums show what a crash lost.
+checksums, then the table. No sync is needed between these three writes: if a crash persists only some of them, the
+checksums reveal that.
+
+The CRCS segment begins with the *status record*, which says whether the file was closed, and how many of its entries
+are known to be durable.
 
 Stale bytes and checksums after the last entry are durably cleared before anything is appended, so a lost write always
 reads as zeros and never as older data.
@@ -64,6 +68,8 @@ _VERSION: Final = 1
 _HEAD: Final = struct.Struct("<4sIIIQ")
 #: Start of the offset table in every index file, in bytes.
 TABLE_OFFSET: Final = _HEAD.size
+#: The bytes of the RLOG segment's data that precede the table: version, capacity and first index.
+_RLOG_FIXED_SIZE: Final = 16
 #: Size of one end offset or checksum, in bytes.
 _FIELD_SIZE: Final = 4
 #: Read size in bytes, a trade-off between system calls and memory.
@@ -72,7 +78,8 @@ _READ_SIZE: Final = 1 << 20
 _FILL_SIZE: Final = 256 << 10
 #: The value of `IndexFile.allocated` for a file that grows as it is written.
 _UNBOUNDED: Final = 1 << 62
-#: The value of `IndexFile.allocated` after a partial allocation, which the next `IndexFile.allocate` releases.
+#: The value of `IndexFile.allocated` after an allocation that failed, and may have taken some space. The next call of
+#: `IndexFile.allocate` releases that space.
 _RELEASE_PENDING: Final = -1
 #: Errors meaning that the disk is full or cannot preallocate. Files then grow as they are written.
 _NO_ALLOCATION: Final = frozenset(
@@ -90,7 +97,7 @@ class Part(NamedTuple):
     """A run of consecutive entries, or the error for a corrupt entry."""
 
     result: EntryBatch | CorruptionError
-    #: None if the entries match their checksums. Otherwise the stored checksum, which is 0 if there is none.
+    #: None if the entries match their checksums. Otherwise, this is the stored checksum, or 0 if none is stored.
     checksum: int | None
 
 
@@ -110,7 +117,7 @@ class IndexFile:
         meta: The META map, with the keys ``created`` and ``hostname``.
         record: The status record that zmqraft wrote last, or None if the file has no checksums.
         leftover_count: Number of nonzero offsets after the last entry, left by an interrupted truncation.
-        table_error: The error for an out-of-order offset after the last entry, or None.
+        table_error: The error for an offset that is out of order, or None. The entries end before that offset.
     """
 
     def __init__(self, fs: FileSystem, path: str, handle: int, writable: bool = True) -> None:
@@ -126,13 +133,13 @@ class IndexFile:
             )
         _, length, version, capacity, first_index = _HEAD.unpack(head)
         if version != _VERSION:
-            raise corruption_error(path, f"unknown version {version} at offset 8 (known: {_VERSION})", 8)
-        if not 1 <= capacity <= INDEX_FILE_CAPACITY_MAX or length != 16 + _FIELD_SIZE * capacity:
+            raise corruption_error(path, f"unknown version {version} at offset 8 (known: {_VERSION})", offset=8)
+        if not 1 <= capacity <= INDEX_FILE_CAPACITY_MAX or length != _RLOG_FIXED_SIZE + _FIELD_SIZE * capacity:
             raise corruption_error(
-                path, f"capacity {capacity} at offset 12 contradicts the length {length} at offset 4", 12
+                path, f"capacity {capacity} at offset 12 contradicts the length {length} at offset 4", offset=12
             )
         if not 1 <= first_index <= INTEGER_MAX - capacity:
-            raise corruption_error(path, f"first index {first_index} at offset 16 is out of range", 16)
+            raise corruption_error(path, f"first index {first_index} at offset 16 is out of range", offset=16)
         self.first_index: int = first_index
         self.capacity: int = capacity
         self.data_offset = segments[_ITMZ].offset
@@ -153,7 +160,7 @@ class IndexFile:
         self.leftover_count = 0
         self.table_error: CorruptionError | None = None
         self._ends: array[int] | None = None
-        self._read_table()
+        self._load_table()
 
     # --- opening ------------------------------------------------------------------------------------------------
 
@@ -176,13 +183,15 @@ class IndexFile:
         """
         if not (1 <= capacity <= INDEX_FILE_CAPACITY_MAX and 1 <= first_index <= INTEGER_MAX):
             raise ValueError(f"{path}: an index file cannot have first index {first_index} and capacity {capacity}")
-        head = _HEAD.pack(_RLOG, 16 + _FIELD_SIZE * capacity, _VERSION, capacity, first_index)
+        head = _HEAD.pack(_RLOG, _RLOG_FIXED_SIZE + _FIELD_SIZE * capacity, _VERSION, capacity, first_index)
         header = head + bytes(_FIELD_SIZE * capacity) + encode_meta(fs)
         filler = encode_segment(_FILL, bytes(RECORD_SIZE))
         if len(header) % SECTOR_SIZE + len(filler) > SECTOR_SIZE:
-            # Keep the status record and the head of its segment in one sector. The filler has their combined size.
+            # The status record must share one sector with the token and length of its segment. The filler is exactly
+            # as long as these three, so it pushes them past the sector boundary.
             header += filler
-        header += encode_segment(CRCS, Record(FileState.OPEN).encode() + bytes(_FIELD_SIZE * capacity))
+        record = Record(FileState.OPEN).encode()
+        header += encode_segment(CRCS, record + bytes(_FIELD_SIZE * capacity))
         handle = fs.open(path, write=True, create=True)
         try:
             fs.pwrite(handle, header + encode_segment(_ITMZ), 0)
@@ -226,19 +235,22 @@ class IndexFile:
         """Read the whole offset table from disk."""
         return table_of(self._fs.pread(self.handle, _FIELD_SIZE * self.capacity, TABLE_OFFSET))
 
-    def _read_table(self) -> None:
+    def _load_table(self) -> None:
+        """Read the offset table, and set the attributes that follow from it, such as ``count``."""
         table = self.read_table()
         count = table.index(0) if 0 in table else len(table)
         ends = table[:count]
         self.table_error = None
-        if not all(map(lt, ends, ends[1:])):
+        is_increasing = all(map(lt, ends, ends[1:]))
+        if not is_increasing:
             position = next(p for p in range(1, count) if ends[p - 1] >= ends[p])
             self.table_error = self._unordered_error(position, ends[position], ends[position - 1])
             del ends[position:]
         self._ends = ends
         self.count = len(ends)
         self.data_size = ends[-1] if ends else 0
-        self.leftover_count = len(table) - self.count - table[self.count :].count(0)
+        unused = table[self.count :]
+        self.leftover_count = len(unused) - unused.count(0)
 
     def _unordered_error(self, position: int, end: int, previous: int) -> CorruptionError:
         index = self.first_index + position
@@ -278,7 +290,10 @@ class IndexFile:
 
     @property
     def modified_by_zmq_raft(self) -> bool:
-        """Whether the offsets of a closed file have changed. ``torn_tail`` rules out damage as the cause."""
+        """Whether the offsets have changed since zmqraft closed the file.
+
+        Damage could change them too, but ``torn_tail`` detects that case when the log is opened.
+        """
         return self.has_checksums and not self.may_be_torn and not self.is_as_closed
 
     @property
@@ -298,7 +313,8 @@ class IndexFile:
         """The end offsets of the entries from the start of the data, reloaded on demand after `release`."""
         if self._ends is None:
             ends = table_of(self._fs.pread(self.handle, _FIELD_SIZE * self.count, TABLE_OFFSET))
-            if len(ends) != self.count or (self.count and ends[-1] != self.data_size):
+            data_size = ends[-1] if ends else 0
+            if len(ends) != self.count or data_size != self.data_size:
                 raise corruption_error(self.path, "the table of offsets has changed while in use")
             self._ends = ends
         return self._ends
@@ -373,11 +389,13 @@ class IndexFile:
             complete = min(max(self.count_within(base + len(data)), low), high)
             unmatched = self.unmatched(data, low, complete)
             if not unmatched and complete == high:
-                yield from self._batches(data, low, high, None)
+                yield from self._batches(data, low, high, checksum=None)
                 continue
-            # Group by stored checksum, which is None for entries that match theirs.
-            for checksum, run in groupby(range(low, complete), key=dict(unmatched).get):
+            # Group the positions by their stored checksum. The key is None for the entries that match their checksums.
+            stored_by_position = dict(unmatched)
+            for checksum, run in groupby(range(low, complete), key=stored_by_position.get):
                 positions = list(run)
+                # A wrong checksum means corruption, unless zmq-raft may have overwritten the entry.
                 if checksum and not self.modified_by_zmq_raft:
                     yield from (Part(self.checksum_error(position), checksum) for position in positions)
                     continue
@@ -388,13 +406,15 @@ class IndexFile:
             for position in range(complete, high):
                 end = self.data_offset + self.ends[position]
                 problem = f" should end at {end}, but the file ends at {self.file_size()}"
-                yield Part(self.entry_error(self.first_index + position, problem), 0)
+                yield Part(self.entry_error(self.first_index + position, problem), checksum=0)
 
     def _chunks(self, low: int, stop: int, size_max: int) -> Iterator[tuple[int, int, bytes]]:
-        """Yield ``(low, high, data)`` chunks for the positions ``low`` to ``stop - 1``. Data is short at EOF."""
+        """Yield ``(low, high, data)`` chunks for the positions ``low`` to ``stop - 1``. The data may end early."""
         while low < stop:
             start = self.start_of(low)
-            high = min(max(self.count_within(start + size_max), low + 1), stop)
+            # A chunk has at least one entry, even if that entry exceeds ``size_max``.
+            high = max(self.count_within(start + size_max), low + 1)
+            high = min(high, stop)
             yield low, high, self.read_bytes(start, self.ends[high - 1])
             low = high
 
@@ -406,6 +426,7 @@ class IndexFile:
             result = EntryBatch.from_table(first, data, self.ends, low, high)
         except RemoteProtocolError as error:
             if high - low > 1:
+                # Decode the entries one by one, to find out which of them are malformed.
                 base = self.start_of(low)
                 for position in range(low, high):
                     chunk = data[self.start_of(position) - base : self.ends[position] - base]
@@ -416,8 +437,10 @@ class IndexFile:
 
     def all_unmatched(self) -> list[tuple[int, int]]:
         """Return `unmatched` for all entries in the file."""
-        chunks = self._chunks(0, self.count, _READ_SIZE)
-        return [mismatch for low, high, data in chunks for mismatch in self.unmatched(data, low, high)]
+        mismatches: list[tuple[int, int]] = []
+        for low, high, data in self._chunks(0, self.count, _READ_SIZE):
+            mismatches += self.unmatched(data, low, high)
+        return mismatches
 
     def unmatched(self, data: bytes, low: int, high: int) -> list[tuple[int, int]]:
         """Find the entries that do not match their checksums.
@@ -439,18 +462,21 @@ class IndexFile:
         base = self.start_of(low)
         position = low
         while True:
-            rest = checksums[position - low :] if position > low else checksums
+            checksums_left = checksums
+            if position > low:
+                checksums_left = checksums[position - low :]
             data_left = view[self.start_of(position) - base :]
-            position += count_matching(self.first_index, data_left, ends, rest, position, high)
+            position += count_matching(self.first_index, data_left, ends, checksums_left, position, high)
             if position == high:
                 return mismatches
             stored = checksums[position - low]
             mismatches.append((position, stored))
             position += 1
             # Entries without a checksum come in long runs, and need no verification.
-            while not stored and position < high and not checksums[position - low]:
-                mismatches.append((position, 0))
-                position += 1
+            if stored == 0:
+                while position < high and checksums[position - low] == 0:
+                    mismatches.append((position, 0))
+                    position += 1
 
     def checksums(self, low: int, high: int) -> array[int]:
         """Read the stored checksums at the positions ``low`` to ``high`` (exclusive)."""
@@ -476,7 +502,8 @@ class IndexFile:
 
         Args:
             size: Total bytes of data to allocate.
-            is_idle: Whether no other thread writes to the file. If False, the next call releases a partial allocation.
+            is_idle: Whether the caller is the only thread that writes to the file. Releasing a partial allocation
+                truncates the file, so with False, the release is left to the next call.
 
         Raises:
             OSError: Allocation failed for a reason other than a full disk or missing support.
@@ -502,8 +529,8 @@ class IndexFile:
     def fill(self, size: int, should_stop: Callable[[], bool] = lambda: False) -> None:
         """Preallocate space and durably fill it with zeros.
 
-        Without the zeros, the first sync of each extent would wait for the file system's journal. No other thread may
-        write to the file meanwhile.
+        The zeros make later syncs faster: the first sync of a block that was allocated but never written has to wait
+        for the file system's journal. No other thread may write to the file during this call.
 
         Args:
             size: Total bytes of data to allocate.
@@ -515,7 +542,8 @@ class IndexFile:
             for offset in range(start, size, _FILL_SIZE):
                 if should_stop():
                     break
-                self._fs.pwrite(self.handle, bytes(min(_FILL_SIZE, size - offset)), self.data_offset + offset)
+                zeros = bytes(min(_FILL_SIZE, size - offset))
+                self._fs.pwrite(self.handle, zeros, self.data_offset + offset)
                 self._fs.fdatasync(self.handle)
 
     def write(self, batch: EntryBatch, mark: int = MARK_DURABLE) -> None:
@@ -537,11 +565,11 @@ class IndexFile:
         self.adopt(batch)
 
     def write_at(self, data: bytes, offset: int) -> None:
-        """Write bytes for the commit loop, which later passes its entries to `adopt`."""
+        """Write raw bytes for the commit loop (the leader's fast path), which later passes its entries to `adopt`."""
         self._fs.pwrite(self.handle, data, offset)
 
     def adopt(self, batch: EntryBatch) -> None:
-        """Count entries that were written after the last one."""
+        """Update the in-memory table and counters for a batch that has been written to the end of the file."""
         self.ends.extend(table_of(table_bytes(batch, self.data_size)))
         self.count += len(batch)
         self.data_size += batch.size
@@ -569,7 +597,8 @@ class IndexFile:
         """
         end = self.data_offset + self.data_size
         for offset in range(0, end, _FILL_SIZE):
-            self._fs.pwrite(self.handle, self._fs.pread(self.handle, min(_FILL_SIZE, end - offset), offset), offset)
+            data = self._fs.pread(self.handle, min(_FILL_SIZE, end - offset), offset)
+            self._fs.pwrite(self.handle, data, offset)
 
     def finish(self, state: FileState = FileState.CLOSED) -> None:
         """Durably mark the file as CLOSED or CONTINUED, and release its preallocated space.
@@ -577,7 +606,8 @@ class IndexFile:
         All entries must be synced.
         """
         record = Record(state, self.count, self.data_size)
-        if not self.has_checksums or (record == self.record and not self.leftover_count):
+        is_finished = record == self.record and not self.leftover_count
+        if is_finished or not self.has_checksums:
             return
         if self.leftover_count:
             self._zero_table(self.count, self.capacity)
@@ -587,7 +617,7 @@ class IndexFile:
         self._fs.fdatasync(self.handle)
 
     def record_durable(self, count: int) -> None:
-        """Note in the status record that the first ``count`` entries are durable. They must be synced.
+        """Note in the status record that the first ``count`` entries are durable. The caller has synced them.
 
         The sync marks carry the same information, but one damaged sector of checksums destroys many marks at once.
         This write itself needs no sync.
@@ -601,15 +631,18 @@ class IndexFile:
 
         Offsets are zeroed first. An entry without an offset does not exist, whatever a crash leaves of its bytes.
         """
-        # Entries from zmq-raft do not match the stored checksums, so the record must not claim them.
-        has_record = self.has_checksums and not self.modified_by_zmq_raft
+        # Entries that zmq-raft wrote do not match the stored checksums. If a new record counted them as durable, they
+        # would look corrupt, so the record of such a file is left unchanged.
+        updates_record = self.has_checksums and not self.modified_by_zmq_raft
         ends = self.ends
         end = self.start_of(count)
         if count < self.count:
-            if has_record:
+            if updates_record:
                 self._write_record(Record(FileState.TRUNCATING, count, end))
                 self._fs.fdatasync(self.handle)
-            self._zero_table(count, self.capacity if self.leftover_count else self.count)
+            # Leftover offsets can be anywhere after the last entry.
+            stop = self.capacity if self.leftover_count else self.count
+            self._zero_table(count, stop)
             self._fs.fdatasync(self.handle)
             del ends[count:]
             self.count = count
@@ -617,8 +650,8 @@ class IndexFile:
             self.leftover_count = 0
             self.table_error = None
         elif self.may_be_torn:
-            return
-        if has_record:
+            return  # There is nothing to remove, and the file is already open for appending.
+        if updates_record:
             self._clear_tail()
             self._write_record(Record(FileState.OPEN, count, end))
             self._fs.fdatasync(self.handle)
@@ -626,7 +659,8 @@ class IndexFile:
     def adopt_foreign_entries(self, first: int) -> None:
         """Durably accept that zmq-raft has written the entries from the position ``first`` on.
 
-        Their stale checksums are cleared first, because with the new record they would be taken for corruption.
+        The stale checksums of these entries are cleared first. Once the status record agrees with the offsets again, a
+        stale checksum would count as corruption.
         """
         self._zero_checksums(first, self.capacity)
         self._fs.fdatasync(self.handle)
@@ -634,7 +668,7 @@ class IndexFile:
         self._fs.fdatasync(self.handle)
 
     def store_checksums(self, checksums: Mapping[int, bytes]) -> None:
-        """Store ``checksums``, which are runs keyed by the position of each run's first entry, without syncing."""
+        """Store checksums without syncing. Each item is a position, and the encoded checksums from that position on."""
         for position, data in checksums.items():
             self._fs.pwrite(self.handle, data, self.checksums_offset + _FIELD_SIZE * position)
 
@@ -656,7 +690,7 @@ class IndexFile:
         table = struct.pack(f"<{len(ends)}I", *ends)
         self._fs.pwrite(self.handle, table, TABLE_OFFSET + _FIELD_SIZE * position)
         self._fs.fdatasync(self.handle)
-        self._read_table()
+        self._load_table()
 
     def _write_record(self, record: Record) -> None:
         self._fs.pwrite(self.handle, record.encode(), self.checksums_offset - RECORD_SIZE)
@@ -671,7 +705,7 @@ class IndexFile:
         self._trim()
 
     def _trim(self, *, always: bool = False) -> None:
-        # Blocks may be allocated beyond the end of the file, too.
+        """Cut the file after its last entry. With ``always``, also free the blocks allocated beyond the file's size."""
         end = self.data_offset + self.data_size
         if always or self._fs.size(self.handle) > end:
             self._fs.truncate(self.handle, end)

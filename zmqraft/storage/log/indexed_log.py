@@ -18,6 +18,7 @@ from zmqraft.storage.snapshot.context import validate_incoming
 class TermRuns:
     """Run-length encoded terms by log index.
 
+    A *run* is a sequence of consecutive entries with the same term. It is given as ``(first index, term)``.
     Runs are added and removed only at the end. Terms never decrease along the log (Raft paper, §5.3).
     """
 
@@ -34,7 +35,7 @@ class TermRuns:
         return self._terms[-1] if self._terms else None
 
     def extend(self, runs: Iterable[tuple[int, int]]) -> None:
-        """Append ``(index, term)`` runs, merging a run that continues the last run."""
+        """Append ``(index, term)`` runs. A run with the same term as the last run only extends that run."""
         for index, term in runs:
             if term != self.last_term:
                 self._indexes.append(index)
@@ -57,16 +58,21 @@ class TermRuns:
             return []
         low = bisect_right(self._indexes, first)
         high = bisect_right(self._indexes, last)
-        runs = [(first, self._terms[low - 1])] if low else []
-        return runs + list(zip(self._indexes[low:high], self._terms[low:high], strict=True))
+        runs = []
+        if low:
+            # This run contains ``first``, and may start earlier.
+            runs.append((first, self._terms[low - 1]))
+        runs.extend(zip(self._indexes[low:high], self._terms[low:high], strict=True))
+        return runs
 
 
 @dataclass
 class LogIndexes:
-    """In-memory metadata of a log's entries, including those below the snapshot."""
+    """In-memory metadata of a log's entries, including the entries that the snapshot covers."""
 
     requests: RequestIndex
     terms: TermRuns = field(default_factory=TermRuns)
+    #: The indexes of the CONFIG entries, in ascending order.
     configs: list[int] = field(default_factory=list)
 
     def add(self, batch: EntryBatch, runs: list[tuple[int, int]]) -> None:
@@ -83,7 +89,7 @@ class LogIndexes:
 
 
 class IndexedLog(FailStop, LogBase):
-    """Implements the queries that need only metadata, and validates the arguments of writes."""
+    """A base class for logs. It answers the queries that need only metadata, and validates the arguments of writes."""
 
     def __init__(self, name: str, indexes: LogIndexes, snapshot: SnapshotBase, last_index: int) -> None:
         super().__init__(name)
@@ -121,7 +127,9 @@ class IndexedLog(FailStop, LogBase):
         return self._indexes.terms.between(self.first_index, self._last_index)
 
     def config_indexes(self) -> list[int]:
-        return self._indexes.configs[bisect_right(self._indexes.configs, self._snapshot.index) :]
+        configs = self._indexes.configs
+        compacted_count = bisect_right(configs, self._snapshot.index)
+        return configs[compacted_count:]
 
     @property
     def request_index(self) -> RequestIndex:
@@ -147,14 +155,14 @@ class IndexedLog(FailStop, LogBase):
         return runs
 
     def _is_truncation(self, index: int) -> bool:
-        """Return whether there are entries after ``index``. Raise ValueError if it is below the snapshot."""
+        """Return whether there are entries after ``index``. Raise ValueError if ``index`` is below the snapshot."""
         if index < self._snapshot.index:
             raise ValueError(f"cannot truncate after {index}: the log starts at {self.first_index}")
         self.check_writable()
         return index < self._last_index
 
     def _term_of_snapshot(self, index: int) -> int:
-        """Return the term for a new snapshot at ``index``, or raise ValueError if it is outside the log."""
+        """Return the term for a new snapshot at ``index``, or raise ValueError if the log lacks that entry."""
         term = self.term_at(index)
         if term is None or index <= self._snapshot.index:
             raise ValueError(

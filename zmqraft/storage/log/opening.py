@@ -3,9 +3,10 @@
 Entries that provably were never acknowledged are removed with a warning. Any other problem raises CorruptionError, and
 the peer does not start.
 
-``torn_tail`` decides what to remove from the end of the newest file. If that file has an incomplete header and no data
-in or after its table, it is deleted: a header is durable before the first entry is written. Only zmq-raft leaves such
-files, because zmqraft renames a file into the log once it is complete.
+``torn_tail`` decides what to remove from the end of the newest file. The newest file is deleted if its header is
+incomplete, and it has no data in or after its offset table. Such a file never had an entry, because a header is durable
+before the first entry is written. Only zmq-raft leaves such files: zmqraft completes a file before it renames the file
+into the log.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from zmqraft.constants import ENTRY_HEADER_SIZE, INDEX_FILE_CAPACITY_MAX, REQUES
 from zmqraft.errors import RESYNC_REMEDY, CorruptionError
 from zmqraft.protocol.request_id import request_id_seconds
 from zmqraft.storage.checksums import checksum_bytes
-from zmqraft.storage.fs.token_file import IncompleteHeaderError, corruption_error
+from zmqraft.storage.fs.token_file import IncompleteHeaderError, corruption_error, padding_size
 from zmqraft.storage.log.checksum_segment import MARK_NONE, FileState
 from zmqraft.storage.log.directory import LogDirectory
 from zmqraft.storage.log.index_file import TABLE_OFFSET, IndexFile, Part
@@ -31,7 +32,7 @@ from zmqraft.storage.snapshot.snapshot_file import SnapshotFile
 
 #: The largest power of two that can be the capacity of a file.
 _CAPACITY_MAX: Final = 1 << (INDEX_FILE_CAPACITY_MAX.bit_length() - 1)
-#: Maximum bytes after the table for a file with an incomplete header to count as empty.
+#: A file with an incomplete header counts as empty only if at most this many bytes follow its offset table.
 _HEADER_REST_MAX: Final = 1 << 20
 #: The size of each record of `SnapshotContext.request_ids`: the id and the index.
 _PACKED_SIZE: Final = REQUEST_ID_SIZE + 8
@@ -55,7 +56,7 @@ class LogContents(LogIndexes):
 
 
 def capacity_at(index: int, capacity: int) -> int:
-    """Return the capacity of a file that starts at ``index``. It ends at the next multiple of the log's capacity."""
+    """Return the capacity of a file that starts at ``index``. Files end before each multiple of ``capacity``."""
     return capacity - index % capacity
 
 
@@ -90,8 +91,8 @@ def open_log(
         findings: Receives repairs, and decides whether corruption is fatal.
 
     Returns:
-        The log contents, without files if the log is new or does not match the snapshot. A mismatch means that a crash
-        interrupted a snapshot installation, so the old log is archived.
+        The log contents. They have no files if the log is new, or if it does not match the snapshot. A mismatch means
+        that a crash interrupted a snapshot installation, so the old log is archived.
 
     Raises:
         CorruptionError: The log is corrupt.
@@ -103,11 +104,14 @@ def open_log(
         for file in contents.files:
             with findings.file_context(file.path):
                 check_end(file, snapshot.index, findings, is_newest=file is newest)
-        # Skipped after other corruption, which can look like a gap.
+        # A corrupt file can look like a gap in the log, so gaps are checked only if nothing else is wrong.
         if not findings.is_corrupt and not findings.is_partial:
             _remove_empty_files(directory, contents, findings)
             _check_gaps(contents.files, findings)
-        first_index = contents.files[0].first_index if contents.files else snapshot.index + 1
+        first_index = snapshot.index + 1
+        if contents.files:
+            first_index = contents.files[0].first_index
+        # The snapshot supplies the request ids of the entries before the first file. `_scan` adds all later ids.
         _add_requests(contents, snapshot, min(first_index - 1, snapshot.index))
         corrupt = _scan(contents, snapshot, findings)
         if corrupt or first_index > 1:
@@ -132,12 +136,16 @@ def open_log(
 def _open_files(
     directory: LogDirectory, files: list[tuple[int, str]], contents: LogContents, capacity: int, findings: Findings
 ) -> None:
+    """Open the files, and add them to ``contents``. Delete the newest file if it is unfinished and has no entries."""
     for position, (first_index, path) in enumerate(files):
         with findings.file_context(path):
             try:
                 file = IndexFile.open(path, fs=directory.fs, tolerant=True)
             except IncompleteHeaderError as error:
-                if position != len(files) - 1 or (contents.files and contents.files[-1].is_continued):
+                # Only the newest file can be unfinished. If the previous file is marked as continued, the header of
+                # this file was complete once, so it has been damaged since.
+                was_complete = bool(contents.files) and contents.files[-1].is_continued
+                if position != len(files) - 1 or was_complete:
                     raise
                 if contents.files:
                     first = contents.files[0]
@@ -150,10 +158,13 @@ def _open_files(
             contents.files.append(file)
             if file.first_index != first_index:
                 raise corruption_error(
-                    path, f"first index {file.first_index} at offset 16 contradicts the file name, {first_index}", 16
+                    path,
+                    f"first index {file.first_index} at offset 16 contradicts the file name, {first_index}",
+                    offset=16,
                 )
             if not file.is_as_closed:
                 rebuild_offsets(file, findings)
+            # A log can have very many files, so only the last two stay open.
             if position < len(files) - 2:
                 file.release()
 
@@ -164,25 +175,30 @@ def _is_empty(directory: LogDirectory, path: str, capacity: int) -> bool:
     with fs.open_scoped(path) as handle:
         table = fs.pread(handle, 4 * capacity, TABLE_OFFSET)
         rest = fs.pread(handle, _HEADER_REST_MAX + 1, TABLE_OFFSET + 4 * capacity)
-    return not any(table) and len(rest) <= _HEADER_REST_MAX and not any(_after_segments(rest))
+    if any(table) or len(rest) > _HEADER_REST_MAX:
+        return False
+    return not any(_after_segments(rest))
 
 
 def _after_segments(rest: bytes) -> bytes:
     """Return what follows the segments at the beginning of ``rest``."""
     offset = 0
+    # A segment has a token of 4 letters, a 4-byte length, its data, and padding.
     while rest[offset : offset + 4].isalpha():
         token = rest[offset : offset + 4]
         length = int.from_bytes(rest[offset + 4 : offset + 8], "little")
-        offset += 8 + length + -length % 4
+        offset += 8 + length + padding_size(length)
         if token == b"ITMZ":
             break
     return rest[offset:]
 
 
 def _remove_empty_files(directory: LogDirectory, contents: LogContents, findings: Findings) -> None:
-    """Remove trailing empty files, except a file that starts at the next index."""
+    """Remove trailing empty files, except a file that starts right after the last entry of the file before it."""
     files = contents.files
-    while len(files) > 1 and not files[-1].count and files[-1].first_index != files[-2].last_index + 1:
+    while len(files) > 1 and not files[-1].count:
+        if files[-1].first_index == files[-2].last_index + 1:
+            return
         file = files.pop()
         file.close()
         findings.on_repair(file.path, "removing an empty index file")
@@ -195,7 +211,8 @@ def _check_gaps(files: list[IndexFile], findings: Findings) -> None:
         if previous.last_index + 1 != file.first_index:
             message = f"begins with entry {file.first_index}, but {previous.path} ends with entry"
             message += f" {previous.last_index}: entries are missing or duplicated"
-            findings.on_corruption(corruption_error(file.path, message, 16))
+            findings.on_corruption(corruption_error(file.path, message, offset=16))
+    # zmq-raft does not update status records, so if it has run, it may have deleted the next file on purpose.
     if files and files[-1].is_continued and not findings.follows_zmq_raft:
         message = f"the next file of the log, which begins with entry {files[-1].last_index + 1}, is missing"
         findings.on_corruption(corruption_error(files[-1].path, message))
@@ -217,8 +234,8 @@ def _scan(contents: LogContents, snapshot: SnapshotBase, findings: Findings) -> 
     """Verify and index every entry.
 
     Returns:
-        The indexes of corrupt entries below the snapshot. These entries are skipped, because they are kept only for
-        their request ids.
+        The indexes of the corrupt entries that the snapshot covers. They do not prevent the start, because the log
+        keeps such entries only for their request ids.
     """
     corrupt: set[int] = set()
     for file in contents.files:
@@ -232,6 +249,7 @@ def _scan(contents: LogContents, snapshot: SnapshotBase, findings: Findings) -> 
 def _scan_file(
     file: IndexFile, contents: LogContents, snapshot: SnapshotBase, corrupt: set[int], findings: Findings
 ) -> None:
+    """Verify and index the entries of one file, and add the checksums that zmq-raft's entries lack."""
     # Indexes of entries with no checksum, or with the stale checksum of an entry that zmq-raft overwrote.
     unverified: list[range] = []
     # New checksums for those entries, by position.
@@ -243,6 +261,7 @@ def _scan_file(
             _handle_corrupt_entry(file, result, contents, snapshot, corrupt, findings)
             continue
         position = result.first_index - file.first_index
+        # ``checksum`` is None for verified entries, 0 if none is stored, and otherwise stale.
         if checksum is not None:
             unverified.append(range(result.first_index, result.last_index + 1))
             if file.has_checksums:
@@ -252,7 +271,9 @@ def _scan_file(
         elif first_stale is not None:
             # zmq-raft overwrites a whole suffix. If a verified entry follows, the mismatch is corruption.
             findings.on_corruption(file.checksum_error(first_stale))
-        contents.add(result, _check_terms(file, contents, result.term_runs()))
+        runs = result.term_runs()
+        _check_terms(file, contents, runs)
+        contents.add(result, runs)
     findings.on_checked(file, unverified)
     if findings.is_corrupt:
         return
@@ -280,13 +301,16 @@ def _handle_corrupt_entry(
     findings.on_ignored(error)
     corrupt.add(index)
     if index == snapshot.index:
-        # Its term determines whether the log matches the snapshot, and so whether later entries are kept.
-        term = _infer_term(file, index, contents.terms.last_term or 1, snapshot.term)
-        contents.terms.extend(_check_terms(file, contents, [(index, term)]))
+        # The term of this entry is still needed. It decides whether the log matches the snapshot, and so whether the
+        # later entries are kept.
+        term = _infer_term(file, index, term_min=contents.terms.last_term or 1, expected=snapshot.term)
+        runs = [(index, term)]
+        _check_terms(file, contents, runs)
+        contents.terms.extend(runs)
 
 
 def _corrected_parts(file: IndexFile, findings: Findings) -> Iterator[Part]:
-    """Read all entries. At the first corrupt one, check whether only offsets are wrong.
+    """Read all entries. At the first corrupt entry, try to rebuild the offsets, and read it again if any has changed.
 
     Yields:
         The same as `IndexFile.parts`.
@@ -304,30 +328,30 @@ def _corrected_parts(file: IndexFile, findings: Findings) -> Iterator[Part]:
     yield from parts
 
 
-def _check_terms(file: IndexFile, contents: LogContents, runs: list[tuple[int, int]]) -> list[tuple[int, int]]:
-    """Return the term runs unchanged, or raise CorruptionError if a term decreases."""
+def _check_terms(file: IndexFile, contents: LogContents, runs: list[tuple[int, int]]) -> None:
+    """Raise CorruptionError if the term decreases in ``runs``, the ``(index, term)`` pairs that follow ``contents``."""
     last_term = contents.terms.last_term or 0
     for index, term in runs:
         if term < last_term:
             raise file.entry_error(index, f" has term {term}, below term {last_term} of the entry before it")
         last_term = term
-    return runs
 
 
 def _infer_term(file: IndexFile, index: int, term_min: int, expected: int) -> int:
-    """Infer the term of a corrupt entry, which is at least ``term_min``.
+    """Infer the term of a corrupt entry. The term is known to be at least ``term_min``.
 
     Returns:
         ``expected`` if the entry matches its checksum with that term, and otherwise the stored term. If the stored term
         is impossible, the entry's offset is corrupt and ``expected`` is the best guess.
     """
-    offset = REQUEST_ID_SIZE + 1
+    term_offset = REQUEST_ID_SIZE + 1
     position = index - file.first_index
     data = file.entry_bytes(position)
-    patched = data[:offset] + expected.to_bytes(ENTRY_HEADER_SIZE - offset, "little") + data[ENTRY_HEADER_SIZE:]
+    expected_bytes = expected.to_bytes(ENTRY_HEADER_SIZE - term_offset, "little")
+    patched = data[:term_offset] + expected_bytes + data[ENTRY_HEADER_SIZE:]
     if not file.unmatched(patched, position, position + 1):
         return expected
-    term = int.from_bytes(data[offset:ENTRY_HEADER_SIZE], "little")
+    term = int.from_bytes(data[term_offset:ENTRY_HEADER_SIZE], "little")
     term_max = max(term_min, expected)
     return term if term_min <= term <= term_max else term_max
 
@@ -345,13 +369,15 @@ def _add_requests(contents: LogContents, snapshot: SnapshotBase, last_index: int
 def _expire_unreadable(requests: RequestIndex, snapshot: SnapshotBase, corrupt: set[int]) -> None:
     """Advance the expiry watermark past unreadable request ids, so that a retry is not accepted as new.
 
-    This covers the ``corrupt`` entries below the snapshot, and entries that are in no file.
+    A leader rejects an unknown id whose timestamp is at or below the watermark; see `RequestIndex`. An id is unreadable
+    if its entry is in ``corrupt``, or if the entry is in no file and the snapshot lacks the id.
     """
     if isinstance(snapshot, SnapshotFile):
         requests.expire_until(snapshot.requests_unknown_until)
     if not corrupt:
         return
-    # An id missing from a zmqraft snapshot had already expired when the snapshot was taken.
+    # Look up the ids of the corrupt entries in the snapshot. If a zmqraft snapshot lacks an id, that id had already
+    # expired when the snapshot was taken.
     known = snapshot.context.request_ids
     for start in range(0, len(known), _PACKED_SIZE):
         index = int.from_bytes(known[start + REQUEST_ID_SIZE : start + _PACKED_SIZE], "little")
@@ -380,6 +406,7 @@ def discard_log(
 def _match_snapshot(
     directory: LogDirectory, contents: LogContents, snapshot: SnapshotBase, findings: Findings
 ) -> LogContents:
+    """Return ``contents`` if the log continues the snapshot. If not, archive the log, and return empty contents."""
     if not contents.files:
         return contents
     path = contents.files[0].path
@@ -387,7 +414,7 @@ def _match_snapshot(
     last_index = contents.last_index
     if first_index > snapshot.index + 1:
         message = f"entries {snapshot.index + 1} to {first_index - 1} are missing from both the snapshot and the log"
-        raise corruption_error(path, message, 16, first_index)
+        raise corruption_error(path, message, offset=16, index=first_index)
     if last_index < snapshot.index or _conflicts(contents, snapshot):
         return discard_log(directory, contents, snapshot, findings)
     term = contents.terms.term_at(snapshot.index + 1)

@@ -1,6 +1,6 @@
 """The snapshot files of an on-disk log: the current snapshot and its pending replacements.
 
-They share one directory::
+These files share one directory::
 
     snap                the current snapshot; once created, it always exists
     snap.next           a complete local snapshot, pending until the log may be compacted
@@ -32,7 +32,8 @@ _log = get_logger(__name__)
 
 NEXT_SUFFIX: Final = ".next"
 _RECEIVED_SUFFIX: Final = ".received"
-#: Bytes of a received snapshot written between syncs. The same thread syncs the log, so no other sync is delayed.
+#: The bytes of a received snapshot that are written between two syncs. This exceeds the default of `SnapshotWriter`,
+#: which protects the log's syncs in another thread. A received snapshot is written by the thread that syncs the log.
 _RECEIVED_SYNC_SIZE: Final = 1 << 20
 
 
@@ -70,22 +71,26 @@ class LogSnapshots:
             snapshot = SnapshotFile.open(path, fs=fs)
         except FileNotFoundError:
             ensure_directory(fs, str(PurePath(path).parent))
-            snapshot = SnapshotFile.create(path, 0, 0, fs=fs)
+            snapshot = SnapshotFile.create(path, index=0, term=0, fs=fs)
         self._current_index = snapshot.index
         return snapshot
 
     def begin(self, index: int, term: int, context: SnapshotContext) -> Callable[[Iterable[bytes]], SnapshotBase]:
         """Implement `LogBase.begin_snapshot`."""
         path = self._path + NEXT_SUFFIX
-        return lambda chunks: SnapshotFile.create(path, index, term, chunks, fs=self._fs, context=context, kept_max=0)
+
+        def write(chunks: Iterable[bytes]) -> SnapshotBase:
+            return SnapshotFile.create(path, index, term, chunks, fs=self._fs, context=context, kept_max=0)
+
+        return write
 
     def receive(self, index: int, term: int, size: int, context: SnapshotContext) -> SnapshotReceiver:
         """Return a receiver for a leader's snapshot."""
         path = self._path + _RECEIVED_SUFFIX
-        return _Receiver(
-            SnapshotWriter(path, index, term, fs=self._fs, context=context, kept_max=0, sync_size=_RECEIVED_SYNC_SIZE),
-            size,
+        writer = SnapshotWriter(
+            path, index, term, fs=self._fs, context=context, kept_max=0, sync_size=_RECEIVED_SYNC_SIZE
         )
+        return _Receiver(writer, size)
 
     def activate(self, snapshot: SnapshotBase) -> None:
         """Durably make a snapshot the current snapshot, unless it is outdated."""
@@ -97,7 +102,7 @@ class LogSnapshots:
                 file.path = self._path
 
     def surplus_paths(self) -> list[str]:
-        """Return the replaced snapshots beyond ``kept_max``, which remain from before that limit was lowered."""
+        """Return the replaced snapshots in excess of ``kept_max``. There are some after that limit was lowered."""
         return rotated_paths(self._fs, self._path, self.kept_max)
 
     def find_pending(self) -> SnapshotBase | None:

@@ -3,12 +3,14 @@
 Every write to a store is atomic and durable, so the order of the writes is all that crash recovery needs:
 
 - **Append.** Entries wait in memory. A sync passes them to the store in one call.
-- **Compaction.** The snapshot becomes the current one first. Its entries are deleted later, oldest first. The last of
-  them stays, so that an empty store is rare.
-- **Snapshot installation.** The snapshot becomes the current one first. If the store lacks its last entry, the store
-  is then emptied. After a crash in between, opening the log finds the same mismatch, and empties the store.
-- **Loss.** An empty store after a snapshot looks valid, even if a wrong path has cost it acknowledged entries. So a
-  marker file in the data directory exists while the store has entries.
+- **Compaction.** First, the new snapshot becomes the current snapshot. The entries that it covers are deleted later,
+  oldest first. The last covered entry is kept, so that the store is rarely empty.
+- **Snapshot installation.** First, the leader's snapshot becomes the current snapshot. If the store lacks the last
+  entry that the snapshot covers, the store is then emptied. After a crash between these steps, opening the log finds
+  the same mismatch, and empties the store.
+- **Loss.** A snapshot with an empty store is a valid log. So if the application opened a new store by mistake, the loss
+  of acknowledged entries would go unnoticed. To detect this, a *marker file* exists in the data directory while the
+  store has entries.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ _log = get_logger(__name__)
 
 #: The name of the marker file, which is beside the snapshot file.
 _MARKER: Final = "log-store-has-entries"
-#: Entries per read while opening the log. Their sizes are not known yet.
+#: Entries per read while opening the log. The limit is a count, because the sizes of the entries are not known yet.
 _SCAN_COUNT: Final = 256
 #: Entries per deletion after a compaction. A sync may have to wait for one deletion.
 _PRUNE_COUNT: Final = 2048
@@ -82,9 +84,11 @@ class StoreLog(IndexedLog):
             self._snapshots = StoredSnapshots(store.snapshots, self._guard)
         # The indexes of the entries in the store. Changed only under the guard's lock.
         self._stored = range(0)
+        # The batches that were appended, but are not in the store yet.
         self._unsynced: deque[EntryBatch] = deque()
         self._tail = TailCache(TAIL_CACHE_SIZE_MAX)
-        # A running total of the entries' sizes, for each index from the snapshot's to the last.
+        # Running totals of the entries' sizes in bytes. Item n belongs to the index ``snapshot.index + n``, so the size
+        # of an entry is its item minus the previous item.
         self._ends = array("Q", [0])
         name = f"the log in {type(store).__name__}"
         with wrap_os_errors(f"open {name}"), contextlib.ExitStack() as stack:
@@ -103,7 +107,7 @@ class StoreLog(IndexedLog):
         with self._guard.calling(f"open {self._name}"):
             bounds = self._store.bounds()
             if bounds is not None:
-                self._stored = range(bounds[0], bounds[1] + 1)
+                self._stored = range(bounds[0], bounds[1] + 1)  # The bounds are inclusive.
         stored = self._stored
         if not stored and self._fs.kind(str(self._marker)) is not None:
             raise ConfigurationError(
@@ -121,16 +125,18 @@ class StoreLog(IndexedLog):
         self._set_marker(exists=True)
         self._start_indexes(self._snapshot, stored.start - 1)
         for first in stored[::_SCAN_COUNT]:
-            self._index_stored(self._fetch(first, min(first + _SCAN_COUNT - 1, stored[-1])))
+            last = min(first + _SCAN_COUNT - 1, stored[-1])
+            self._index_stored(self._fetch(first, last))
 
     def _continues(self, snapshot: SnapshotBase) -> bool:
         """Return whether the store has entries, and they belong to the same history as a snapshot."""
         if snapshot.index in self._stored:
-            return self._fetch(snapshot.index, snapshot.index).term(0) == snapshot.term
+            batch = self._fetch(snapshot.index, snapshot.index)
+            return batch.term(0) == snapshot.term
         return snapshot.index + 1 in self._stored
 
     def _start_indexes(self, snapshot: SnapshotBase, last_index: int) -> None:
-        """Start over with a snapshot, and its request ids up to ``last_index``."""
+        """Reset the in-memory state to an empty log after ``snapshot``, with its request ids up to ``last_index``."""
         old = self.request_index
         requests = RequestIndex(old.ttl_s, old.count_max, old.clock)
         requests.expire_until(snapshot.requests_expired_until)
@@ -139,10 +145,11 @@ class StoreLog(IndexedLog):
         self._snapshot = snapshot
         self._last_index = snapshot.index
         self._ends = array("Q", [0])
-        self._tail.truncate_after(-1)
+        self._tail.truncate_after(-1)  # Drops all entries.
 
     def _index_stored(self, batch: EntryBatch) -> None:
-        # The snapshot may lack the request ids of the entries that it covers.
+        """Add entries that were read from the store to the in-memory indexes."""
+        # Of the entries that the snapshot covers, only the request ids are indexed, because the snapshot may lack them.
         self.request_index.add(batch.slice(batch.first_index, self._snapshot.index))
         if batch.last_index > self._snapshot.index:
             try:
@@ -151,7 +158,9 @@ class StoreLog(IndexedLog):
                 raise CorruptionError(f"{self._name}: {error}; {RESYNC_REMEDY}") from None
 
     def _index(self, batch: EntryBatch) -> None:
-        self._indexes.add(batch, self._check_append(batch))
+        """Add entries to the in-memory indexes, or raise ValueError if they do not continue the log."""
+        runs = self._check_append(batch)
+        self._indexes.add(batch, runs)
         total = self._ends[-1]
         self._ends.extend([total + end for end in batch.ends])
         self._last_index = batch.last_index
@@ -159,7 +168,8 @@ class StoreLog(IndexedLog):
     def _set_marker(self, *, exists: bool) -> None:
         path = str(self._marker)
         if exists:
-            self._fs.close(self._fs.open(path, write=True, truncate=True))
+            handle = self._fs.open(path, write=True, truncate=True)
+            self._fs.close(handle)
         elif self._fs.kind(path) is not None:
             self._fs.unlink(path)
         self._fs.sync_directory(str(self._marker.parent))
@@ -174,9 +184,10 @@ class StoreLog(IndexedLog):
         base = self._snapshot.index
         start = self._ends[first - 1 - base]
         last_fitting = base + bisect_right(self._ends, start + size_max) - 1
+        # Return at least one entry, even if it exceeds ``size_max``.
         last = max(first, min(last, last_fitting))
         if last not in self._stored:
-            self.sync()
+            self.sync()  # Moves the remaining entries into the store, where `_fetch` can read them.
         return self._fetch(first, last)
 
     def _fetch(self, first: int, last: int) -> EntryBatch:
@@ -229,7 +240,8 @@ class StoreLog(IndexedLog):
                 self._set_marker(exists=True)
                 first = batches[0].first_index
             self._stored = range(first, batches[-1].last_index + 1)
-            # Removed only now, so that `sync` in another thread waits for this write.
+            # The batches leave `_unsynced` only after the write. Until then, a `sync` in another thread sees them, and
+            # waits for the lock instead of returning early.
             for _ in batches:
                 self._unsynced.popleft()
 
@@ -276,9 +288,11 @@ class StoreLog(IndexedLog):
         self._snapshot = snapshot
 
     def begin_prune(self, keep_files: int | None = 0) -> Callable[[], None] | None:
-        """Prepare to delete obsolete entries and snapshots. A store has no files, so only None keeps entries."""
+        """Prepare to delete obsolete entries and snapshots. Entries are kept only if ``keep_files`` is None."""
         self.check_writable()
-        first_kept = 0 if keep_files is None else self._snapshot.index
+        first_kept = self._snapshot.index
+        if keep_files is None:
+            first_kept = 0  # Keep all entries.
         if self.lacks_request_ids:
             first_kept = min(first_kept, self.prune_index + 1)
         snapshots = self._snapshots
@@ -298,7 +312,8 @@ class StoreLog(IndexedLog):
         return prune
 
     def _prunable(self, first_kept: int) -> range:
-        """Return the stored entries before ``first_kept``, but never the last one, which the next must follow."""
+        """Return the indexes of the stored entries before ``first_kept`` that may be deleted."""
+        # The last stored entry is never deleted, because the next append must continue from it.
         stored = self._stored
         return range(stored.start, min(first_kept, stored.stop - 1))
 
@@ -330,7 +345,7 @@ class StoreLog(IndexedLog):
         if self._stored:
             message = "replacing %s, which ends with entry %d, with the snapshot of entry %d (term %d)"
             _log.warning(message, self._name, self._stored[-1], snapshot.index, snapshot.term)
-        self._delete_after(0)
+        self._delete_after(0)  # Deletes all entries.
         self._start_indexes(snapshot, snapshot.index)
 
     def close(self) -> None:

@@ -1,14 +1,14 @@
 """Snapshots in an application's `SnapshotStore`, which is a plain key-value store.
 
-Its keys are::
+A snapshot is split into *parts* of 1 MiB, and a *manifest* describes it. The store has these keys::
 
     current    the manifest of the current snapshot; absent if the log has never been compacted
     next       the manifest of the latest local snapshot, which is pending if it is newer than the current one
-    N-0, N-1   the parts of snapshot number N: its encoded context, followed by its data
+    N-0, N-1   the parts of snapshot number N: its context (configuration and request ids), followed by its data
 
-A manifest is a MessagePack map of the fields of `_Manifest`, followed by its CRC32C (4 bytes, little-endian). It is
-written after the parts, so one atomic ``put`` switches to a complete snapshot. Parts are deleted once neither a
-manifest nor a reader needs them.
+A manifest is a MessagePack map of the fields of `_Manifest`, followed by its CRC32C (4 bytes, little-endian). The
+manifest is written after the parts, so one atomic ``put`` switches to a complete snapshot. Parts are deleted once
+neither a stored manifest nor a reader needs them.
 """
 
 from __future__ import annotations
@@ -64,14 +64,15 @@ class StoreGuard:
                 raise error_type(f"cannot {action}: {type(error).__name__}: {describe(error)}") from error
 
     def pause(self) -> None:
-        """Let a waiting thread go first. Locks are not fair, so a series of calls could otherwise starve the log."""
+        """Sleep between two calls, so that a waiting thread gets the lock. Python's locks are not fair."""
         time.sleep(_PAUSE)
 
 
 @dataclass
 class _Manifest:
-    """Describes a snapshot. Its parts are kept for as long as this object exists."""
+    """The description of a snapshot. The snapshot's parts stay in the store for as long as this object exists."""
 
+    #: Identifies the parts. 0 stands for the initial empty snapshot, which has no parts.
     number: int = 0
     index: int = 0
     term: int = 0
@@ -90,6 +91,10 @@ def _checksum(body: bytes) -> bytes:
     return crc32c(body).to_bytes(_CRC_SIZE, "little")
 
 
+def _no_manifest() -> None:
+    """Act like a weak reference whose manifest no longer exists."""
+
+
 class StoredSnapshots:
     """Manages the snapshots in a `SnapshotStore`, with the methods of `LogSnapshots`."""
 
@@ -99,7 +104,8 @@ class StoredSnapshots:
         self._name = type(store).__name__
         self._current = _Manifest()
         self._next: _Manifest | None = None
-        # A weak reference to the manifest of each snapshot that may have parts in the store, by number.
+        # A weak reference to the manifest of each snapshot that may have parts in the store, by number. Once the
+        # manifest is garbage-collected, nobody can read the snapshot anymore, and its parts are obsolete.
         self._known: dict[int, Callable[[], _Manifest | None]] = {}
         self._numbers = itertools.count(1)
 
@@ -107,8 +113,11 @@ class StoredSnapshots:
         """Return the current snapshot."""
         with self._guard.calling(f"list the keys of {self._name}"):
             keys = set(self._store.keys())
-        # Parts count as remains of a crash, with a dead reference, unless their manifest is loaded below.
-        self._known = {int(match[1]): lambda: None for match in map(_PART_KEY.fullmatch, keys) if match}
+        # At first, all parts count as obsolete remains of a crash. The manifests loaded below keep their parts.
+        self._known = {}
+        for key in keys:
+            if match := _PART_KEY.fullmatch(key):
+                self._known[int(match[1])] = _no_manifest
         if _CURRENT in keys:
             self._current = self._load(_CURRENT)
         if _NEXT in keys:
@@ -127,7 +136,8 @@ class StoredSnapshots:
         if not body or value[-_CRC_SIZE:] != _checksum(body):
             raise self._corruption(key)
         values = decode_json(body)
-        if not isinstance(values, dict) or values.keys() != asdict(_Manifest()).keys():
+        field_names = asdict(_Manifest()).keys()
+        if not isinstance(values, dict) or values.keys() != field_names:
             raise CorruptionError(f"{key!r} in {self._name} has an unknown format; use the zmqraft that wrote it")
         return _Manifest(**values)
 
@@ -153,7 +163,8 @@ class StoredSnapshots:
         """Implement `LogBase.begin_snapshot`."""
 
         def write(chunks: Iterable[bytes]) -> SnapshotBase:
-            writer = self.receive(index, term, 0, context)
+            # The total size is not known in advance, so it is raised before each write.
+            writer = self.receive(index, term, size=0, context=context)
             for chunk in chunks:
                 writer.size += len(chunk)
                 writer.write(chunk)
@@ -169,7 +180,14 @@ class StoredSnapshots:
     def receive(self, index: int, term: int, size: int, context: SnapshotContext) -> _Writer:
         """Return a receiver for a leader's snapshot."""
         header = encode_context(context)
-        manifest = _Manifest(next(self._numbers), index, term, size, len(header), context.requests_expired_until)
+        manifest = _Manifest(
+            number=next(self._numbers),
+            index=index,
+            term=term,
+            size=size,
+            context_size=len(header),
+            requests_expired_until=context.requests_expired_until,
+        )
         self._known[manifest.number] = weakref.ref(manifest)
         return _Writer(_StoredSnapshot(manifest, self._read_part), header, self._put)
 
@@ -184,6 +202,7 @@ class StoredSnapshots:
                 self._drop_outdated()
 
     def _drop_outdated(self) -> None:
+        """Forget the pending snapshot, unless it is newer than the current snapshot."""
         if self._next is not None and self._next.index <= self._current.index:
             self._next = None
 
@@ -193,6 +212,7 @@ class StoredSnapshots:
         if manifest is None:
             return None
         try:
+            # Reading a part verifies its checksum.
             for position in range(len(manifest.checksums)):
                 self._read_part(manifest, position)
         except StorageError as error:
@@ -202,16 +222,18 @@ class StoredSnapshots:
 
     def obsolete(self) -> set[int]:
         """Return the numbers of the snapshots that nothing needs anymore."""
-        return {number for number, manifest in self._known.copy().items() if manifest() is None}
+        # Iterate over a copy, because another thread may add a snapshot.
+        return {number for number, reference in self._known.copy().items() if reference() is None}
 
     def delete(self, numbers: set[int]) -> None:
         """Delete the parts of `obsolete` snapshots."""
         with self._guard.calling(f"list the keys of {self._name}"):
             keys = list(self._store.keys())
-        for match in map(_PART_KEY.fullmatch, keys):
+        for key in keys:
+            match = _PART_KEY.fullmatch(key)
             if match and int(match[1]) in numbers:
-                with self._guard.calling(f"delete {match[0]!r} from {self._name}"):
-                    self._store.delete(match[0])
+                with self._guard.calling(f"delete {key!r} from {self._name}"):
+                    self._store.delete(key)
                 self._guard.pause()
         for number in numbers:
             self._known.pop(number, None)
@@ -223,7 +245,8 @@ class _StoredSnapshot(SnapshotBase):
     def __init__(self, manifest: _Manifest, read_part: Callable[[_Manifest, int], bytes]) -> None:
         self.manifest = manifest
         self._read_part = read_part
-        # The position and the bytes of the latest part, because most reads are sequential and much smaller.
+        # The position and the bytes of the part that was read last, or -1 for none. Most reads are sequential, and much
+        # smaller than a part.
         self._cached = (-1, b"")
 
     @property
@@ -251,6 +274,7 @@ class _StoredSnapshot(SnapshotBase):
         return self._read_range(start + offset, start + min(offset + size, self.size))
 
     def _read_range(self, start: int, stop: int) -> bytes:
+        """Read a byte range of the concatenated parts, in which the context precedes the data."""
         pieces = []
         while start < stop:
             position, offset = divmod(start, _PART_SIZE)
@@ -293,6 +317,7 @@ class _Writer(FailStop, SnapshotReceiver):
         self._store_parts(manifest, size_min=_PART_SIZE)
 
     def _store_parts(self, manifest: _Manifest, size_min: int) -> None:
+        """Store parts from the buffer for as long as it holds at least ``size_min`` bytes."""
         with self.writing("write"):
             while len(self._buffer) >= size_min:
                 part = bytes(self._buffer[:_PART_SIZE])

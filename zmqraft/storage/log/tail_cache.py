@@ -18,7 +18,7 @@ TAIL_CACHE_SIZE_MAX: Final = 8 << 20
 #: Approximate memory overhead per batch and per entry, in bytes.
 _BATCH_OVERHEAD: Final = 400
 _ENTRY_OVERHEAD: Final = 8
-#: The number of batches that `TailCache.suffix` may return.
+#: The maximum number of batches that `TailCache.suffix` returns.
 _SUFFIX_COUNT_MAX: Final = 64
 _FIRST_INDEX: Final = attrgetter("first_index")
 
@@ -49,12 +49,18 @@ class TailCache:
                 self.append(batch.slice(batch.first_index, index))
 
     def suffix(self, first: int, size_max: int) -> list[EntryBatch] | None:
-        """Return all entries from ``first`` on, or None if some were evicted, or they are too many to copy quickly.
+        """Return all entries from ``first`` on, for the commit loop (the leader's fast path for writes).
 
-        While a replica lags, the commit loop asks before every iteration, so a refusal takes constant time.
+        Returns:
+            The batches in order. None if some of the entries were evicted, or if they exceed ``size_max`` bytes or
+            `_SUFFIX_COUNT_MAX` batches.
         """
         batches = self._batches
-        if not batches or first < batches[-min(len(batches), _SUFFIX_COUNT_MAX)].first_index:
+        if not batches:
+            return None
+        # While a follower lags, the commit loop calls this before every iteration. So refuse in constant time.
+        count_max = min(len(batches), _SUFFIX_COUNT_MAX)
+        if first < batches[-count_max].first_index:
             return None
         found = []
         for batch in reversed(batches):
@@ -70,7 +76,7 @@ class TailCache:
         return found[::-1]
 
     def read(self, first: int, last: int, size_max: int) -> EntryBatch | None:
-        """Read entries from ``first``, which must not be after the last entry, up to ``last``.
+        """Read the entries from ``first`` to ``last``. ``first`` must not be after the last cached entry.
 
         Returns:
             At least one entry and as many as fit in ``size_max`` bytes, or None if ``first`` was evicted. To avoid a
@@ -83,11 +89,12 @@ class TailCache:
         if first < batches[position].first_index:
             position = bisect_right(batches, first, key=_FIRST_INDEX) - 1
         part = batches[position].slice(first, last).prefix_of_size(size_max)
-        if part.last_index < min(last, batches[position].last_index) or 2 * part.size >= size_max:
+        is_at_size_limit = part.last_index < min(last, batches[position].last_index)
+        if is_at_size_limit or 2 * part.size >= size_max:
             return part
         parts = [part]
         size = part.size
-        # Index instead of iterating, which would walk the deque from its start.
+        # Access the batches by position, because an iterator would have to walk the deque from its start.
         for next_position in range(position + 1, len(batches)):
             batch = batches[next_position]
             if batch.first_index > last:
@@ -104,4 +111,5 @@ class TailCache:
 
 
 def _cost(batch: EntryBatch) -> int:
+    """Return the approximate memory usage of a batch, in bytes."""
     return batch.size + len(batch) * _ENTRY_OVERHEAD + _BATCH_OVERHEAD

@@ -1,29 +1,33 @@
 """Decide where the entries of an index file end, after a crash or damage. Dropping an entry needs proof.
 
-An entry is acknowledged only after a sync, and a crash can lose any sector that was written since the last one. Files
-are zero-filled, so a lost sector reads as zeros, or lies beyond the end of the file. The proofs below assume a single
-fault: one crash, or damage to one sector or file.
+An entry is *torn* if a crash left it partly written. An entry is acknowledged only after a sync, and a crash can lose
+any sector that was written since the last sync. Files are zero-filled, so a lost sector reads as zeros, or lies beyond
+the end of the file. The rules below assume a single fault: one crash, or damage to one sector or file. They rely on the
+*status record* and the *sync marks* of a file, which ``checksum_segment`` describes.
 
-1. **Checksums restore offsets** (`rebuild_offsets`). A checksum covers the entry's end, so a lost offset can be found
-   again. Keeping a complete entry is always safe, even if zmq-raft had removed it: the log is as it was before.
+1. **Checksums restore offsets** (`rebuild_offsets`). A checksum covers the entry's end offset, so a lost offset can be
+   found again. Keeping a complete entry is always safe. Even if zmq-raft had removed the entry, keeping it only returns
+   the log to an earlier state.
 2. **Durable entries are never dropped** (`_count_durable`). The status record and the sync marks say which entries were
-   synced; see ``checksum_segment``. If one of them is missing, the log is corrupt.
-3. **Any other entry is torn if a lost sector explains it** (`_count_before_torn`). It was never acknowledged, and
-   neither were the entries after it, so they are dropped. If a single bit flip explains it, too, only other peers can
-   tell: see `SuspectEntryError`. An entry that lacks only its checksum is kept.
-4. **Only entries show that zmq-raft has written to a closed file** (`_ends_with_foreign_entry`). It replaces what it
-   truncates, and stores no checksums. For its entries, the evidence is the size of the file (`_count_written`).
-   In an open file, they look like entries whose checksums a crash has lost, so there it takes a state record.
+   synced. If one of these entries is missing, the log is corrupt.
+3. **Any other entry is torn if a lost sector explains its damage** (`_count_before_torn`). A torn entry was never
+   acknowledged, and neither were the entries after it, so they are all dropped. If a single flipped bit explains the
+   damage too, only other peers can tell which happened: see `SuspectEntryError`. An entry that lacks only its checksum
+   is kept.
+4. **A closed file counts as changed by zmq-raft only if it ends with an entry of zmq-raft**
+   (`_ends_with_foreign_entry`). zmq-raft truncates a file only to write other entries, and it stores no checksums. So
+   the size of the file must show whether its entries are complete (`_count_written`). In an open file, zmq-raft's
+   entries look like entries whose checksums a crash has lost. There, they count as zmq-raft's only if zmq-raft also
+   wrote the last record of the state file (`Findings.follows_zmq_raft`).
 
-Rule 3 has a price: after a crash, a zeroed sector with data or checksums of the last sync groups looks exactly like a
-torn write.
+Rule 3 has a price. Suppose that after a crash, damage zeroes a sector with data or checksums of the last entries, which
+were synced but are not yet recorded as durable. This damage looks exactly like a torn write.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
-from itertools import groupby
 from typing import Final
 
 from zmqraft._logging import get_logger
@@ -46,17 +50,19 @@ from zmqraft.storage.log.index_file import TABLE_OFFSET, IndexFile
 
 _log = get_logger(__name__)
 
-#: The most bytes in which `_restore_lost_bit` searches. Each candidate matches by chance with probability 2**-30, so
-#: there must be few.
+#: `_restore_lost_bit` searches only lost parts of at most this many bytes. Each candidate matches by chance with
+#: probability 2**-30, so the number of candidates must be small.
 _LOST_SIZE_MAX: Final = 32
-#: The most trailing zeros that `_find_ends` tries for the last entry. This is small for the same reason.
+#: The last entry may end with zero bytes, which look like unwritten space. `_search_end` tries up to this many of them.
+#: The limit is small for the same reason.
 _TRAILING_ZEROS_MAX: Final = 64
 
 
 class SuspectEntryError(CorruptionError):
     """Either a crash tore an entry before it was acknowledged, or a bit has flipped since.
 
-    A peer treats the entry as corrupt, and asks the others. The only member of a cluster takes it as torn.
+    A peer treats the entry as corrupt, and asks the other peers for a copy. If the cluster has only one member, there
+    is nobody to ask, so the entry counts as torn.
     """
 
 
@@ -75,13 +81,14 @@ class Findings:
         self.is_only_member = is_only_member
         #: Whether any corruption has been found.
         self.is_corrupt = False
-        #: Whether only some files of the log are opened, so that gaps between them mean nothing.
+        #: Whether only some files of the log are opened, so that gaps between the files are expected.
         self.is_partial = False
 
     def on_repair(self, path: str, repair: str, offset: int | None = None, index: int | None = None) -> None:
         """Report a repair, described like "removing ...", and its location."""
         location = {"file": path, "offset": offset, "index": index}
-        _log.warning("%s: %s", path, repair, extra={key: value for key, value in location.items() if value is not None})
+        extra = {key: value for key, value in location.items() if value is not None}
+        _log.warning("%s: %s", path, repair, extra=extra)
 
     def on_corruption(self, error: CorruptionError) -> None:
         """Report corruption that prevents the log from opening."""
@@ -118,6 +125,7 @@ def rebuild_offsets(file: IndexFile, findings: Findings) -> bool:
 
 
 def _rebuild_next_run(file: IndexFile, findings: Findings) -> bool:
+    """Repair the first run of offsets that can be restored, and return whether there was such a run."""
     for run in _unverified_runs(file):
         ends = _find_ends(file, run)
         if ends:
@@ -130,28 +138,40 @@ def _rebuild_next_run(file: IndexFile, findings: Findings) -> bool:
 
 
 def _unverified_runs(file: IndexFile) -> Iterator[range]:
-    """Yield the runs of positions that fail their checksums. The last one includes all positions without an offset."""
+    """Yield each range of consecutive positions that fail their checksums, or that have no offset."""
     assert file.record is not None
-    # The offsets that a truncation has zeroed must stay zero.
-    stop = file.record.entry_count if file.record.state is FileState.TRUNCATING else file.capacity
+    stop = file.capacity
+    if file.record.state is FileState.TRUNCATING:
+        # The offsets that a truncation has zeroed must stay zero.
+        stop = file.record.entry_count
     positions = [position for position, _ in file.all_unmatched()]
+    # The first position without an offset stands for all of them.
     positions.append(file.count)
-    # Consecutive positions have the same difference from their place in the list.
-    for _, numbered in groupby(enumerate(positions), key=lambda pair: pair[1] - pair[0]):
-        run = [position for _, position in numbered]
-        if run[0] >= stop:
+    for run in _consecutive_ranges(positions):
+        if run.start >= stop:
             continue
         if run[-1] == file.count:
-            yield range(run[0], stop)
+            yield range(run.start, stop)
         else:
-            yield range(run[0], run[-1] + 1)
+            yield run
+
+
+def _consecutive_ranges(positions: list[int]) -> list[range]:
+    """Group ascending positions into ranges. For example, 1, 2, 5 gives ``[range(1, 3), range(5, 6)]``."""
+    ranges: list[range] = []
+    for position in positions:
+        if ranges and ranges[-1].stop == position:
+            ranges[-1] = range(ranges[-1].start, position + 1)
+        else:
+            ranges.append(range(position, position + 1))
+    return ranges
 
 
 def _find_ends(file: IndexFile, run: range) -> list[int]:
     """Return the true end offsets of the leading entries of a run, as far as they match their checksums.
 
-    A long search can find a match by chance. So an end counts only if the next entry matches, too, or if there is
-    independent evidence for it.
+    A long search can find a match by chance. So an end counts only with further evidence: the next entry matches too,
+    the offset table or the status record has the same end, or the written data stops there.
     """
     assert file.record is not None
     checksums = file.checksums(run.start, run.stop)
@@ -159,9 +179,10 @@ def _find_ends(file: IndexFile, run: range) -> list[int]:
         return []
     table = file.read_table()
     base = file.start_of(run.start)
-    # The entry after the run is verified, and so is its start.
+    # If a verified entry follows the run, the run ends where that entry starts. If not, the file's size is the limit.
     limit = table[run.stop - 1] if run.stop < file.count else file.file_size() - file.data_offset
     content = file.read_bytes(base, limit)
+    # Only zeros follow this offset.
     written_end = base + len(content.rstrip(b"\0"))
     data = memoryview(content)
     ends: list[int] = []
@@ -189,8 +210,11 @@ def _find_ends(file: IndexFile, run: range) -> list[int]:
 def _search_end(index: int, data: memoryview, start: int, written_end: int, checksum: int) -> int | None:
     """Return the end at which an entry matches its checksum, and is followed by another entry or by nothing."""
     low = start + ENTRY_HEADER_SIZE
-    while (end := find_end(index, data, start, low, written_end + _TRAILING_ZEROS_MAX, 1, checksum)) is not None:
-        if end >= written_end or _is_header(data[end - start : end - start + ENTRY_HEADER_SIZE]):
+    high = written_end + _TRAILING_ZEROS_MAX
+    step = 1
+    while (end := find_end(index, data, start, low, high, step, checksum)) is not None:
+        next_header = data[end - start : end - start + ENTRY_HEADER_SIZE]
+        if end >= written_end or _is_header(next_header):
             return end
         low = end + 1
     return None
@@ -198,8 +222,11 @@ def _search_end(index: int, data: memoryview, start: int, written_end: int, chec
 
 def _is_header(data: bytes | memoryview) -> bool:
     """Return whether ``data`` begins like an entry."""
+    if len(data) < ENTRY_HEADER_SIZE:
+        return False
+    entry_type = data[REQUEST_ID_SIZE]
     term = int.from_bytes(data[REQUEST_ID_SIZE + 1 : ENTRY_HEADER_SIZE], "little")
-    return len(data) >= ENTRY_HEADER_SIZE and data[REQUEST_ID_SIZE] <= max(EntryType) and 0 < term <= INTEGER_MAX
+    return entry_type <= max(EntryType) and 0 < term <= INTEGER_MAX
 
 
 # --- rules 2 to 4: the end of a file ----------------------------------------------------------------------------------
@@ -214,15 +241,17 @@ def newest_with_entries(files: list[IndexFile]) -> IndexFile | None:
 
 
 def check_end(file: IndexFile, snapshot_index: int, findings: Findings, *, is_newest: bool) -> None:
-    """Drop the torn entries of a file, or raise CorruptionError if it lacks a durable one.
+    """Drop the torn entries of a file, or raise CorruptionError if a durable entry is missing.
 
     Call `rebuild_offsets` first. ``is_newest`` says whether this is the result of `newest_with_entries`. Corrupt
     entries up to ``snapshot_index`` are ignored, because they are no longer read.
     """  # noqa: DOC501
+    # An out-of-order offset is harmless if it is only junk in an unused slot of the table.
     if file.table_error is not None and not _is_unused(file, file.count):
         raise file.table_error
     if file.is_as_closed:
         return
+    # ``durable`` and ``kept`` are numbers of entries, counted from the start of the file.
     durable = _count_durable(file)
     if not is_newest:
         kept = file.count
@@ -254,8 +283,8 @@ def _is_unused(file: IndexFile, position: int) -> bool:
 def _count_durable(file: IndexFile) -> int:
     """Return the number of leading entries that provably were synced.
 
-    A mark is true from the moment at which it is written, so it counts even if the data of its entry is gone. It needs
-    an offset beside it, because junk in unused slots would otherwise pass for marks.
+    A sync mark describes the entries before its own entry, so it counts even if the data of its own entry was lost. But
+    a mark counts only if its entry has an offset, because junk in an unused checksum slot could look like a mark.
     """
     record = file.record
     if record is None:
@@ -264,15 +293,17 @@ def _count_durable(file: IndexFile) -> int:
         return record.entry_count
     table = file.read_table()
     checksums = file.checksums(0, file.capacity)
-    follows_syncing = False
+    # Search backward. A DURABLE mark proves that all entries before it were synced. A SYNCING mark proves the same for
+    # the entries before the previous mark.
+    has_later_syncing = False
     for position in reversed(range(record.entry_count, file.capacity)):
         if not table[position]:
             continue
         mark = mark_of(checksums[position])
-        if mark == MARK_DURABLE or (mark == MARK_SYNCING and follows_syncing):
+        if mark == MARK_DURABLE or (mark == MARK_SYNCING and has_later_syncing):
             return position
         if mark == MARK_SYNCING:
-            follows_syncing = True
+            has_later_syncing = True
     return record.entry_count
 
 
@@ -282,12 +313,16 @@ def _count_before_torn(file: IndexFile, durable: int, snapshot_index: int, findi
     if findings.follows_zmq_raft:
         kept = _count_written(file)
     for position, checksum in file.all_unmatched():
+        # A missing checksum is normal for an entry of zmq-raft. The zeros in a checkpoint are not a lost sector.
         if not checksum and (findings.follows_zmq_raft or _is_checkpoint(file, position)):
             continue
+        # A crash cannot lose any part of a durable entry.
         lost = _lost_parts(file, position) if position >= durable else []
+        # Entries that the snapshot covers are never read again.
         is_needed = file.first_index + position > snapshot_index
         if not lost:
-            # This is not the work of a crash, so the zeros in other entries prove nothing either.
+            # A crash cannot explain this mismatch, so the file is damaged. Report that even after an entry that looked
+            # torn, because the zeros in that entry may be damage too.
             if checksum and is_needed:
                 raise file.checksum_error(position)
         elif position < kept and _is_torn(file, position, checksum, lost, findings, is_needed=is_needed):
@@ -298,9 +333,9 @@ def _count_before_torn(file: IndexFile, durable: int, snapshot_index: int, findi
 def _is_torn(
     file: IndexFile, position: int, checksum: int, lost: list[range], findings: Findings, *, is_needed: bool
 ) -> bool:
-    """Return whether to drop an entry with ``lost`` parts. If it lacks only one bit, try to restore it instead.
+    """Return whether to drop an entry with ``lost`` parts. If only one bit is wrong, try to restore that bit instead.
 
-    Raises `SuspectEntryError` if a bit flip explains the damage, too, and other peers can tell.
+    Raises `SuspectEntryError` if a bit flip explains the damage too, and other peers may have a copy of the entry.
     """  # noqa: DOC501
     if not _is_one_bit_off(file, position, checksum):
         return True
@@ -327,15 +362,18 @@ def _lost_parts(file: IndexFile, position: int) -> list[range]:
     """Return the parts of an entry that a crash may have lost, as offsets within the entry."""
     start = file.start_of(position)
     size = file.ends[position] - start
-    # What follows the entry in its last sector was lost with it.
-    padding = -(file.data_offset + start + size) % SECTOR_SIZE
+    # A sector is lost as a whole, so the bytes after the entry must be zeros too. Read on to the next sector boundary.
+    file_end = file.data_offset + start + size
+    padding = (SECTOR_SIZE - file_end % SECTOR_SIZE) % SECTOR_SIZE
     data = file.read_bytes(start, start + size + padding)
     if len(data) < size:
         return [range(len(data), size)]
-    return [range(part.start, min(part.stop, size)) for part in lost_sectors(data, file.data_offset + start)]
+    parts = lost_sectors(data, file.data_offset + start)
+    return [range(part.start, min(part.stop, size)) for part in parts]
 
 
 def _is_one_bit_off(file: IndexFile, position: int, checksum: int) -> bool:
+    """Return whether flipping one bit, in the entry or in its checksum, would make the two match."""
     data = file.entry_bytes(position)
     index = file.first_index + position
     end = file.ends[position]
@@ -347,8 +385,8 @@ def _is_one_bit_off(file: IndexFile, position: int, checksum: int) -> bool:
 def _restore_lost_bit(file: IndexFile, position: int, checksum: int, lost: list[range], findings: Findings) -> bool:
     """Complete an entry whose lost sector held a single set bit.
 
-    This is common: a header without a request id has one set bit if its term is a power of two. If all members lose
-    power at once, each might otherwise wait for a copy that none of them has.
+    This is common: a header without a request id has one set bit if its term is a power of two. Such an entry would
+    raise `SuspectEntryError`. If all members lose power at once, each could then wait for a copy that no member has.
 
     Returns:
         Whether the entry is complete now.
@@ -356,7 +394,10 @@ def _restore_lost_bit(file: IndexFile, position: int, checksum: int, lost: list[
     data = bytearray(file.entry_bytes(position))
     index = file.first_index + position
     end = file.ends[position]
-    offsets = [offset for part in lost if len(part) <= _LOST_SIZE_MAX for offset in part]
+    offsets: list[int] = []
+    for part in lost:
+        if len(part) <= _LOST_SIZE_MAX:
+            offsets.extend(part)
     for offset in offsets:
         for bit in range(8):
             data[offset] = 1 << bit
@@ -387,8 +428,9 @@ def _ends_with_foreign_entry(file: IndexFile, count: int) -> bool:
 
 def _count_written(file: IndexFile) -> int:
     """Return how many entries precede a torn write of zmq-raft, or raise CorruptionError if that is ambiguous."""
-    # A sync makes the size of the file durable. But a corrupt offset of the last entry can also point beyond it. So
-    # entries count as torn only if the file ends between two of them, or if several are incomplete.
+    # A sync makes the size of the file durable, so an entry that extends beyond the end of the file was not synced. But
+    # the last entry would look the same if its offset were corrupt. So entries count as torn only if the file ends
+    # exactly between two entries, or if several entries are incomplete.
     available = file.file_size() - file.data_offset
     kept = file.count_within(available)
     if kept == file.count - 1 and file.start_of(kept) != available:
@@ -401,7 +443,8 @@ def _count_written(file: IndexFile) -> int:
             file.data_offset + available,
             file.last_index,
         )
-    # The size can reach the disk before the data. No entry is all zeros, because terms start at 1.
+    # The new size of a file can reach the disk before its data, which then reads as zeros. A real entry is never all
+    # zeros, because terms start at 1.
     while kept and not any(file.entry_bytes(kept - 1)):
         kept -= 1
     return kept

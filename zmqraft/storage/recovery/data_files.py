@@ -28,8 +28,10 @@ _LOG: Final = "log"
 _SNAPSHOT: Final = "snap"
 _STATES: Final = ("raft.pers", "state.pers")
 
-#: The first and the last token of a header.
-_TOKENS: Final = {b"RLOG": b"ITMZ", b"SNAP": b"DATA"}
+#: The last token of a file's header, by its first token; see ``fs/token_file.py``.
+_LAST_TOKENS: Final = {b"RLOG": b"ITMZ", b"SNAP": b"DATA"}
+#: The bytes with which a MessagePack map, and so a state file, can begin: fixmap, map 16 and map 32.
+_MAP_TYPE_BYTES: Final = frozenset({*range(0x80, 0x90), 0xDE, 0xDF})
 
 
 class PathKind(Enum):
@@ -84,7 +86,7 @@ def _kind_of_directory(fs: FileSystem, path: str) -> PathKind:
 
 def _kind_of_file(fs: FileSystem, path: str) -> PathKind:
     with fs.open_scoped(path) as handle:
-        start = fs.pread(handle, 4, 0)
+        start = fs.pread(handle, 4, 0)  # The first token, if the file has tokens.
     name = PurePath(path).name
     if start == b"RLOG":
         return PathKind.INDEX
@@ -96,8 +98,7 @@ def _kind_of_file(fs: FileSystem, path: str) -> PathKind:
         return PathKind.STATE
     if name.startswith(_SNAPSHOT):
         return PathKind.SNAPSHOT
-    # A MessagePack map.
-    if start and (start[0] & 0xF0 == 0x80 or start[0] in (0xDE, 0xDF)):
+    if start and start[0] in _MAP_TYPE_BYTES:
         return PathKind.STATE
     raise StorageError(f"{path}: not an index file, snapshot or state file: it begins with {start!r}")
 
@@ -182,8 +183,8 @@ def _size_and_segments(fs: FileSystem, path: str) -> dict[str, Any]:
     with fs.open_scoped(path) as handle, contextlib.suppress(CorruptionError):
         values: dict[str, Any] = {"fileSize": fs.size(handle)}
         first = fs.pread(handle, 4, 0)
-        if first in _TOKENS:
-            segments = read_segments(fs, handle, path, first, _TOKENS[first])
+        if first in _LAST_TOKENS:
+            segments = read_segments(fs, handle, path, first, _LAST_TOKENS[first])
             values["segments"] = [
                 {"token": token.decode("latin-1"), "offset": segment.offset, "size": segment.length}
                 for token, segment in segments.items()
@@ -208,7 +209,8 @@ def _inspect_state_file(fs: FileSystem, path: str) -> FileInfo:
             records += 1
             if not item.has_checksum:
                 has_checksums = False
-            # Other string values identify the owner. This skips ``crc32c``, which is a number.
+            # ``item.values`` has only the fields of the schema. The raw record also has the strings that identify the
+            # file's owner. Taking only strings leaves out the checksum, which is a number.
             identity = {key: value for key, value in item.content.items() if isinstance(value, str)}
             values.update({**identity, **item.values})
     request_id = values.get("peersUpdateRequest")

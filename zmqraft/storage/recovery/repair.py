@@ -1,7 +1,8 @@
 """Repair the corrupt entries of a log that does not open, with copies from other peers.
 
-A copy that matches the stored checksum is the right entry, whoever sent it. If it equals the stored data instead, the
-checksum is what was damaged. After a crash during a repair, the remaining corruption is detected again.
+A copy that matches the stored checksum is the right entry, whoever sent it. If the copy equals the stored data instead,
+the data is intact, and only the checksum was damaged. After a crash during a repair, the next start detects the
+remaining corruption again.
 
 File headers and entries without checksums (written by zmq-raft) cannot be repaired.
 """
@@ -46,8 +47,11 @@ def find_corrupt_entries(error: CorruptionError, *, fs: FileSystem = OS_FILE_SYS
     except CorruptionError:
         return None
     with contextlib.closing(file):
-        if not file.has_checksums or not 0 <= index - file.first_index <= min(file.count, file.capacity - 1):
+        # The position may equal ``file.count``, because a corrupt offset ends the table before its entry.
+        position_max = min(file.count, file.capacity - 1)
+        if not file.has_checksums or not 0 <= index - file.first_index <= position_max:
             return None
+        # Extend the range from ``first`` to ``stop`` (exclusive) in both directions, over all corrupt neighbors.
         first = index
         stop = index
         # After zmq-raft wrote to the file, a mismatch is not necessarily corruption, so repair one entry at a time.
@@ -55,7 +59,8 @@ def find_corrupt_entries(error: CorruptionError, *, fs: FileSystem = OS_FILE_SYS
         while stop - index < run_max and _is_corrupt(file, stop):
             stop += 1
         # The error may be caused by a wrong end offset of the previous entry.
-        while first > file.first_index and index - first < _RUN_MAX and _is_corrupt(file, first - 1):
+        first_min = max(file.first_index, index - _RUN_MAX)
+        while first > first_min and _is_corrupt(file, first - 1):
             first -= 1
         if stop <= first:
             return None
@@ -65,9 +70,13 @@ def find_corrupt_entries(error: CorruptionError, *, fs: FileSystem = OS_FILE_SYS
 def _is_corrupt(file: IndexFile, index: int) -> bool:
     """Return whether an entry fails its checksum, or has a checksum but lies just past the end of the offset table."""
     position = index - file.first_index
-    if position >= file.count:
-        return position == file.count < file.capacity and file.checksums(position, position + 1)[0] != 0
-    return any(checksum for _, checksum in file.unmatched(file.entry_bytes(position), position, position + 1))
+    if position > file.count or position >= file.capacity:
+        return False
+    if position == file.count:
+        return file.checksums(position, position + 1)[0] != 0
+    mismatches = file.unmatched(file.entry_bytes(position), position, position + 1)
+    # A stored 0 means that the entry has no checksum, which is not corruption.
+    return any(checksum != 0 for _, checksum in mismatches)
 
 
 def read_intact(
@@ -75,7 +84,9 @@ def read_intact(
 ) -> EntryBatch | None:
     """Read from a log that does not open, like `LogBase.read`. Return None if ``first`` is missing or corrupt."""
     with contextlib.suppress(CorruptionError):
-        paths = [path for first_index, path in LogDirectory(fs, str(log_path)).index_files() if first_index <= first]
+        files = LogDirectory(fs, str(log_path)).index_files()
+        # Only the last of these files can contain the entry.
+        paths = [path for first_index, path in files if first_index <= first]
         if not paths:
             return None
         with contextlib.closing(IndexFile.open(paths[-1], fs=fs, writable=False, tolerant=True)) as file:
@@ -87,9 +98,10 @@ def read_intact(
 def restore_entries(
     path: str, copies: EntryBatch, *, are_committed: bool = False, fs: FileSystem = OS_FILE_SYSTEM
 ) -> int:
-    """Durably write copies back into an index file, up to the first one that is not the stored entry.
+    """Durably overwrite corrupt entries in an index file with ``copies`` from another peer.
 
-    The entries before the first copy must be intact.
+    This stops at the first copy that cannot be proven to be the entry that was stored. The entries before the first
+    copy must be intact. ``are_committed`` says whether the copies are known to be committed.
 
     Returns:
         The number of restored entries.
@@ -116,6 +128,7 @@ def restore_entries(
 
 
 def _restore_entry(file: IndexFile, start: int, copy: EntryBatch, *, is_committed: bool) -> bool:
+    """Repair the entry at the data offset ``start`` if ``copy`` is the same entry, and return whether it is."""
     index = copy.first_index
     position = index - file.first_index
     end = start + copy.size
@@ -124,9 +137,12 @@ def _restore_entry(file: IndexFile, start: int, copy: EntryBatch, *, is_committe
     if matches(data, index, end, checksum):
         file.restore(position, end, data)
         return True
-    if position >= file.count or file.ends[position] != end or file.read_bytes(start, end) != data:
+    # The copy does not match the checksum. If it equals the stored data, the checksum may be what is damaged.
+    has_same_end = position < file.count and file.ends[position] == end
+    if not has_same_end or file.read_bytes(start, end) != data:
         return False
-    # A flip in its term can turn a checkpoint into that of another leader.
+    # Checkpoints of different leaders differ only in their terms. So one flipped bit can make the stored data equal to
+    # the copy of a different entry. If a flipped bit explains the mismatch, only a committed copy is trusted.
     if not is_committed and is_data_flipped(data, index, end, checksum):
         return False
     file.store_checksums({position: checksum_bytes(copy, start, MARK_NONE)})
@@ -134,10 +150,12 @@ def _restore_entry(file: IndexFile, start: int, copy: EntryBatch, *, is_committe
 
 
 def repair_entries(path: str, committed: EntryBatch, *, fs: FileSystem = OS_FILE_SYSTEM) -> bool:
-    """Like `restore_entries`, for committed entries. A stored entry that differs was never committed, and is dropped.
+    """Like `restore_entries`, but with copies that are known to be committed.
+
+    A stored entry that differs from its copy was never committed, so the log is truncated before that entry.
 
     Returns:
-        False if the log was truncated.
+        True if all entries were restored, and False if the log was truncated.
     """
     count = restore_entries(path, committed, are_committed=True, fs=fs)
     if count < len(committed):
@@ -149,11 +167,12 @@ def drop_uncommitted(path: str, index: int, *, fs: FileSystem = OS_FILE_SYSTEM) 
     """Truncate a log before the corrupt entry ``index`` in the file ``path``, which provably was never committed."""
     message = "%s: the corrupt entry %d was never committed; removing it and the entries after it"
     _log.warning(message, path, index, extra={"file": path, "index": index})
+    # An index file is three directories below the log directory.
     directory = LogDirectory(fs, str(PurePath(path).parents[3]))
     newer = [newer_path for first_index, newer_path in reversed(directory.index_files()) if first_index > index]
-    # In the same order as `FileLog.truncate_after`, so that a crash leaves no gap.
-    for each in (*newer, path):
-        with contextlib.closing(IndexFile.open(each, fs=fs, tolerant=True)) as file:
+    # Empty the files from the newest backward, as `FileLog.truncate_after` does, so that a crash leaves no gap.
+    for file_path in (*newer, path):
+        with contextlib.closing(IndexFile.open(file_path, fs=fs, tolerant=True)) as file:
             file.truncate(max(index - file.first_index, 0))
             file.begin()
     directory.remove_files(newer)

@@ -1,7 +1,7 @@
 """Verify a peer's files and predict what its next startup will do, without modifying anything.
 
-The log is opened on an `OverlayFileSystem` by the same code that a peer uses, except that it continues past errors. A
-peer therefore starts with any data that passes here.
+The log is opened by the same code that a peer uses, so a peer starts with any data that passes here. There are two
+differences: an `OverlayFileSystem` keeps all repairs in memory, and errors are collected instead of raised.
 
 Findings have one of these severities:
 
@@ -41,7 +41,7 @@ from zmqraft.storage.state.records import StateRecord, TornRecord
 
 #: Maximum number of verification passes. A running peer's writes can cause transient findings.
 _ATTEMPTS: Final = 3
-#: The beginnings of the names in a data directory, unless the settings choose others.
+#: With the default settings, every name in a data directory begins with one of these prefixes.
 _STANDARD_NAMES: Final = ("log", "snap", "raft.pers", "state.pers", "compact", "owner", "moved", "lost+found")
 
 
@@ -119,6 +119,7 @@ def verify(path: str | PurePath, *, fs: FileSystem = OS_FILE_SYSTEM) -> list[Fil
         reports = _verify_once(fs, path)
         if _findings(reports) == previous:
             break
+        # Keep only the findings that the previous pass had too. UNKNOWN findings report no damage, so they all stay.
         for report in reports:
             report.findings = [
                 finding
@@ -155,6 +156,8 @@ def _verify_once(fs: FileSystem, path: str) -> list[FileReport]:
     collector.follows_zmq_raft = state.is_from_zmq_raft
     collector.is_only_member = state.member_count == 1
     if index_files:
+        # So far, ``reports`` can only hold the snapshot's report. If a data directory has no snapshot file, the peer
+        # starts with an empty snapshot.
         if snapshot is None and kind is PathKind.DATA and not reports:
             snapshot = MemorySnapshot()
         log_path = path if kind is PathKind.LOG else f"{path}/log"
@@ -182,9 +185,10 @@ class _RaftState:
 def _compare_state_and_log(
     fs: FileSystem, path: str, state: _RaftState, log: _Collector, reports: list[FileReport]
 ) -> None:
-    """Report a log or a state file that has lost data which the other one shows that it had."""
+    """Report a log that is missing although the state file has records, or a state file that is behind the log."""
     has_other_names = any(not name.startswith(_STANDARD_NAMES) for name in fs.listdir(path))
-    if has_other_names and None in (fs.kind(f"{path}/log"), fs.kind(f"{path}/raft.pers")):
+    # The settings can give the log and the state file other names, in which case they only seem to be missing.
+    if has_other_names and (fs.kind(f"{path}/log") is None or fs.kind(f"{path}/raft.pers") is None):
         report = FileReport(PathKind.DATA, path)
         report.add(FileProblem(Severity.UNKNOWN, "no log or no raft.pers; if it has another name, verify that, too"))
         reports.append(report)
@@ -194,10 +198,11 @@ def _compare_state_and_log(
         reports.append(report)
     elif state.term < log.last_term and not state.is_from_zmq_raft:
         state_path = f"{path}/raft.pers"
-        if state_path not in [report.path for report in reports]:
-            reports.append(FileReport(PathKind.STATE, state_path))
-        (report,) = (report for report in reports if report.path == state_path)
-        report.add_error(lost_term_error(state_path, state.term, log.last_term))
+        state_report = next((report for report in reports if report.path == state_path), None)
+        if state_report is None:
+            state_report = FileReport(PathKind.STATE, state_path)
+            reports.append(state_report)
+        state_report.add_error(lost_term_error(state_path, state.term, log.last_term))
 
 
 # --- snapshots and state files ----------------------------------------------------------------------------------------
@@ -216,6 +221,7 @@ def _verify_snapshot(fs: FileSystem, path: str) -> tuple[FileReport, SnapshotFil
 
 
 def _verify_state(fs: FileSystem, path: str, state: _RaftState) -> FileReport:
+    """Verify a state file. If it is ``raft.pers``, also copy its values into ``state``."""
     report = FileReport(PathKind.STATE, path)
     with report.record_errors():
         size, content = read_state_file(fs, path)
@@ -262,13 +268,13 @@ class _Collector(Findings):
         self.reports = {path: FileReport(PathKind.INDEX, path) for path in paths}
 
     def on_repair(self, path: str, repair: str, offset: int | None = None, index: int | None = None) -> None:
-        # Some repairs are about the log as a whole.
+        # Some repairs concern the whole log. Their path is the log directory, which has no report yet.
         report = self.reports.setdefault(path, FileReport(PathKind.LOG, path))
         report.add(FileProblem(Severity.TORN, f"the next start repairs this by {repair}", offset, index))
 
     def on_corruption(self, error: CorruptionError) -> None:
         self.is_corrupt = True
-        # An error about the snapshot names no index file.
+        # An error about the snapshot names no index file, so it is added to the last report.
         path = error.path if error.path in self.reports else list(self.reports)[-1]
         self.reports[path].add_error(error)
 
@@ -299,7 +305,7 @@ class _Collector(Findings):
 def repair_tail(file: IndexFile) -> list[str]:
     """Repair the newest non-empty file as the next start will.
 
-    The file must be open on an `OverlayFileSystem`. Corrupt entries stay, and fail when they are read.
+    The file must be open on an `OverlayFileSystem`. Corrupt entries are left in place, so reading them raises an error.
 
     Returns:
         A description of each repair.
@@ -307,8 +313,9 @@ def repair_tail(file: IndexFile) -> list[str]:
     collector = _Collector([file.path])
     with collector.file_context(file.path):
         rebuild_offsets(file, collector)
-        check_end(file, 0, collector, is_newest=True)
-    return [each.text for each in collector.reports[file.path].findings if each.severity is Severity.TORN]
+        check_end(file, snapshot_index=0, findings=collector, is_newest=True)
+    findings = collector.reports[file.path].findings
+    return [finding.text for finding in findings if finding.severity is Severity.TORN]
 
 
 def _verify_log(
@@ -318,13 +325,15 @@ def _verify_log(
     directory = LogDirectory(OverlayFileSystem(fs), path)
     if snapshot is None:
         first_index, _ = files[0]
-        snapshot = MemorySnapshot(first_index - 1)
+        snapshot = MemorySnapshot(index=first_index - 1)
+    # The request ids are not needed here, so they may expire as early as possible.
+    requests = RequestIndex(ttl_s=1)
     try:
-        contents = open_log(directory, files, snapshot, INDEX_FILE_CAPACITY, RequestIndex(1), collector)
+        contents = open_log(directory, files, snapshot, INDEX_FILE_CAPACITY, requests, collector)
     except CorruptionError as error:
         collector.on_corruption(error)
     except OSError:
-        # Archiving a log creates a marker file, which the overlay rejects.
+        # This happens if a snapshot replaces the log: archiving the log creates a file, which the overlay rejects.
         pass
     else:
         collector.last_term = contents.terms.last_term or 0
@@ -332,14 +341,16 @@ def _verify_log(
 
 
 def _verify_index_file(fs: FileSystem, path: str) -> FileReport:
-    """Verify one file. It can be torn only if no later file has entries, so the last two log files are opened too."""
+    """Verify one index file, and return its report."""
     parents = PurePath(path).parents
     files: list[tuple[int, str]] = []
+    # An index file in a log is three directories below the log directory.
     if len(parents) >= 4:
         with contextlib.suppress(OSError, CorruptionError):
             files = LogDirectory(fs, str(parents[3])).index_files()
     selected = [(first_index, file_path) for first_index, file_path in files if file_path == path]
     if selected:
+        # A file can be torn only if no later file has entries. To decide that, open the log's last two files too.
         selected += [file for file in files[-2:] if file > selected[0]]
     else:
         # The file is not part of a log directory.
@@ -353,5 +364,5 @@ def _verify_index_file(fs: FileSystem, path: str) -> FileReport:
             return report
     collector = _Collector(file for _, file in selected)
     collector.is_partial = True
-    _verify_log(fs, path, selected, None, collector)
+    _verify_log(fs, path, selected, snapshot=None, collector=collector)
     return collector.reports[path]

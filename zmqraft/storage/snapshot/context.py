@@ -4,8 +4,10 @@ On disk, between CRCS and DATA (docs/protocol.md, "Context segments"; integers a
 
     CONF  MessagePack map: index (of the CONFIG entry, 0 for none), peers (as in CONFIG entries), ours (true if no
           member ran zmq-raft)
-    REQS  version 1 (4 bytes); the expiry watermark (latest expired id timestamp) in seconds since the epoch (8 bytes);
+    REQS  version 1 (4 bytes); the latest timestamp of any expired request id, in seconds since the epoch (8 bytes);
           then, in log order up to the snapshot's index, each retained id (12 bytes) and its log index (8 bytes)
+
+Each segment is padded to a multiple of 4 bytes; see ``fs/token_file.py``.
 
 CONF is omitted if the configuration is unknown, and REQS is omitted if it would be empty. zmq-raft snapshots have
 neither.
@@ -18,19 +20,20 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Mapping
-from typing import Final
+from typing import Any, Final, TypeGuard
 
 from zmqraft.api.snapshot import SnapshotBase, SnapshotContext
 from zmqraft.constants import INTEGER_MAX
 from zmqraft.core.configuration import ClusterConfiguration
 from zmqraft.errors import RESYNC_REMEDY, CorruptionError, RemoteProtocolError, shown
 from zmqraft.protocol import decode_json, encode_json
-from zmqraft.storage.fs.token_file import Segment, corruption_error, encode_segment
+from zmqraft.storage.fs.token_file import Segment, corruption_error, encode_segment, padding_size
 from zmqraft.storage.request_index import RequestIndex
 
 _CONF: Final = b"CONF"
 _REQS: Final = b"REQS"
 _VERSION: Final = 1
+#: Token, length.
 _SEGMENT_HEAD: Final = struct.Struct("<4sI")
 #: Version, seconds.
 _REQS_HEAD: Final = struct.Struct("<IQ")
@@ -49,13 +52,14 @@ def validate_incoming(current: SnapshotBase, index: int, term: int, size: int, c
     if not 0 <= size <= INTEGER_MAX:
         raise ValueError(f"the snapshot size must be 0 to {INTEGER_MAX}, not {size}")
     if context.peers is not None:
-        ClusterConfiguration.from_value(context.peers)
+        ClusterConfiguration.from_value(context.peers)  # Raises if the configuration is invalid.
     if not 0 <= context.peers_index <= index:
         raise ValueError(
             f"a snapshot up to entry {index} cannot contain the configuration of entry {context.peers_index}"
         )
     if not 0 <= context.requests_expired_until <= INTEGER_MAX:
         raise ValueError(f"a timestamp must be 0 to {INTEGER_MAX} s, not {context.requests_expired_until}")
+    # `add_packed` raises ValueError if the request ids are malformed. The index itself is not needed.
     RequestIndex().add_packed(context.request_ids, index)
 
 
@@ -65,6 +69,7 @@ def encode_context(context: SnapshotContext) -> bytes:
     if context.peers is not None:
         peers = ClusterConfiguration.from_value(context.peers).to_value()
         value = {"index": context.peers_index, "peers": peers, "ours": context.is_zmqraft}
+        # Despite its name, `encode_json` returns MessagePack. It accepts the values that JSON can represent.
         parts.append(encode_segment(_CONF, encode_json(value)))
     if context.request_ids or context.requests_expired_until:
         head = _REQS_HEAD.pack(_VERSION, context.requests_expired_until)
@@ -77,16 +82,27 @@ def parse_context(data: bytes) -> SnapshotContext:
     segments: dict[bytes, Segment] = {}
     offset = 0
     while offset < len(data):
-        token, length = _SEGMENT_HEAD.unpack(data[offset : offset + _SEGMENT_HEAD.size].ljust(_SEGMENT_HEAD.size))
+        head = data[offset : offset + _SEGMENT_HEAD.size]
+        # A truncated head is padded so that it can be unpacked. The size check below then rejects it.
+        token, length = _SEGMENT_HEAD.unpack(head.ljust(_SEGMENT_HEAD.size))
         offset += _SEGMENT_HEAD.size
         if offset + length > len(data):
             raise RemoteProtocolError(f"truncated context segment: need {offset + length} bytes, got {len(data)}")
         segments.setdefault(token, Segment(offset, length))
-        offset += length + -length % 4
+        offset += length + padding_size(length)
     try:
         return decode_context("the context", segments, lambda size, start: data[start : start + size])
     except CorruptionError as error:
+        # The advice to resync is meant for a corrupt local file, so it does not apply here.
         raise RemoteProtocolError(str(error).removesuffix(f"; {RESYNC_REMEDY}")) from None
+
+
+def _has_index(value: object) -> TypeGuard[dict[str, Any]]:
+    """Return whether a decoded CONF segment is a map with a valid index."""
+    if not isinstance(value, dict):
+        return False
+    index = value.get("index")
+    return isinstance(index, int) and index >= 0
 
 
 def decode_context(path: str, segments: Mapping[bytes, Segment], read: Callable[[int, int], bytes]) -> SnapshotContext:
@@ -98,7 +114,7 @@ def decode_context(path: str, segments: Mapping[bytes, Segment], read: Callable[
     if segment is not None:
         try:
             value = decode_json(read(segment.length, segment.offset))
-            if not isinstance(value, dict) or not isinstance(value.get("index"), int) or value["index"] < 0:
+            if not _has_index(value):
                 raise ValueError(f"not a configuration with its index: {shown(value)}")
             peers = ClusterConfiguration.from_value(value.get("peers")).to_value()
             peers_index = value["index"]
@@ -112,8 +128,10 @@ def decode_context(path: str, segments: Mapping[bytes, Segment], read: Callable[
     segment = segments.get(_REQS)
     if segment is not None:
         data = read(segment.length, segment.offset)
-        if len(data) < _REQS_HEAD.size or _REQS_HEAD.unpack_from(data)[0] != _VERSION:
+        version = None
+        if len(data) >= _REQS_HEAD.size:
+            version, expired_until = _REQS_HEAD.unpack_from(data)
+        if version != _VERSION:
             raise corruption_error(path, f"bad request ids at offset {segment.offset}", segment.offset)
-        _, expired_until = _REQS_HEAD.unpack_from(data)
         request_ids = data[_REQS_HEAD.size :]
     return SnapshotContext(peers, peers_index, request_ids, expired_until, is_zmqraft)

@@ -4,14 +4,15 @@ On disk (docs/protocol.md, "Snapshot files"; integers are little-endian)::
 
     SNAP  28 bytes: version 1, index (8 bytes), term (8 bytes), data size (8 bytes)
     META  MessagePack map: created, hostname
-    CRCS  8 bytes: version 1 and a checksum, the CRC32C of the header (with this field zeroed) followed by the 4-byte
-          CRC32C of the data; absent in snapshots from zmq-raft
+    CRCS  8 bytes: version 1 and a checksum; absent in snapshots from zmq-raft
     CONF, REQS  the configuration and request ids at the index; see context.py
     ...   unknown segments
     DATA  length 0; the data follows, to the end of the file
 
-Opening a snapshot reads all of it and verifies the checksum, if any. Per-block CRCs stay in memory, so later reads
-detect changes to the file.
+The checksum is a CRC32C over two things: the header, with the checksum itself zeroed, and the CRC32C of the data.
+
+Opening a snapshot reads all of it and verifies the checksum, if any. The CRC of each 64 KiB block of data stays in
+memory, so later reads detect changes to the file.
 
 A snapshot is written under a temporary name and replaces the old snapshot only once it is complete and durable. Readers
 of the old snapshot are unaffected.
@@ -26,7 +27,7 @@ from array import array
 from collections.abc import Iterable
 from datetime import datetime
 from pathlib import PurePath
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from zmqraft.api.snapshot import SnapshotBase, SnapshotContext
 from zmqraft.constants import INTEGER_MAX, ROTATED_FILES_MAX
@@ -62,6 +63,13 @@ _BLOCKS_PER_READ: Final = 16
 _SYNC_SIZE: Final = 1 << 18
 
 
+class _DataChecksums(NamedTuple):
+    """The CRC32C of each block of a snapshot's data, and the CRC32C of all its data."""
+
+    blocks: array[int]
+    total: int
+
+
 def _checksum(header: bytes, data_crc: int) -> int:
     """Compute a snapshot's checksum from its header (checksum field zeroed) and the CRC32C of its data."""
     return crc32c(_CRC.pack(data_crc), crc32c(header))
@@ -79,6 +87,7 @@ class SnapshotFile(SnapshotBase):
         has_checksum: Whether the file has a checksum. If so, it was verified on opening.
     """
 
+    # These attributes replace the abstract properties of `SnapshotBase`. `_read_header` sets their values.
     index = 0
     term = 0
     size = 0
@@ -113,11 +122,11 @@ class SnapshotFile(SnapshotBase):
             CorruptionError: The file is corrupt.
             StorageError: The file cannot be read.
         """
-        return cls._open(str(path), fs, None)
+        return cls._open(str(path), fs, written=None)
 
     @classmethod
-    def _open(cls, path: str, fs: FileSystem, written: tuple[array[int], int] | None) -> SnapshotFile:
-        """Open a snapshot. ``written`` holds the block CRCs and the data CRC, if they are already known."""
+    def _open(cls, path: str, fs: FileSystem, written: _DataChecksums | None) -> SnapshotFile:
+        """Open a snapshot. If it was just written, ``written`` has its checksums, so the data is not read again."""
         try:
             snapshot = cls(fs, path)
         except FileNotFoundError:
@@ -162,13 +171,13 @@ class SnapshotFile(SnapshotBase):
         self._segments = read_segments(fs, handle, path, _SNAP, _DATA)
         head = self._segments[_SNAP]
         if head.length < _HEAD.size:
-            raise corruption_error(path, f"the length {head.length} at offset 4 is below {_HEAD.size}", 4)
+            raise corruption_error(path, f"the length {head.length} at offset 4 is below {_HEAD.size}", offset=4)
         version, self.index, self.term, self.size = _HEAD.unpack(fs.pread(handle, _HEAD.size, head.offset))
         if version != _VERSION:
-            raise corruption_error(path, f"unknown version {version} at offset 8 (known: {_VERSION})", 8)
+            raise corruption_error(path, f"unknown version {version} at offset 8 (known: {_VERSION})", offset=8)
         if max(self.index, self.term, self.size) > INTEGER_MAX:
             raise corruption_error(
-                path, f"index {self.index}, term {self.term} or size {self.size} is out of range", 12
+                path, f"index {self.index}, term {self.term} or size {self.size} is out of range", offset=12
             )
         self.data_offset = self._segments[_DATA].offset
         end = self.data_offset + self.size
@@ -179,12 +188,13 @@ class SnapshotFile(SnapshotBase):
                 path, f"{problem}, {self.size} of data from offset {self.data_offset}", min(file_size, end)
             )
 
-    def _verify(self, written: tuple[array[int], int] | None) -> None:
+    def _verify(self, written: _DataChecksums | None) -> None:
         self.meta = read_meta(self._fs, self._open_handle(), self._segments)
         if written is None:
             data_crc = self._read_blocks()
         else:
-            self._blocks, data_crc = written
+            self._blocks = written.blocks
+            data_crc = written.total
         segment = self._segments.get(_CRCS)
         if segment is not None and segment.length == _CHECKSUM.size:
             self._verify_checksum(segment.offset, data_crc)
@@ -200,9 +210,11 @@ class SnapshotFile(SnapshotBase):
         data_crc = 0
         offset = 0
         while offset < self.size:
-            data = memoryview(self._read(offset, min(_BLOCKS_PER_READ * _BLOCK_SIZE, self.size - offset)))
+            size = min(_BLOCKS_PER_READ * _BLOCK_SIZE, self.size - offset)
+            data = memoryview(self._read(offset, size))
             data_crc = crc32c(data, data_crc)
-            self._blocks.extend(crc32c(data[start : start + _BLOCK_SIZE]) for start in range(0, len(data), _BLOCK_SIZE))
+            for start in range(0, len(data), _BLOCK_SIZE):
+                self._blocks.append(crc32c(data[start : start + _BLOCK_SIZE]))
             offset += len(data)
         return data_crc
 
@@ -211,6 +223,7 @@ class SnapshotFile(SnapshotBase):
         header = bytearray(self._fs.pread(self._open_handle(), self.data_offset, 0))
         version, stored = _CHECKSUM.unpack_from(header, offset)
         self.has_checksum = version == _VERSION
+        # The checksum was computed with its own field zeroed.
         _CHECKSUM.pack_into(header, offset, version, 0)
         if version == _VERSION and stored != _checksum(bytes(header), data_crc):
             checksum_offset = offset + _CRC.size
@@ -253,11 +266,13 @@ class SnapshotFile(SnapshotBase):
 
     @property
     def requests_unknown_until(self) -> int:
-        """The latest timestamp of any missing request id, in seconds since the epoch; 0 for zmqraft snapshots.
+        """An upper bound for the timestamps of the request ids that the snapshot lacks, in seconds since the epoch.
 
-        A zmq-raft snapshot omits the request ids of its entries, but none of them is newer than the file.
+        A snapshot from zmq-raft omits the request ids of its entries, but none of these ids is newer than the file. A
+        snapshot from zmqraft lacks no id, so the value is 0.
         """
-        if _CRCS in self._segments or not self.index:
+        is_from_zmqraft = _CRCS in self._segments
+        if is_from_zmqraft or self.index == 0:
             return 0
         try:
             created = datetime.fromisoformat(str(self.meta.get("created")))
@@ -278,6 +293,7 @@ class SnapshotFile(SnapshotBase):
         length = min(size, self.size - offset)
         if length <= 0:
             return b""
+        # Only whole blocks can be verified, so read the blocks from ``first`` up to ``stop`` (exclusive).
         first = offset // _BLOCK_SIZE
         stop = (offset + length + _BLOCK_SIZE - 1) // _BLOCK_SIZE
         start = first * _BLOCK_SIZE
@@ -319,8 +335,8 @@ class SnapshotFile(SnapshotBase):
 class SnapshotWriter(FailStop):
     """Streams a snapshot to a temporary file, which `finish` renames into place.
 
-    Leaving the ``with`` block without calling `finish` removes the temporary file. A file left by a crash is
-    overwritten.
+    Leaving the ``with`` block without calling `finish` removes the temporary file. If a crash has left a temporary
+    file, the next writer overwrites it.
 
     Args:
         path: The final path of the snapshot.
@@ -364,10 +380,10 @@ class SnapshotWriter(FailStop):
         self._sync_size = sync_size
         self._handle: int | None = None
         self._meta = encode_meta(fs)
-        self._header_suffix = b"".join((encode_context(context or SnapshotContext()), encode_segment(_DATA)))
+        self._header_suffix = encode_context(context or SnapshotContext()) + encode_segment(_DATA)
         self._data_crc = 0
         self._blocks = array("I")
-        header = self._header_prefix(0) + self._header_suffix
+        header = self._header_prefix(checksum=0) + self._header_suffix
         self._data_offset = len(header)
         with self.writing("create the file"):
             self._handle = fs.open(self._temporary_path, write=True, truncate=True)
@@ -378,9 +394,10 @@ class SnapshotWriter(FailStop):
                 raise
 
     def _header_prefix(self, checksum: int) -> bytes:
-        """Encode the header up to the context. The size and checksum in it are final only in `finish`."""
+        """Encode the header up to the context. `finish` writes this part again, with the final size and checksum."""
         head = encode_segment(_SNAP, _HEAD.pack(_VERSION, self.index, self.term, self.size))
-        return b"".join((head, self._meta, encode_segment(_CRCS, _CHECKSUM.pack(_VERSION, checksum))))
+        checksum_segment = encode_segment(_CRCS, _CHECKSUM.pack(_VERSION, checksum))
+        return b"".join((head, self._meta, checksum_segment))
 
     def _open_handle(self) -> int:
         if self._handle is None:
@@ -414,8 +431,10 @@ class SnapshotWriter(FailStop):
         offset = self.size - len(piece)
         start = 0
         while start < len(piece):
-            stop = min(start + _BLOCK_SIZE - (offset + start) % _BLOCK_SIZE, len(piece))
-            if (offset + start) % _BLOCK_SIZE:
+            # The bytes that the current block already has. If there are any, the block's CRC is continued.
+            filled_size = (offset + start) % _BLOCK_SIZE
+            stop = min(start + _BLOCK_SIZE - filled_size, len(piece))
+            if filled_size:
                 self._blocks[-1] = crc32c(piece[start:stop], self._blocks[-1])
             else:
                 self._blocks.append(crc32c(piece[start:stop]))
@@ -432,12 +451,13 @@ class SnapshotWriter(FailStop):
         """
         handle = self._open_handle()
         with self.writing("finish the file"):
-            checksum = _checksum(self._header_prefix(0) + self._header_suffix, self._data_crc)
+            header = self._header_prefix(checksum=0) + self._header_suffix
+            checksum = _checksum(header, self._data_crc)
             self._fs.pwrite(handle, self._header_prefix(checksum), 0)
             self._fs.fdatasync(handle)
             self._close()
             replace_file(self._fs, self._temporary_path, self._path, kept_max=self._kept_max)
-        return SnapshotFile._open(self._path, self._fs, (self._blocks, self._data_crc))
+        return SnapshotFile._open(self._path, self._fs, _DataChecksums(self._blocks, self._data_crc))
 
     def abort(self) -> None:
         """Discard the temporary file. Does nothing after `finish`."""

@@ -4,8 +4,8 @@ Each map (a record) holds only the changed values, and the last value of a key w
 use this format. `zmqraft.storage.state.records` describes the records and how torn writes are distinguished from
 corruption.
 
-A value changes in memory only after it has been written. Nothing is ever appended after a torn record: the file is
-rotated instead.
+A value changes in memory only after it has been written. Nothing is ever appended after a torn record (a record
+that a crash left incomplete). Instead, the file is *rotated*: a new file with all current values replaces it.
 """
 
 from __future__ import annotations
@@ -31,15 +31,17 @@ STATE_FILE_SIZE_MAX: Final = 512 * 1024
 
 
 def decode_integer(value: object) -> int:
-    """Validate an integer from 0 to 2^53 - 1. Accepts integral floats, which zmq-raft writes from 2^31 on."""
-    # The range check comes first because it also rejects NaN and infinity.
-    if not isinstance(value, int | float) or isinstance(value, bool) or not 0 <= value <= INTEGER_MAX or value % 1:
-        raise ValueError(f"{value!r} is not an integer from 0 to {INTEGER_MAX}")
-    return int(value)
+    """Validate an integer from 0 to 2^53 - 1. Whole floats are accepted: zmq-raft stores 2^31 and up as floats."""
+    if isinstance(value, int | float) and not isinstance(value, bool):
+        # The range check comes first because it also rejects NaN and infinity.
+        is_valid = 0 <= value <= INTEGER_MAX and value % 1 == 0
+        if is_valid:
+            return int(value)
+    raise ValueError(f"{value!r} is not an integer from 0 to {INTEGER_MAX}")
 
 
 def encode_integer(value: int) -> int | float:
-    """Return the value to store: a float64 from 2^31 on, like zmq-raft."""
+    """Return the value to store. Like zmq-raft, this stores integers of 2^31 and up as floats."""
     number = decode_integer(value)
     return float(number) if number >= 2**31 else number
 
@@ -82,13 +84,14 @@ class FilePersistence(FailStop):
         self._fs = fs
         self._fields = fields
         self._values: dict[str, Any] = {key: field.default for key, field in fields.items()}
-        # Whether the last record has no checksum.
+        # Whether the last record has no checksum, which means that zmq-raft wrote it.
         self._is_unverified = False
         self._identity = identity or {}
+        # Whether a record in the file contains the whole identity.
         self._identity_stored = False
         self._size_max = size_max
         self._always_durable = always_durable
-        # -1 after `close`, and before the file is open.
+        # The handle is -1 before the file is open, and after `close`.
         self._handle = -1
         self._size = 0
         # Whether the file ends with a torn record.
@@ -112,13 +115,14 @@ class FilePersistence(FailStop):
         else:
             self._handle = self._fs.open(self.path, write=True)
             self._size = self._fs.size(self._handle)
+            # One byte more than the limit is enough for `read_records` to reject an oversized file.
             content = self._fs.pread(self._handle, min(self._size, STATE_READ_SIZE_MAX + 1), 0)
             self._load(content)
             if content and self._always_durable:
                 # After a failed sync in an earlier process, the page cache may hold pages that are marked clean but
                 # never reached the disk. Rewriting marks them dirty again.
                 self._fs.pwrite(self._handle, content, 0)
-        # Sync an existing file, too: an earlier process may have been killed before it did.
+        # Sync an existing file, too: an earlier process may have been killed between a write and its sync.
         self._fs.fdatasync(self._handle)
         self._fs.sync_directory(directory)
         if self._always_durable and not self._size:
@@ -130,6 +134,7 @@ class FilePersistence(FailStop):
             try:
                 self._fs.sync_directory(str(parent))
             except OSError as error:
+                # Skip a parent that this process may not open, or whose file system cannot sync it.
                 if error.errno not in (errno.EACCES, errno.EPERM, errno.EINVAL, errno.EROFS):
                     raise
 
@@ -149,7 +154,9 @@ class FilePersistence(FailStop):
 
     def _check_identity(self, record: dict[Any, Any]) -> None:
         for key, expected in self._identity.items():
-            stored = record.get(key, expected)
+            if key not in record:
+                continue
+            stored = record[key]
             if stored != expected:
                 raise ConfigurationError(
                     f"{self.path} belongs to another cluster or peer: its {key} is {stored!r}, not {expected!r}; "
@@ -179,10 +186,12 @@ class FilePersistence(FailStop):
         changed: dict[str, Any] = {}
         record: dict[str, Any] = {}
         for key, value in changes.items():
+            # After a record of zmq-raft, even unchanged values are written, so that the last record is zmqraft's.
             if value != self._values[key] or self._is_unverified:
                 record[key] = self._encode(key, value)
                 changed[key] = value
-        with self.writing(f"store {', '.join(changed)}" if changed else "sync"):
+        action = f"store {', '.join(changed)}" if changed else "sync"
+        with self.writing(action):
             if changed:
                 self._write(record, {**self._values, **changed})
             if durable and self._dirty:
@@ -212,6 +221,7 @@ class FilePersistence(FailStop):
         return field.encode(value)
 
     def _write(self, record: dict[str, Any], values: dict[str, Any]) -> None:
+        """Append ``record``. If the file is torn or full, start a new file with all ``values`` instead."""
         if not self._identity_stored:
             record = {**self._identity, **record}
         data = encode_record(record)

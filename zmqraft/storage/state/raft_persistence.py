@@ -1,7 +1,7 @@
 """A peer's two state files (docs/protocol.md, "State files").
 
 ``raft.pers`` holds the term, vote and configuration, which a peer must never lose. ``state.pers`` holds the last index
-applied by a broadcasting state machine.
+that the state machine has applied, if that state machine broadcasts entries to subscribers.
 """
 
 from __future__ import annotations
@@ -43,6 +43,7 @@ def cluster_hash(secret: bytes) -> str:
 
 
 def _peers(value: object) -> PeersValue:
+    """Validate a configuration, and return it in its canonical form."""
     # Unlike a configuration, the file format allows an empty list.
     if value in ([], ()):
         return []
@@ -55,6 +56,7 @@ def _request_id(value: object) -> bytes:
     return request_id_from_text(value)
 
 
+#: The schema of ``raft.pers``. The arguments of `Field` are the default value, the decoder and the encoder.
 _RAFT_FIELDS: Final[Mapping[str, Field]] = {
     "currentTerm": Field(0, decode_integer, encode_integer, monotonic=True),
     "votedFor": Field(None, check_name, check_name, nullable=True),
@@ -62,9 +64,11 @@ _RAFT_FIELDS: Final[Mapping[str, Field]] = {
     "peersUpdateRequest": Field(None, _request_id, request_id_to_base64, nullable=True),
     "peersIndex": Field(None, decode_integer, encode_integer, nullable=True),
     "clusterId": Field(None, check_name, check_name),
+    # The encoded admission record, which says whether a peer that started without data may take part in Raft yet.
     "admission": Field(None, check_name, check_name),
 }
 
+#: The schema of ``state.pers``.
 _STATE_FIELDS: Final[Mapping[str, Field]] = {"lastApplied": Field(0, decode_integer, encode_integer)}
 
 
@@ -72,6 +76,7 @@ def read_state_file(fs: FileSystem, path: str) -> tuple[int, list[StateRecord | 
     """Return a state file's size and the output of `read_records`. The file name selects the schema."""
     with fs.open_scoped(path) as handle:
         size = fs.size(handle)
+        # One byte more than the limit is enough for `read_records` to reject an oversized file.
         content = fs.pread(handle, STATE_READ_SIZE_MAX + 1, 0)
     if PurePath(path).name.startswith("state."):
         return size, list(read_records(path, content, _STATE_FIELDS, always_durable=False))
@@ -81,6 +86,7 @@ def read_state_file(fs: FileSystem, path: str) -> tuple[int, list[StateRecord | 
 class RaftPersistence(FilePersistence, PersistenceBase):
     """A peer's term, vote and configuration, stored in a file. Create it with `open`."""
 
+    # Whether the cluster has a secret that is not empty.
     _has_secret = False
 
     @classmethod
@@ -95,7 +101,7 @@ class RaftPersistence(FilePersistence, PersistenceBase):
     ) -> RaftPersistence:
         """Open or create a peer's state file.
 
-        A file written only by zmq-raft records no owner and is always accepted.
+        The file records which peer and cluster own it. zmq-raft records no owner, so its files are always accepted.
 
         Args:
             path: The state file, usually ``raft.pers``.
@@ -135,6 +141,7 @@ class RaftPersistence(FilePersistence, PersistenceBase):
 
     @property
     def is_from_zmq_raft(self) -> bool:
+        # Only zmq-raft writes records without a checksum.
         return self._is_unverified
 
     @property

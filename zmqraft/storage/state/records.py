@@ -1,18 +1,21 @@
 """Encode and decode the records of a state file, distinguishing torn writes from corruption.
 
-The last key of each record is ``crc32c``, the CRC32C of all bytes of the record before that 4-byte value. zmq-raft
-ignores the key. Its own records have no checksum and are accepted unverified.
+A record is a MessagePack map. Its last key is ``crc32c``, whose 4-byte value is the CRC32C of all earlier bytes of the
+record. The *trailer* is the encoded key, and the type byte of its value. zmq-raft ignores this key. The records that
+zmq-raft writes have no checksum, and are accepted unverified.
 
-After the last good record, a crash can leave:
+A *torn* record is one that a crash left incomplete. After the last good record, a crash can leave:
 
 - a partial record at the end of the file;
 - zeros, if the file system persisted the new size but not the data;
 - a partial record followed by zeros;
 - a record with a lost 512-byte sector, which reads as zeros from the start of the record or of the sector.
 
-None of these was acknowledged. If each record is synced before the next is written, only the last record can be torn.
-Any other invalid record or checksum mismatch is corruption. So is a record whose trailer is present at the wrong
-position: one of its bytes is corrupt, and it may contain a vote.
+Such a write was never acknowledged, so it is ignored. If each record is synced before the next is written, only the
+last record can be torn. Any other invalid record or checksum mismatch is corruption.
+
+A record can also seem to be cut off although the file ends with a trailer. That record was written completely, and one
+of its length bytes is corrupt. It may contain a vote, so it must not be ignored.
 
 `read_records` yields errors instead of raising them, because a peer stops at the first error while tools continue.
 """
@@ -34,8 +37,8 @@ from zmqraft.storage.fs.token_file import corruption_error
 STATE_READ_SIZE_MAX: Final = 64 * 1024 * 1024
 #: Trailing zeros that indicate a torn record. No valid value ends with more than 6 zero bytes (a float64).
 _ZEROS_TORN: Final = bytes(8)
-#: A zmqraft record ends with this key and the uint32 type byte, followed by the 4-byte checksum.
 _CHECKSUM_KEY: Final = "crc32c"
+#: The bytes before the checksum at the end of a zmqraft record: the key, and MessagePack's type byte for a uint32.
 _TRAILER: Final = msgpack.packb(_CHECKSUM_KEY) + b"\xce"
 _CRC_SIZE: Final = 4
 #: Per-record limits, so that a corrupt length cannot exhaust memory.
@@ -71,7 +74,8 @@ def _checksum_problem(record: Mapping[Any, Any], data: bytes) -> str | None:
     """Describe a checksum mismatch, or return None. A record without a checksum passes."""
     if _CHECKSUM_KEY not in record:
         return None
-    if not data[:-_CRC_SIZE].endswith(_TRAILER) or record[_CHECKSUM_KEY] != crc32c(data[:-_CRC_SIZE]):
+    covered = data[:-_CRC_SIZE]
+    if not covered.endswith(_TRAILER) or record[_CHECKSUM_KEY] != crc32c(covered):
         return "it does not match its checksum"
     return None
 
@@ -118,13 +122,14 @@ def read_records(
         The records and errors in file order. An oversized file yields only an error.
     """
     if len(content) > STATE_READ_SIZE_MAX:
-        return iter(
-            [corruption_error(path, f"a state file can have at most {STATE_READ_SIZE_MAX} bytes, not {len(content)}")]
-        )
+        problem = f"a state file can have at most {STATE_READ_SIZE_MAX} bytes, not {len(content)}"
+        return iter([corruption_error(path, problem)])
     return _RecordParser(path, content, fields, always_durable).records()
 
 
 class _RecordParser:
+    """The state of one call of `read_records`."""
+
     def __init__(self, path: str, content: bytes, fields: Mapping[str, Field], always_durable: bool) -> None:
         self._path = path
         self._content = content
@@ -165,7 +170,9 @@ class _RecordParser:
             problem = self._decode_field(values, key, stored)
             if problem is not None:
                 return self._classify_invalid(offset, problem)
-        self._latest.update((key, value) for key, value in values.items() if key in self._latest)
+        for key, value in values.items():
+            if key in self._latest:
+                self._latest[key] = value
         return StateRecord(offset, end, record, values)
 
     def _decode_field(self, values: dict[str, Any], key: object, stored: object) -> str | None:
@@ -175,8 +182,9 @@ class _RecordParser:
         field = self._fields.get(key)
         if field is None:
             return None
+        is_nil = stored is None and field.nullable
         try:
-            value = None if stored is None and field.nullable else field.decode(stored)
+            value = None if is_nil else field.decode(stored)
         except (ValueError, TypeError) as error:
             return f"{key}: {error}"
         if field.monotonic and value < self._latest[key]:
@@ -185,10 +193,11 @@ class _RecordParser:
         return None
 
     def _classify_truncated(self, offset: int) -> TornRecord | CorruptionError:
-        """Classify a record that extends past EOF. If it contains another record, its length is corrupt."""
+        """Classify a record that extends past the end of the file. Either it is torn, or a length in it is corrupt."""
         tail = self._content[offset:]
         if _ends_with_checksum(tail) and not self._is_torn(tail, offset):
             return self._error(offset, "is complete, but its length is corrupt")
+        # A key occurs only once per record. A repeated key shows that further records follow.
         for key in self._fields:
             if tail.count(msgpack.packb(key)) > 1:
                 return self._error(offset, "has a corrupt length: it contains other records")
@@ -205,6 +214,7 @@ class _RecordParser:
 
     def _is_torn(self, tail: bytes, offset: int) -> bool:
         """Return whether zeros show that the record at ``offset`` is incomplete and ends the file."""
+        # A second trailer shows that another record follows, so this record was synced, and cannot be torn.
         if self._always_durable and tail.count(_TRAILER) > 1:
             return False
         return tail.endswith(_ZEROS_TORN) or bool(lost_sectors(tail, offset))
