@@ -1,20 +1,24 @@
 """The Python function calls that one operation costs a peer, and other counts of work.
 
-With one operation at a time, the caches are cold at every step, so latency follows this count. It depends less on the
-machine than a time does, but slow writes raise it: the applier then wakes for each write instead of for a batch.
+With one operation at a time, the caches are cold at every step, so latency follows this count.
+
+An average would depend on the speed of the machine, because timers make more calls during a slower operation. So each
+operation is counted separately, and the result is that of a typical operation, during which no timer has fired.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import shutil
 import sys
+import tempfile
 import threading
 import time
-from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+from functools import cache, partial
 from itertools import groupby, islice
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -37,20 +41,21 @@ from zmqraft.replicated import ObjectLimits
 from zmqraft.replicated.leader.inline import InlineLeader
 from zmqraft.replicated.messages import Commands, OpenSession, decode_result
 from zmqraft.replicated.node.hosting import catalog_of
+from zmqraft.replicated.node.member import Member as ObjectMember
 from zmqraft.replicated.store.records import Store
 from zmqraft.server.runtime import host
 
 #: The most Python calls that `check` accepts, by operation and role.
 LIMITS: Final = {
-    "put": {"leader": 100, "follower": 30},
+    "put": {"leader": 100, "follower": 35},
     "get": {"leader": 100},
-    "get-16k": {"leader": 100},
+    "get-16k": {"leader": 105},
     "remote-refresh": {"leader": 10},
     "own-refresh": {"leader": 100},
-    "apply": {"leader": 75, "follower": 30, "client": 175},
-    "query": {"leader": 25, "client": 160},
-    "apply-1000": {"leader": 5, "follower": 5, "client": 38},
-    "query-1000": {"leader": 5, "client": 38},
+    "apply": {"leader": 75, "follower": 35, "client": 175},
+    "query": {"leader": 25, "client": 175},
+    "apply-1000": {"leader": 6, "follower": 6, "client": 38},
+    "query-1000": {"leader": 6, "client": 38},
     "own-apply": {"leader": 340},
     "own-query": {"leader": 300},
     "own-apply-1000": {"leader": 46},
@@ -65,10 +70,20 @@ _MACHINE_OPERATIONS: Final = {
     "own-query": ("get", 1),
     "own-apply-1000": ("put", 1000),
 }
-_CONCURRENT_ROUNDS: Final = 5
-COUNT: Final = 1000
+#: The number of sequential operations that are counted.
+SAMPLE_COUNT: Final = 100
+#: Concurrent operations cannot be told apart. A sample is then the average of this many times the number in flight.
+_CONCURRENT_ROUNDS: Final = 3
+_CONCURRENT_SAMPLE_COUNT: Final = 4
+#: Timers only add calls, so a low quantile avoids them even on a slow machine. The minimum would be too low, because a
+#: follower can do the work of one operation during the next one.
+_QUANTILE: Final = 0.1
+_IDLE_SAMPLE_COUNT: Final = 8
 _ATTEMPTS: Final = 5
 _BATCH_COUNT: Final = 250
+_TMPFS: Final = Path("/dev/shm")
+#: Containers often have only 64 MiB there, and a peer rejects writes when its disk is nearly full.
+_TMPFS_FREE_MIN: Final = 2**30
 
 #: Calls by thread and function.
 Counts = Mapping[tuple[str, str], float]
@@ -81,15 +96,15 @@ class _Encrypted(EncryptedZmqRaft, Embedded):
 @scenario
 @click.argument("operation", type=click.Choice([*LIMITS]), default="put")
 @click.option("--keys", is_flag=True, help="Encrypt the connections.")
-@click.option("--count", type=POSITIVE, default=COUNT, help="Number of sequential operations.")
+@click.option("--count", type=POSITIVE, default=SAMPLE_COUNT, help="Number of sequential operations.")
 @click.option("--lines", type=click.IntRange(0), default=500, help="Number of functions to print for each role.")
 def calls(directory: Path, operation: str, keys: bool, count: int, lines: int) -> None:
     """List the Python calls per operation, by thread and function.
 
     A blocking client makes one KeyValue.put or get at a time, with values of 128 bytes or, for get-16k, 16 KiB. A
     follower calls refresh() for remote-refresh, and the leader for own-refresh. The other operations use a state
-    machine, from an asyncio client or, with own-, in the leader's event loop. With -1000, that many are in flight. The
-    calls that the processes make while idle are subtracted.
+    machine, from an asyncio client or, with own-, in the leader's event loop. With -1000, that many are in flight.
+    The list is that of the operation at the 10th percentile, which leaves out the calls of timers.
     """
     roles = count_calls(directory, [operation], keys=keys, count=count)[operation]
     for role, counts in roles.items():
@@ -109,18 +124,18 @@ def _table(title: str, rows: Iterable[tuple[str, float]]) -> str:
 
 
 def count_calls(
-    directory: Path, operations: Iterable[str], *, keys: bool, count: int = COUNT
+    directory: Path, operations: Iterable[str], *, keys: bool, count: int = SAMPLE_COUNT
 ) -> dict[str, dict[str, Counts]]:
     """Return for each operation the calls of the leader, the busier follower and a state machine's client.
 
     A count above its limit is measured again, and the lowest one is returned.
     """
-
     counts = {}
     for kind, group in groupby(operations, _machine_of):
         function, *arguments = (_run_counted_machine, kind) if kind else (_run_counted_peer,)
         with contextlib.ExitStack() as stack:
-            cluster = stack.enter_context((_Encrypted if keys else Embedded)(function, *arguments).running(directory))
+            cluster = (_Encrypted if keys else Embedded)(function, *arguments)
+            stack.enter_context(cluster.running(stack.enter_context(_in_memory_if_possible(directory))))
             client: Client | Worker | None = None
             if kind is None:
                 client = stack.enter_context(_client(cluster))
@@ -130,6 +145,20 @@ def count_calls(
             for operation in group:
                 counts[operation] = _measure(operation, cluster, client, count)
     return counts
+
+
+@contextlib.contextmanager
+def _in_memory_if_possible(directory: Path) -> Iterator[Path]:
+    """Yield a directory on a tmpfs, or else ``directory``.
+
+    A write makes the same calls on any disk. But if a sync takes as long as the heartbeat interval, every sample
+    includes a timer.
+    """
+    if not _TMPFS.is_dir() or shutil.disk_usage(_TMPFS).free < _TMPFS_FREE_MIN:
+        yield directory
+        return
+    with tempfile.TemporaryDirectory(prefix="zmqraft-calls-", dir=_TMPFS) as path:
+        yield Path(path)
 
 
 def _machine_of(operation: str) -> type[Dictionary | AsyncDictionary] | None:
@@ -144,15 +173,15 @@ def _measure(operation: str, cluster: Embedded, client: Client | Worker | None, 
     for _ in range(_ATTEMPTS):
         leader = cluster.leader()
         if isinstance(client, Client):
-            counts = _calls_per_operation(cluster.servers, _prepare(operation, cluster, client, leader), count)
+            counts = _typical_calls(cluster.servers, _prepare(operation, cluster, client, leader), count)
         else:
             counts = _calls_per_machine_operation(operation, cluster, client, leader, count)
         if cluster.leader() == leader:
             roles = {"client": counts.pop()} if isinstance(client, Worker) else {}
-            roles |= {"leader": counts.pop(leader), "follower": max(counts, key=_total)}
+            roles["leader"] = counts.pop(leader)
+            roles["follower"] = max(counts, key=_total)
             if all(_total(roles[role]) <= limit for role, limit in LIMITS[operation].items()):
                 return roles
-            # Other load only adds calls: the applier's batches shrink, and timers fire more often per operation.
             results.append(roles)
     if not results:
         raise BenchError(f"the leader changed in each of {_ATTEMPTS} attempts to count calls: reduce the load")
@@ -168,9 +197,13 @@ def _calls_per_machine_operation(
     processes = [*cluster.servers, *filter(None, [client])]
     if method == "get":
         caller.request(("put", len(KEYS)))
-    if in_flight > 1:
-        count = _CONCURRENT_ROUNDS * in_flight
-    return _calls_per_operation(processes, lambda count: caller.request((method, count, min(in_flight, count))), count)
+
+    def repeat(count: int) -> None:
+        caller.request((method, count, in_flight))
+
+    if in_flight == 1:
+        return _typical_calls(processes, repeat, count)
+    return _typical_calls(processes, repeat, _CONCURRENT_SAMPLE_COUNT, sample_size=_CONCURRENT_ROUNDS * in_flight)
 
 
 def _total(counts: Counts) -> float:
@@ -193,20 +226,30 @@ def _prepare(operation: str, cluster: Embedded, client: Client, leader: int) -> 
     return lambda count: [client.query(KeyValue.get, "read") for _ in range(count)]
 
 
-def _calls_per_operation(processes: Sequence[Worker], repeat: Callable[[int], object], count: int) -> list[Counts]:
-    def sample() -> list[Counter[tuple[str, str]]]:
+def _typical_calls(
+    processes: Sequence[Worker], repeat: Callable[[int], object], sample_count: int, *, sample_size: int = 1
+) -> list[Counts]:
+    """Return for each process the calls per operation. Each sample covers ``sample_size`` operations."""
+
+    def take_sample(operation_count: int) -> list[Counts]:
+        repeat(operation_count)
         return [process.request() for process in processes]
 
-    repeat(1)
-    before, started = sample(), time.monotonic()
-    repeat(count)
-    after = sample()
-    # Timers make calls in proportion to the elapsed time, so subtract those of an equally long idle period.
-    time.sleep(time.monotonic() - started)
-    return [
-        {key: ((busy[key] - start[key]) - (idle[key] - busy[key])) / count for key in idle}
-        for start, busy, idle in zip(before, after, sample(), strict=True)
-    ]
+    take_sample(sample_size)  # Discard the calls of the preparation, and those that fill caches.
+    busy_samples = [take_sample(sample_size) for _ in range(sample_count)]
+    # Taking a sample makes calls, too.
+    idle_samples = [take_sample(0) for _ in range(_IDLE_SAMPLE_COUNT)]
+    results: list[Counts] = []
+    for position in range(len(processes)):
+        busy = _quantile([sample[position] for sample in busy_samples], _QUANTILE)
+        idle = _quantile([sample[position] for sample in idle_samples], 0.5)
+        results.append({key: (busy.get(key, 0) - idle.get(key, 0)) / sample_size for key in {*busy, *idle}})
+    return results
+
+
+def _quantile(samples: Iterable[Counts], fraction: float) -> Counts:
+    ordered = sorted(samples, key=_total)
+    return ordered[int(fraction * len(ordered))]
 
 
 def commands_per_job(directory: Path, jobs: int = 200) -> float:
@@ -246,42 +289,49 @@ class _CallCounter:
     """Counts the Python calls of all threads that start after it, and of those that call `watch_thread`."""
 
     def __init__(self) -> None:
-        self._threads: list[tuple[str, dict[CodeType, int]]] = []
-        # Maintenance runs by the clock, and more often while the log grows. Slower writes would be charged with more.
+        self._calls: deque[tuple[str, CodeType]] = deque()
+        # The applier would otherwise wake once for several fast writes, but once for each slow write.
+        ObjectMember.apply_delay = 0
+        # Maintenance would otherwise run so often that a slow machine has few operations without it.
         host._BUSY_INTERVAL = host._IDLE_INTERVAL = host._INTERVAL_MAX
         threading.setprofile(self.watch_thread)
 
     def watch_thread(self, *_: object) -> None:
-        def count(frame: FrameType, event: str, _: object) -> None:
+        thread_name = threading.current_thread().name
+
+        def record(frame: FrameType, event: str, _: object) -> None:
             if event == "call":
-                counts[frame.f_code] += 1
+                self._calls.append((thread_name, frame.f_code))
 
-        counts: dict[CodeType, int] = defaultdict(int)
-        self._threads.append((threading.current_thread().name, counts))
-        sys.setprofile(count)
+        sys.setprofile(record)
 
-    def totals(self) -> Counter[tuple[str, str]]:
-        """Return the calls so far. Those of this method do not count."""
+    def take(self) -> Counts:
+        """Return the calls since the last time. Those of this method do not count."""
         profile = sys.getprofile()
         sys.setprofile(None)
-        totals = Counter[tuple[str, str]]()
-        for name, counts in [(name, counts.copy()) for name, counts in self._threads]:
-            for code, count in counts.items():
-                totals[name, f"{short_path(code.co_filename)}:{code.co_firstlineno} {code.co_qualname}"] += count
+        calls = Counter(self._calls.popleft() for _ in range(len(self._calls)))
+        counts = Counter[tuple[str, str]]()
+        for (thread_name, code), count in calls.items():
+            counts[thread_name, _describe(code)] += count
         sys.setprofile(profile)
-        return totals
+        return counts
+
+
+@cache
+def _describe(code: CodeType) -> str:
+    return f"{short_path(code.co_filename)}:{code.co_firstlineno} {code.co_qualname}"
 
 
 def _run_counted_peer(connection: Connection, member: Member) -> None:
-    """Respond to None with the calls that the peer has made, and to a number with that many refreshes."""
+    """Respond to None with the peer's calls since the last request, and to a number with that many refreshes."""
     counter = _CallCounter()
     # The calls of the thread that refreshes count too, and this thread is not profiled.
     with member.peer([KeyValue(), JobQueue()], timeout=60) as peer, ThreadPoolExecutor(1, "caller") as caller:
         while True:
-            if refreshes := connection.recv():
+            if (refreshes := connection.recv()) is not None:
                 connection.send(caller.submit(lambda count: [peer.refresh() for _ in range(count)], refreshes).result())
             else:
-                connection.send(counter.totals())
+                connection.send(counter.take())
 
 
 async def _run_counted_machine(
@@ -298,11 +348,11 @@ async def _run_counted_client(connection: Connection, urls: list[str], keys: Pat
 
 
 async def _serve_counted(connection: Connection, counter: _CallCounter, operations: Calls) -> None:
-    """Respond to None with the calls that this process has made. Otherwise, receive the arguments of `make_calls`."""
+    """Respond to None with the calls since the last request. Otherwise, receive the arguments of `make_calls`."""
     counter.watch_thread()
     while True:
         if arguments := await asyncio.to_thread(connection.recv):
             await make_calls(lambda: contextlib.nullcontext(operations), *arguments)
             connection.send(None)
         else:
-            connection.send(counter.totals())
+            connection.send(counter.take())

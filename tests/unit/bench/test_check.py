@@ -46,11 +46,11 @@ def test_every_ratio_is_stored() -> None:
 
 def test_reports_only_counts_above_their_limit(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     def count_calls(*_: object, keys: bool) -> dict[str, dict[str, dict[str, float]]]:
-        return {"put": {"leader": {"a": 60, "b": 40}, "follower": {"a": 20, "b": 11 if keys else 10}}}
+        return {"put": {"leader": {"a": 60, "b": 40}, "follower": {"a": 20, "b": 16 if keys else 15}}}
 
     monkeypatch.setattr(check, "count_calls", count_calls)
     monkeypatch.setattr(check, "commands_per_job", lambda _: 2)
     assert check.check_counts(tmp_path) == [
         "commands per job in a backlog: 2.00 exceeds 1.1",
-        "follower's Python calls per put, with keys: 31.00 exceeds 30",
+        "follower's Python calls per put, with keys: 36.00 exceeds 35",
     ]
