@@ -43,7 +43,7 @@ BlockingConnect = Callable[[], contextlib.AbstractContextManager[Callable[[str],
 Workload = Callable[..., Awaitable[Any]]
 
 
-class Cluster(abc.ABC):
+class BenchmarkCluster(abc.ABC):
     """Servers on the loopback interface. Each call of `running` starts new ones, without data.
 
     Attributes:

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import zmq
 
-from bench.harness.cluster import HOST, Cluster
+from bench.harness.cluster import HOST, BenchmarkCluster
 from bench.harness.processes import BenchError, run
 from bench.harness.toolchain import build
 
@@ -63,7 +63,7 @@ class Measurement(NamedTuple):
         return self.updates / self.per_s if self.per_s > 0 else float("inf")
 
 
-class ZmqCluster(Cluster):
+class ZmqCluster(BenchmarkCluster):
     """A cluster that the load generator can drive."""
 
     secret = SECRET

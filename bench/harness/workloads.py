@@ -1,4 +1,4 @@
-"""The workloads for `Cluster.drive`. Every system runs the same code, with the same keys and values."""
+"""The workloads for `BenchmarkCluster.drive`. Every system runs the same code, with the same keys and values."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from multiprocessing.connection import Connection
 from statistics import median
 from typing import NamedTuple, TypeVar
 
-from bench.harness.cluster import KEYS, VALUE, BlockingConnect, Calls, Cluster, Connect
+from bench.harness.cluster import KEYS, VALUE, BenchmarkCluster, BlockingConnect, Calls, Connect
 from bench.harness.latency import after, concurrent_calls, sequential_calls
 from bench.harness.processes import BenchError, cpu_time
 
@@ -93,7 +93,9 @@ async def connection_writes_per_s(connect: Connect, seconds: float, connections:
         return await _rate([over_keys(calls.put) for calls in clients], seconds)
 
 
-def process_writes_per_s(_: Connection, cluster: Cluster, server: int, seconds: float, processes: int) -> float:
+def process_writes_per_s(
+    _: Connection, cluster: BenchmarkCluster, server: int, seconds: float, processes: int
+) -> float:
     """Write from several processes, each with one call in flight. Runs in a `Worker`, which forks them."""
 
     async def write() -> None:
@@ -138,7 +140,7 @@ async def repeat_concurrently(call: Callable[[], Awaitable[object]], count: int,
     await asyncio.gather(*(repeat() for _ in range(coroutines)))
 
 
-def cpu_time_per_call_s(cluster: Cluster, operation: str, count: int) -> float:
+def cpu_time_per_call_s(cluster: BenchmarkCluster, operation: str, count: int) -> float:
     """Return the CPU time that the caller and all servers together spend on one call, with 1,000 in flight."""
     leader = cluster.leader()
     before = cpu_time(*cluster.servers) + time.process_time()
@@ -251,7 +253,7 @@ class Failover(NamedTuple):
     attempted: int
 
 
-def kill_leader(cluster: Cluster) -> Failover:
+def kill_leader(cluster: BenchmarkCluster) -> Failover:
     """Kill the leader with ten writes in flight through a follower, then start new writes until one succeeds."""
     leader = cluster.leader()
     result: Failover = cluster.drive((leader + 1) % cluster.size, _failover, cluster.servers[leader].pid)

@@ -25,7 +25,7 @@ from typing import Any, Final
 import click
 
 from bench import CHECKOUT
-from bench.harness.cluster import Cluster
+from bench.harness.cluster import BenchmarkCluster
 from bench.harness.loadgen import Load, ZmqCluster
 from bench.harness.options import scenario
 from bench.harness.processes import BenchError, Worker, cpu_time
@@ -139,7 +139,7 @@ def regressions(ratios: Ratios, profiles: Sequence[Ratios]) -> list[str]:
     return [name for name, stored in profile.items() if ratios[name] < THRESHOLD * stored]
 
 
-def _rounds(clusters: Mapping[type[Cluster], Any], directory: Path) -> Iterator[dict[str, float]]:
+def _rounds(clusters: Mapping[type[BenchmarkCluster], Any], directory: Path) -> Iterator[dict[str, float]]:
     baseline, zmqraft = clusters[Baseline], clusters[ZmqRaft]
     while True:
         # Use a new process for each round, because the results depend on its memory layout.

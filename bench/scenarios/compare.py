@@ -15,7 +15,7 @@ from typing import NamedTuple
 import click
 
 from bench.harness import machine, workloads
-from bench.harness.cluster import Cluster
+from bench.harness.cluster import BenchmarkCluster
 from bench.harness.options import docs_option, rounds_option, scenario, seconds_option
 from bench.harness.processes import BenchError
 from bench.harness.report import COLORS, DOCS, markdown_table, progress, replace_table, svg, svg_text
@@ -23,7 +23,7 @@ from bench.systems.third_party import Etcd, Nats, PySyncObj, ZooKeeper
 from bench.systems.zmqraft import EmbeddedKeyValue, KeyValueServer
 
 #: The systems, by the pattern of their label.
-SYSTEMS: dict[str, type[Cluster]] = {
+SYSTEMS: dict[str, type[BenchmarkCluster]] = {
     "zmqraft {} (Peer)": EmbeddedKeyValue,
     "zmqraft {} (Client)": KeyValueServer,
     **{f"{each.name} {{}}": each for each in (Nats, Etcd, ZooKeeper, PySyncObj)},
@@ -78,7 +78,7 @@ def compare(directory: Path, rounds: int, seconds: float, chart: Path, docs: boo
     print(f"\nWrote {chart}")
 
 
-def _measure(cluster: Cluster, seconds: float) -> Sample:
+def _measure(cluster: BenchmarkCluster, seconds: float) -> Sample:
     per_s = {each: cluster.drive(cluster.leader(), workloads.writes_per_s, seconds, each) for each in CONCURRENCIES}
     latency_ms = cluster.drive(cluster.leader(), workloads.write_latency_ms, seconds)
     return Sample(latency_ms, per_s, workloads.kill_leader(cluster))

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 import click
 
 from bench.harness import machine, workloads
-from bench.harness.cluster import KEYS, Cluster, Workload
+from bench.harness.cluster import KEYS, BenchmarkCluster, Workload
 from bench.harness.loadgen import Load, measure_for
 from bench.harness.options import docs_option, rounds_option, scenario, seconds_option
 from bench.harness.processes import Worker
@@ -59,10 +59,10 @@ class Run:
 
     def __init__(self, stack: contextlib.ExitStack, directory: Path, seconds: float) -> None:
         self.directory, self.seconds = directory, seconds
-        self.clusters: dict[type[Cluster], Any] = {}
+        self.clusters: dict[type[BenchmarkCluster], Any] = {}
         self._stack = stack
 
-    def cluster(self, system: type[Cluster]) -> Any:
+    def cluster(self, system: type[BenchmarkCluster]) -> Any:
         """Return the cluster of a system, which starts on first use."""
         if system not in self.clusters:
             self.clusters[system] = self._stack.enter_context(system().running(self.directory))
@@ -77,8 +77,8 @@ class Run:
 class Figure(NamedTuple):
     """Something that is measured once per round."""
 
-    system: type[Cluster]
-    measure: Callable[[Run, type[Cluster]], float]
+    system: type[BenchmarkCluster]
+    measure: Callable[[Run, type[BenchmarkCluster]], float]
     #: "/s" for a rate, "ms" or "µs" for a time, or "" for a count, which is summed over the rounds.
     unit: str
     #: What it is called as the reference of a goal. The default is the name of the system.
@@ -100,22 +100,22 @@ class Goal(NamedTuple):
     target: float | None = None
 
 
-def _drive(workload: Workload, run: Run, system: type[Cluster], *, on_follower: bool = False) -> float:
+def _drive(workload: Workload, run: Run, system: type[BenchmarkCluster], *, on_follower: bool = False) -> float:
     cluster = run.cluster(system)
     return float(cluster.drive((cluster.leader() + on_follower) % cluster.size, workload, run.seconds))
 
 
-def _blocking_peer_latency(run: Run, system: type[Cluster]) -> float:
+def _blocking_peer_latency(run: Run, system: type[BenchmarkCluster]) -> float:
     cluster = run.cluster(system)
     return float(cluster.peer_latency_ms(cluster.leader(), run.seconds))
 
 
-def _django_latency(method: str, run: Run, system: type[Cluster]) -> float:
+def _django_latency(method: str, run: Run, system: type[BenchmarkCluster]) -> float:
     return run.in_worker(workloads.django_latency_ms, *run.cluster(system).django_cache(), method, run.seconds)
 
 
 def _with_busy_leader(figure: Figure) -> Figure:
-    def measure(run: Run, system: type[Cluster]) -> float:
+    def measure(run: Run, system: type[BenchmarkCluster]) -> float:
         cluster = run.cluster(system)
         with cluster.busy(leader := cluster.leader()):
             latency_ms = figure.measure(run, system)
@@ -125,25 +125,25 @@ def _with_busy_leader(figure: Figure) -> Figure:
     return Figure(figure.system, measure, figure.unit)
 
 
-def _threads(run: Run, system: type[Cluster]) -> float:
+def _threads(run: Run, system: type[BenchmarkCluster]) -> float:
     cluster = run.cluster(system)
     return run.in_worker(workloads.threaded_writes_per_s, cluster.blocking_put(cluster.leader()), run.seconds, _CALLERS)
 
 
-def _connections(run: Run, system: type[Cluster]) -> float:
+def _connections(run: Run, system: type[BenchmarkCluster]) -> float:
     return _drive(partial(workloads.connection_writes_per_s, connections=_CALLERS), run, system)
 
 
-def _processes(run: Run, system: type[Cluster]) -> float:
+def _processes(run: Run, system: type[BenchmarkCluster]) -> float:
     cluster = run.cluster(system)
     return run.in_worker(workloads.process_writes_per_s, cluster, cluster.leader(), run.seconds, _CALLERS)
 
 
-def _raw_updates(in_flight: int, run: Run, system: type[Cluster]) -> float:
+def _raw_updates(in_flight: int, run: Run, system: type[BenchmarkCluster]) -> float:
     return measure_for(run.cluster(system).measure, Load(in_flight), run.seconds).per_s
 
 
-def _cpu_time_us(operation: str, run: Run, system: type[Cluster]) -> float:
+def _cpu_time_us(operation: str, run: Run, system: type[BenchmarkCluster]) -> float:
     cluster = run.cluster(system)
     # This warms up the processes, and creates the keys for the reads.
     cluster.drive(cluster.leader(), workloads.make_calls, "put", 2 * len(KEYS))
@@ -151,7 +151,7 @@ def _cpu_time_us(operation: str, run: Run, system: type[Cluster]) -> float:
     return workloads.cpu_time_per_call_s(cluster, operation, count) * 1e6
 
 
-def _failover(run: Run, system: type[Cluster]) -> float:
+def _failover(run: Run, system: type[BenchmarkCluster]) -> float:
     with system().running(run.directory) as cluster:
         return workloads.kill_leader(cluster).seconds * 1000
 
@@ -181,7 +181,9 @@ def _goals() -> list[Goal]:
     def cpu_time(function: Callable[..., float]) -> Figure:
         return Figure(peer, lambda run, _: run.in_worker(function), "ms")
 
-    def faster_than_both(row: str, label: str, figure: Callable[..., Figure], system: type[Cluster]) -> list[Goal]:
+    def faster_than_both(
+        row: str, label: str, figure: Callable[..., Figure], system: type[BenchmarkCluster]
+    ) -> list[Goal]:
         return [Goal(row, label, figure(system), figure(other), 1) for other in (Nats, Etcd)]
 
     def raw_log(in_flight: int) -> Goal:
@@ -192,7 +194,7 @@ def _goals() -> list[Goal]:
         figure = partial(Figure, measure=partial(_django_latency, method), unit="ms")
         return Goal("django", f"one `cache.{method}`", figure(DjangoKeyValueServer), figure(Redis))
 
-    def like_objects(row: str, label: str, figure: Callable[..., Figure], objects: type[Cluster]) -> Goal:
+    def like_objects(row: str, label: str, figure: Callable[..., Figure], objects: type[BenchmarkCluster]) -> Goal:
         system = EmbeddedMachine if objects is peer else MachineServer
         return Goal(row, label, figure(system), figure(objects, label="objects"), 1)
 

@@ -1,1 +1,1 @@
-"""The systems under test, each a `bench.harness.cluster.Cluster`."""
+"""The systems under test, each a `bench.harness.cluster.BenchmarkCluster`."""

@@ -20,14 +20,14 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from bench.harness.cluster import HOST, KEYS, VALUE, BlockingConnect, Calls, Cluster, Workload, serve_workloads
+from bench.harness.cluster import HOST, KEYS, VALUE, BenchmarkCluster, BlockingConnect, Calls, Workload, serve_workloads
 from bench.harness.processes import Process, Worker, run
 from support.command import free_ports
 
 _DATA = VALUE.encode()
 
 
-class ThirdParty(Cluster):
+class ThirdParty(BenchmarkCluster):
     """A system that requires a Python package and, usually, a server executable."""
 
     #: The client's name on PyPI.

@@ -62,7 +62,7 @@ def is_stopped(pid: int) -> bool:
         return False
 
 
-class Cluster(ProcessCluster):
+class ChaosCluster(ProcessCluster):
     """Peers with a state machine or the key-value store. ``environments`` loads libfaketime into some of them."""
 
     def __init__(
@@ -278,7 +278,7 @@ class Cluster(ProcessCluster):
 class Clients:
     """The client processes, by name: two blocking ones and two with asyncio."""
 
-    def __init__(self, network: Network, cluster: Cluster, seed: int) -> None:
+    def __init__(self, network: Network, cluster: ChaosCluster, seed: int) -> None:
         kinds = (cluster.workload, f"asyncio {cluster.workload}")
         names = {f"{kind} {letter}": kind for kind in kinds for letter in "AB"}
         self._histories = [cluster.directory / f"history-{name.replace(' ', '-')}" for name in names]

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from random import Random
 
-from chaos.cluster import ChaosError, Clients, Cluster, is_stopped, wait_until
+from chaos.cluster import ChaosCluster, ChaosError, Clients, is_stopped, wait_until
 from chaos.network import CLIENTS, Cut, Network
 from chaos.schedule import Fault, log_uniform
 from support.missing import missing_for_loop, missing_for_strace
@@ -227,7 +227,7 @@ class FaultInjector:
 
     def __init__(
         self,
-        cluster: Cluster,
+        cluster: ChaosCluster,
         clients: Clients,
         network: Network,
         disks: dict[str, Path],

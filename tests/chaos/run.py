@@ -25,7 +25,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from random import Random
 
-from chaos.cluster import ChaosError, ChaosTimeoutError, Clients, Cluster, wait_until
+from chaos.cluster import ChaosCluster, ChaosError, ChaosTimeoutError, Clients, wait_until
 from chaos.faults import Clock, FaultInjector, clock_environment, missing_for
 from chaos.history import check_store, check_updates, value_of
 from chaos.network import CLIENTS, Network, ProxyNetwork
@@ -131,7 +131,7 @@ class Run:
         )
         disks = {victim: self._mount(victim) for victim in self._victims("full disk")}
         clocks = {victim: Clock(directory / f"clock-{victim}") for victim in self._victims("clock step")}
-        self._cluster = Cluster(
+        self._cluster = ChaosCluster(
             directory,
             self._network,
             members,

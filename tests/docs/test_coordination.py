@@ -17,7 +17,7 @@ import pytest
 import zmqraft
 import zmqraft.asyncio
 from support.command import WAIT_TIMEOUT_S
-from support.embedded import Cluster
+from support.embedded import EmbeddedCluster
 from zmqraft import KeyValue, LeaseLostError, Replicated, Table, command
 
 PAGE = (Path(__file__).parents[2] / "docs/coordination.md").read_text(encoding="utf-8")
@@ -65,8 +65,8 @@ def in_event_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    with Cluster(tmp_path, "a") as cluster:
+def cluster(tmp_path: Path) -> Iterator[EmbeddedCluster]:
+    with EmbeddedCluster(tmp_path, "a") as cluster:
         yield cluster
 
 
@@ -76,7 +76,7 @@ def test_every_block_is_run() -> None:
 
 
 @in_event_loop
-async def test_asyncio_lock_election_and_lease(cluster: Cluster) -> None:
+async def test_asyncio_lock_election_and_lease(cluster: EmbeddedCluster) -> None:
     seen: list[object] = []
 
     async def record(fencing_token: int | None = None) -> None:
@@ -90,7 +90,7 @@ async def test_asyncio_lock_election_and_lease(cluster: Cluster) -> None:
     assert seen == [({"report": True}, {}), ({"scheduler": False}, {}), ({}, {"services/api/1": "here"}), ({}, {})]
 
 
-def test_blocking_lock_and_fencing(cluster: Cluster) -> None:
+def test_blocking_lock_and_fencing(cluster: EmbeddedCluster) -> None:
     peer, _ = cluster.start(list)
     tokens: list[int] = []
     for _ in range(2):
@@ -101,7 +101,7 @@ def test_blocking_lock_and_fencing(cluster: Cluster) -> None:
         assert [database.execute(block("UPDATE"), row).rowcount for row in rows] == [1, 1, 0, 1]
 
 
-def test_inspecting_and_breaking(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_inspecting_and_breaking(cluster: EmbeddedCluster, capsys: pytest.CaptureFixture[str]) -> None:
     peer, _ = cluster.start(list)
     with contextlib.suppress(LeaseLostError), peer.lock("report", ttl=600, label="me"):
         run("break_lock", peer=peer)
@@ -109,7 +109,7 @@ def test_inspecting_and_breaking(cluster: Cluster, capsys: pytest.CaptureFixture
     assert (capsys.readouterr().out, holder.is_broken) == (f"report me {holder.since} []\n", True)
 
 
-def test_own_object_uses_lease(cluster: Cluster) -> None:
+def test_own_object_uses_lease(cluster: EmbeddedCluster) -> None:
     names = {"__name__": __name__, "Replicated": Replicated, "Table": Table, "command": command}
     exec(block("class Workers"), names)
     peer, workers = cluster.start(names["Workers"])
@@ -120,7 +120,7 @@ def test_own_object_uses_lease(cluster: Cluster) -> None:
 
 
 @in_event_loop
-async def test_watch(cluster: Cluster) -> None:
+async def test_watch(cluster: EmbeddedCluster) -> None:
     seat_map: dict[str, str] = {}
     async with cluster.peer("a", office := Office(), zmqraft.asyncio.Peer) as peer, asyncio.TaskGroup() as group:
         with running("seat_map.pop", group, peer=peer, office=office, seat_map=seat_map):
@@ -131,7 +131,7 @@ async def test_watch(cluster: Cluster) -> None:
 
 
 @in_event_loop
-async def test_watch_starts_over(cluster: Cluster) -> None:
+async def test_watch_starts_over(cluster: EmbeddedCluster) -> None:
     seat_map: dict[str, str] = {}
     peer, office = cluster.start(Office)
 
@@ -150,7 +150,7 @@ async def test_watch_starts_over(cluster: Cluster) -> None:
 
 
 @in_event_loop
-async def test_key_value(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_key_value(cluster: EmbeddedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(cluster.directory)
     lines: list[tuple[object, ...]] = []
     names = {"Peer": zmqraft.asyncio.Peer, "me": "a", "PEERS": cluster.urls, "print": lambda *line: lines.append(line)}
@@ -164,7 +164,7 @@ async def test_key_value(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> N
     assert lines == [("blue", {"config/color": "blue"}), ("up:", "services/api"), ("down:", "services/api")]
 
 
-def test_compare_and_swap_and_pagination(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_compare_and_swap_and_pagination(cluster: EmbeddedCluster, capsys: pytest.CaptureFixture[str]) -> None:
     cluster.start(KeyValue)
     client = cluster.client()
     for count in (1, 2):

@@ -141,7 +141,7 @@ def test_program(tmp_path: Path) -> None:
             assert client.query(statement("SELECT * FROM users")) == b'[[1, "Ada"]]'
 
 
-class Cluster:
+class SqliteCluster:
     """Three processes of `support.sqlite_peer`."""
 
     def __init__(self, directory: Path, stack: contextlib.ExitStack) -> None:
@@ -210,7 +210,7 @@ def test_survives_kills(tmp_path: Path) -> None:
             acknowledged.append((rowid, writer, number))
 
     with contextlib.ExitStack() as processes, contextlib.ExitStack() as stack:
-        cluster = Cluster(tmp_path, processes)
+        cluster = SqliteCluster(tmp_path, processes)
         client = stack.enter_context(ZmqRaftClient(cluster.urls, secret="sqlite", timeout=WAIT_TIMEOUT_S))
         # Without a unique key, a write that is applied twice leaves two rows.
         client.apply(statement("CREATE TABLE writes (writer, number)"))

@@ -23,7 +23,7 @@ import pytest
 
 from support.builds import BUILDS, COMPILED
 from support.command import WAIT_TIMEOUT_S
-from support.embedded import Cluster
+from support.embedded import EmbeddedCluster
 from support.fuzzing import mutated_frames
 from support.local_cluster import SECRET, RawClient, cluster_settings, wait_for
 from zmqraft import Replicated, command, query
@@ -110,7 +110,7 @@ class Leader(contextlib.ExitStack):
     def start(self) -> None:
         keys = self.directory / "keys" if self.has_keys else None
         if self.has_objects:
-            cluster = self.enter_context(Cluster(self.directory, "1", has_keys=self.has_keys))
+            cluster = self.enter_context(EmbeddedCluster(self.directory, "1", has_keys=self.has_keys))
             peer, _ = cluster.start(Tally)
             self.peer, url = cluster.raft("1"), cluster.urls["1"]
             # Both leaders must create the same session ids.

@@ -40,7 +40,7 @@ _DAY_US = 86_400_000_000
 class _Member(InlineMember):
     """The leader of one term, which records its entries and calls."""
 
-    def __init__(self, cluster: Cluster, catalog: Catalog, store: Store, wall_us: int) -> None:
+    def __init__(self, cluster: GoldenCluster, catalog: Catalog, store: Store, wall_us: int) -> None:
         super().__init__(cluster, catalog, ObjectLimits(), store, wall_us)
         self._cluster = cluster
         random = Random(cluster.term)
@@ -68,7 +68,7 @@ class _Member(InlineMember):
         return result
 
 
-class Cluster(InlineCluster):
+class GoldenCluster(InlineCluster):
     """A cluster of one that continues from a store, with a client for each object."""
 
     def __init__(self, catalog: Catalog, store: Store = NO_DATA) -> None:
@@ -106,14 +106,14 @@ class Cluster(InlineCluster):
         return self.replica(self.leader.services.catalog, name)
 
 
-def pay(cluster: Cluster, key: str, amount: int = 5) -> int:
+def pay(cluster: GoldenCluster, key: str, amount: int = 5) -> int:
     """Make the call that the history makes with an idempotency key."""
     return cluster.till.options(idempotency_key=key).apply(Till.add, amount, seat=Seat(3))
 
 
-def write_history() -> Cluster:
+def write_history() -> GoldenCluster:
     """Run the history. Needs a process of its own, because it configures Django."""
-    cluster = Cluster(app.catalog(Ledger=app.Ledger(), Dropped=Till()))
+    cluster = GoldenCluster(app.catalog(Ledger=app.Ledger(), Dropped=Till()))
     _deploys(cluster)
     _values(cluster)
     _failed_timers(cluster)
@@ -126,7 +126,7 @@ def write_history() -> Cluster:
     return cluster
 
 
-def _deploys(cluster: Cluster) -> None:
+def _deploys(cluster: GoldenCluster) -> None:
     cluster.restart(app.catalog(Ledger=app.BrokenLedger()))
     cluster.term += RECOVERY_TERM_MARGIN
     cluster.restart(app.catalog())
@@ -137,7 +137,7 @@ def _deploys(cluster: Cluster) -> None:
     pay(cluster, "of a writer")
 
 
-def _values(cluster: Cluster) -> None:
+def _values(cluster: GoldenCluster) -> None:
     client = cluster.objects
     with suppress(IndexError):
         client.apply(Office.serve)
@@ -149,7 +149,7 @@ def _values(cluster: Cluster) -> None:
     client.apply(Office.insert, 100, "spliced")
 
 
-def _failed_timers(cluster: Cluster) -> None:
+def _failed_timers(cluster: GoldenCluster) -> None:
     with patch.multiple(timers, ATTEMPTS_MAX=1, FAILED_COUNT_MAX=1):
         cluster.objects.apply(Office.set_alarm, 0, "evicted", jams=True)
         failed = cluster.objects.apply(Office.set_alarm, 0, "failed", jams=True)
@@ -160,7 +160,7 @@ def _failed_timers(cluster: Cluster) -> None:
         cluster.caller = WRITER
 
 
-def _clocks(cluster: Cluster) -> None:
+def _clocks(cluster: GoldenCluster) -> None:
     cluster.step_clock(60 * _DAY_US)
     cluster.step_clock(-100 * 10**6)
     cluster.caller = ADMIN
@@ -170,7 +170,7 @@ def _clocks(cluster: Cluster) -> None:
     cluster.restart(cluster.leader.services.catalog)
 
 
-def _locks(cluster: Cluster) -> None:
+def _locks(cluster: GoldenCluster) -> None:
     locks = cluster.locks
     locks.apply(Locks.acquire, 1, 0.5, "expired", "host:1", True)
     cluster.objects.apply(KeyValue.put, "released", 1, lease=1)
@@ -188,7 +188,7 @@ def _locks(cluster: Cluster) -> None:
     cluster.objects.apply(Office.set_lease_alarm, SERVICE, "lease")
 
 
-def _key_value(cluster: Cluster) -> None:
+def _key_value(cluster: GoldenCluster) -> None:
     client = cluster.objects
     client.apply(KeyValue.put, "expired", 1, ttl=1)
     cluster.pass_time(1)
@@ -206,7 +206,7 @@ def _key_value(cluster: Cluster) -> None:
     client.query(KeyValue.scan, limit=1)
 
 
-def _web(cluster: Cluster) -> None:
+def _web(cluster: GoldenCluster) -> None:
     from django.conf import settings
 
     from zmqraft.contrib.connection import Connection
@@ -230,7 +230,7 @@ def _web(cluster: Cluster) -> None:
         limits.incr("k" * 251, 60)
 
 
-def _jobs(cluster: Cluster) -> None:
+def _jobs(cluster: GoldenCluster) -> None:
     client = cluster.objects
     cluster.locks.apply(Locks.grant, DEAD_WORKER, 1)
     cluster.locks.apply(Locks.grant, SLOW_WORKER, 600)
@@ -258,7 +258,7 @@ def _jobs(cluster: Cluster) -> None:
     client.query(JobQueue.dead_letters)
 
 
-def _pending_timers(cluster: Cluster) -> None:
+def _pending_timers(cluster: GoldenCluster) -> None:
     client = cluster.objects
     client.apply(Office.set_alarm, 60, "scheduled")
     client.apply(Office.set_alarm, 0.1, "waiting")

@@ -86,7 +86,7 @@ def _thresholds() -> Samples:
                 yield f"limit {module.__name__.rpartition('.')[2]}.{name.lstrip('_')}", value
 
 
-def _records(cluster: history.Cluster) -> Samples:
+def _records(cluster: history.GoldenCluster) -> Samples:
     """Show what the binary files contain, so that a diff tells what has changed."""
     for name, space in sorted(cluster.store.spaces.items()):
         for number, (key, record) in enumerate(space.items()):
@@ -94,7 +94,7 @@ def _records(cluster: history.Cluster) -> Samples:
                 yield f"{name} {number}", (key, record)
 
 
-def _calls(cluster: history.Cluster) -> Samples:
+def _calls(cluster: history.GoldenCluster) -> Samples:
     for number, ((name, key, arguments, _), result) in enumerate(cluster.calls):
         if name not in ("Office.fill", "Office.insert"):
             yield f"{number} {name}", (key, arguments, result)

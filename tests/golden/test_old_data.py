@@ -11,7 +11,7 @@ import pytest
 
 from golden import app, files, history
 from golden.app import Office, Seat, Till
-from golden.history import Cluster
+from golden.history import GoldenCluster
 from golden.record import CODEC, DATA
 from support.command import free_url, run_command, write_config
 from zmqraft import JobQueue, KeyValue, Peer
@@ -61,9 +61,9 @@ def store(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
 
 
 @pytest.fixture
-def cluster(store: Store) -> Cluster:
+def cluster(store: Store) -> GoldenCluster:
     """A leader that continues at the time of the last entry."""
-    return Cluster(app.catalog(), store)
+    return GoldenCluster(app.catalog(), store)
 
 
 def check_values(office: Office) -> None:
@@ -76,7 +76,7 @@ def check_values(office: Office) -> None:
     assert office.text == "." * 100 + "spliced" + "." * 4900
 
 
-def test_values_are_intact(cluster: Cluster) -> None:
+def test_values_are_intact(cluster: GoldenCluster) -> None:
     check_values(cluster.read("Office"))
     assert dict(cluster.read("Ledger").rows) == {"a": 1, "upgraded from": 1}
     assert cluster.objects.apply(Office.serve) == "first"
@@ -84,7 +84,7 @@ def test_values_are_intact(cluster: Cluster) -> None:
 
 def test_timers_in_each_state_fire(store: Store) -> None:
     assert all(store.space(name).length for name in (timers.SCHEDULE, timers.BINDINGS, *timers.PROBLEMS.values()))
-    cluster = Cluster(app.catalog(), store)
+    cluster = GoldenCluster(app.catalog(), store)
     office = cluster.read("Office")
     assert office.rung == ["waiting"]
     cluster.objects.apply(Office.assign, "is_jammed", False)
@@ -98,7 +98,7 @@ def test_timers_in_each_state_fire(store: Store) -> None:
     assert office.rung == ["waiting", "lease", "retrying", "scheduled", "failed"]
 
 
-def test_lock_of_a_dead_holder_passes_to_the_waiter(cluster: Cluster) -> None:
+def test_lock_of_a_dead_holder_passes_to_the_waiter(cluster: GoldenCluster) -> None:
     door = cluster.locks.query(Locks.describe, "door")["door"]
     assert [each.label for each in (door.holder, *door.waiters)] == ["holder", "waiter"]
     cluster.pass_uptime(1.5)
@@ -107,7 +107,7 @@ def test_lock_of_a_dead_holder_passes_to_the_waiter(cluster: Cluster) -> None:
     assert request.token > door.holder.token
 
 
-def test_keys_expire(cluster: Cluster) -> None:
+def test_keys_expire(cluster: GoldenCluster) -> None:
     client = cluster.objects
     assert client.query(KeyValue.get_many, ["plain", "leased", "extended"]) == {
         "plain": Seat(1),
@@ -121,7 +121,7 @@ def test_keys_expire(cluster: Cluster) -> None:
     assert "extended" not in cluster.read("KeyValue")._items
 
 
-def test_idempotency_keys_deduplicate(cluster: Cluster) -> None:
+def test_idempotency_keys_deduplicate(cluster: GoldenCluster) -> None:
     assert history.pay(cluster, "of a writer") == 10
     with pytest.raises(IdempotencyKeyError):
         history.pay(cluster, "of a writer", amount=6)
@@ -130,7 +130,7 @@ def test_idempotency_keys_deduplicate(cluster: Cluster) -> None:
     assert cluster.till.apply(Till.add, 0) == 11
 
 
-def test_session_answers_a_retry(cluster: Cluster) -> None:
+def test_session_answers_a_retry(cluster: GoldenCluster) -> None:
     results = [returned(CODEC.encode(11), None)]
     stored = {
         key: sessions.read_session(cluster.store.spaces, key) for key, _ in cluster.store.space("#sessions").items()
@@ -139,7 +139,7 @@ def test_session_answers_a_retry(cluster: Cluster) -> None:
     assert cluster.leader.request(Commands(session_id, number, None, [])) == (Status.OK, results)
 
 
-def test_jobs_in_each_state_run(cluster: Cluster) -> None:
+def test_jobs_in_each_state_run(cluster: GoldenCluster) -> None:
     client = cluster.objects
     assert client.query(JobQueue.counts) == {"delayed": 1, "ready": 2, "running": 2, "dead": 1}
     (dead,) = client.query(JobQueue.dead_letters)

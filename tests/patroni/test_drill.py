@@ -50,7 +50,9 @@ class Commit(NamedTuple):
     acknowledged_at: float
 
 
-class Cluster:
+class PatroniCluster:
+    """The hosts of the drill, each in its own network namespace."""
+
     def __init__(self, directory: Path, bin_dir: Path, stack: contextlib.ExitStack) -> None:
         self.directory = directory
         self.network = NamespaceNetwork(NODES, stack)
@@ -224,12 +226,12 @@ class Cluster:
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Cluster]:
+def cluster(tmp_path: Path) -> Iterator[PatroniCluster]:
     assert missing_for_network() is None
     servers = sorted(Path("/usr/lib/postgresql").glob("*/bin/postgres"))
     assert servers, "PostgreSQL is not installed (apt-get install postgresql)"
     with contextlib.ExitStack() as stack:
-        yield stack.enter_context(contextlib.closing(Cluster(tmp_path, servers[-1].parent, stack)))
+        yield stack.enter_context(contextlib.closing(PatroniCluster(tmp_path, servers[-1].parent, stack)))
 
 
 def others(node: str) -> list[str]:
@@ -239,33 +241,33 @@ def others(node: str) -> list[str]:
 # --- faults -----------------------------------------------------------------------------------------------------------
 
 
-def switchover(cluster: Cluster, primary: str) -> None:
+def switchover(cluster: PatroniCluster, primary: str) -> None:
     candidate = cluster.roles()["Sync Standby"]
     cluster.patronictl("switchover", "--force", "--candidate", candidate)
     cluster.wait_commits(candidate)
 
 
-def switchover_to_raft_leader(cluster: Cluster, primary: str) -> None:
+def switchover_to_raft_leader(cluster: PatroniCluster, primary: str) -> None:
     """Let the next fault hit both leaders at once."""
     while primary != cluster.raft_leader():
         switchover(cluster, primary)
         primary = cluster.wait_healthy()
 
 
-def kill_primary(cluster: Cluster, primary: str) -> None:
+def kill_primary(cluster: PatroniCluster, primary: str) -> None:
     cluster.kill(primary)
     cluster.wait_commits(*others(primary))
     cluster.start(primary)
 
 
-def partition_primary(cluster: Cluster, primary: str) -> None:
+def partition_primary(cluster: PatroniCluster, primary: str) -> None:
     cut = cluster.network.block([route for other in others(primary) for route in ((primary, other), (other, primary))])
     cluster.wait_commits(*others(primary))
     cluster.wait_demoted(primary)
     cut.lift()
 
 
-def wipe_primary(cluster: Cluster, primary: str) -> None:
+def wipe_primary(cluster: PatroniCluster, primary: str) -> None:
     """Kill the primary, and restart it without the data of PostgreSQL and zmqraft."""
     cluster.kill(primary)
     shutil.rmtree(cluster.directory / primary)
@@ -276,18 +278,18 @@ def wipe_primary(cluster: Cluster, primary: str) -> None:
     cluster.wait_for(lambda: "not admitted" not in cluster.zmqraft("doctor").stdout, "the admission of the wiped peer")
 
 
-def lose_quorum(cluster: Cluster, primary: str) -> None:
+def lose_quorum(cluster: PatroniCluster, primary: str) -> None:
     cluster.kill(*others(primary))
     cluster.wait_demoted(primary)
     cluster.start(*others(primary))
 
 
-def kill_all(cluster: Cluster, primary: str) -> None:
+def kill_all(cluster: PatroniCluster, primary: str) -> None:
     cluster.kill(*NODES)
     cluster.start(*NODES)
 
 
-def restart_all(cluster: Cluster, primary: str) -> None:
+def restart_all(cluster: PatroniCluster, primary: str) -> None:
     cluster.stop(*NODES)
     cluster.start(*NODES)
 
@@ -322,7 +324,7 @@ def downtime(commits: list[Commit], start: float) -> float:
 
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("faults", [SHORT, FULL], ids=["short", "full"])
-def test_drill(cluster: Cluster, faults: list[Callable[[Cluster, str], None]]) -> None:
+def test_drill(cluster: PatroniCluster, faults: list[Callable[[PatroniCluster, str], None]]) -> None:
     start = time.monotonic()
     cluster.start(*NODES)
     primary = cluster.wait_healthy()

@@ -51,7 +51,7 @@ class Raises(Complete):
         raise RuntimeError("no snapshot today")
 
 
-class Cluster(SimulatedCluster):
+class CompactingCluster(SimulatedCluster):
     """One peer with the given ``compact`` settings."""
 
     def __init__(
@@ -94,7 +94,7 @@ SMALL = CompactSettings(after_bytes=MIB)
 
 
 def test_compacts_by_size_and_deletes_obsolete_files() -> None:
-    cluster = Cluster(compact=SMALL)
+    cluster = CompactingCluster(compact=SMALL)
     cluster.write(0.75 * MIB)
     assert cluster.peer.machine.snapshot_count == 0
     cluster.write(0.25 * MIB)
@@ -105,7 +105,7 @@ def test_compacts_by_size_and_deletes_obsolete_files() -> None:
 
 
 def test_large_state_is_saved_less_often() -> None:
-    cluster = Cluster(compact=SMALL)
+    cluster = CompactingCluster(compact=SMALL)
     cluster.peer.machine.state_size = 3 * MIB
     cluster.write(MIB)
     cluster.write(2.75 * MIB)
@@ -115,7 +115,7 @@ def test_large_state_is_saved_less_often() -> None:
 
 
 def test_compacts_early_when_space_is_short() -> None:
-    cluster = Cluster()
+    cluster = CompactingCluster()
     cluster.write(2 * MIB)
     assert cluster.peer.machine.snapshot_count == 0
     cluster.leave_free(RESERVE)
@@ -127,7 +127,7 @@ def test_compacts_early_when_space_is_short() -> None:
 
 @pytest.mark.parametrize("compact", [CompactSettings(), CompactSettings(after_bytes=9 * MIB)], ids=["first", "recent"])
 def test_newest_file_is_deleted_without_further_writes(compact: CompactSettings) -> None:
-    cluster = Cluster(compact=compact, index_file_capacity=1024)
+    cluster = CompactingCluster(compact=compact, index_file_capacity=1024)
     cluster.write(9 * MIB)
     cluster.write(ENTRY_SIZE)
     cluster.leave_free(RESERVE)
@@ -142,7 +142,7 @@ def test_newest_file_is_deleted_without_further_writes(compact: CompactSettings)
 
 
 def test_writes_leave_room_for_last_snapshot_after_restart() -> None:
-    cluster = Cluster(compact=SMALL)
+    cluster = CompactingCluster(compact=SMALL)
     cluster.peer.machine.state_size = 3 * MIB
     cluster.write(MIB)
     cluster.kill("1")
@@ -154,7 +154,7 @@ def test_writes_leave_room_for_last_snapshot_after_restart() -> None:
 
 
 def test_snapshot_that_does_not_fit_is_abandoned(caplog: pytest.LogCaptureFixture) -> None:
-    cluster = Cluster()
+    cluster = CompactingCluster()
     cluster.write(2 * MIB)
     cluster.peer.machine.state_size = 3 * MIB
     cluster.leave_free(RESERVE // 4 + 2 * MIB)
@@ -175,7 +175,7 @@ def test_snapshot_that_does_not_fit_is_abandoned(caplog: pytest.LogCaptureFixtur
     ids=["no snapshot", "no restore", "ids never expire", "turned off"],
 )
 def test_log_is_kept_even_when_space_is_short(options: dict[str, Any], caplog: pytest.LogCaptureFixture) -> None:
-    cluster = Cluster(**options)
+    cluster = CompactingCluster(**options)
     cluster.write(2 * MIB)
     cluster.leave_free(RESERVE)
     assert not cluster.is_short  # No room is reserved for a snapshot.
@@ -187,7 +187,7 @@ def test_log_is_kept_even_when_space_is_short(options: dict[str, Any], caplog: p
 
 @pytest.mark.parametrize(("machine", "count"), [(ReturnsNone, 1), (Raises, 3)])
 def test_failing_snapshot_is_retried_at_most_every_minute(machine: type[Complete], count: int) -> None:
-    cluster = Cluster(machine, SMALL)
+    cluster = CompactingCluster(machine, SMALL)
     cluster.write(2 * MIB)
     cluster.leave_free(RESERVE - 1)
     cluster.run(140.0)
@@ -195,7 +195,7 @@ def test_failing_snapshot_is_retried_at_most_every_minute(machine: type[Complete
 
 
 def test_shortage_does_not_end_wait_for_zmq_raft(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = Cluster(index_file_capacity=1024)
+    cluster = CompactingCluster(index_file_capacity=1024)
     monkeypatch.setattr(type(cluster.peer.running), "zmq_raft_members", lambda _: ["2"])
     cluster.write(9 * MIB)
     cluster.leave_free(RESERVE)
@@ -208,7 +208,7 @@ def test_shortage_does_not_end_wait_for_zmq_raft(monkeypatch: pytest.MonkeyPatch
 
 
 def test_lowering_keep_snapshots_frees_space_without_compaction() -> None:
-    cluster = Cluster(compact=replace(SMALL, keep_snapshots=2))
+    cluster = CompactingCluster(compact=replace(SMALL, keep_snapshots=2))
     cluster.write(MIB)
     cluster.write(MIB)
     assert len(cluster.old_snapshots) == 2
@@ -221,7 +221,7 @@ def test_lowering_keep_snapshots_frees_space_without_compaction() -> None:
 
 
 def test_files_are_kept_if_request_ids_never_expire() -> None:
-    cluster = Cluster(request_id_ttl=None)
+    cluster = CompactingCluster(request_id_ttl=None)
     cluster.write(MIB)
     files = cluster.peer.log.index_files()
     cluster.peer.host.compactor.request(force=True, install=False)

@@ -14,7 +14,7 @@ from simulator.peer import SimulatedPeer
 both_threads = pytest.mark.parametrize("inline", [True, False], ids=["inline", "threaded"])
 
 
-class Cluster(SimulatedCluster):
+class CallCluster(SimulatedCluster):
     """Three peers with a leader, and a client that makes only the calls of the test."""
 
     def __init__(self, inline: bool) -> None:
@@ -45,7 +45,7 @@ class Cluster(SimulatedCluster):
 
 @both_threads
 def test_each_call_of_a_batch_gets_its_own_result(inline: bool) -> None:
-    cluster = Cluster(inline)
+    cluster = CallCluster(inline)
     client = cluster.client
     for call in (client.apply, client.query, lambda: client.apply_through(cluster.peers["2"])):
         cluster.finish(*(call() for _ in range(5)))
@@ -56,7 +56,7 @@ def test_each_call_of_a_batch_gets_its_own_result(inline: bool) -> None:
 @both_threads
 def test_batches_finish_despite_small_responses(inline: bool) -> None:
     with simulated_calls(has_tiny_limits=True):
-        cluster = Cluster(inline)
+        cluster = CallCluster(inline)
         for call in (cluster.client.apply, cluster.client.query):
             cluster.finish(*(call() for _ in range(5)))
     assert cluster.client.counts == {"results": 6, "queries": 5}
@@ -65,7 +65,7 @@ def test_batches_finish_despite_small_responses(inline: bool) -> None:
 @both_threads
 def test_query_waits_for_its_read_index(inline: bool) -> None:
     """The followers commit an entry, which the leader applies only after its own, slow sync."""
-    cluster = Cluster(inline)
+    cluster = CallCluster(inline)
     cluster.current_leader.disk.sync_s = 0.2
     update = cluster.client.apply()
     cluster.commit(update)
@@ -76,7 +76,7 @@ def test_query_waits_for_its_read_index(inline: bool) -> None:
 @both_threads
 def test_new_leader_first_applies_earlier_terms(inline: bool) -> None:
     """The leader dies before it tells anyone of a commit. Its successor then needs long for its first commit."""
-    cluster = Cluster(inline)
+    cluster = CallCluster(inline)
     old_leader = cluster.current_leader
     followers = [peer for peer in cluster.alive if peer is not old_leader]
     first, second = followers
@@ -97,7 +97,7 @@ def test_new_leader_first_applies_earlier_terms(inline: bool) -> None:
 @both_threads
 def test_deposed_leader_answers_no_query(inline: bool) -> None:
     """Its clock nearly stops, so it does not step down."""
-    cluster = Cluster(inline)
+    cluster = CallCluster(inline)
     old_leader = cluster.current_leader
     reader = cluster.new_client("reader", old_leader.id)
     cluster.finish(reader.query())
@@ -116,7 +116,7 @@ def test_deposed_leader_answers_no_query(inline: bool) -> None:
 
 @both_threads
 def test_next_leader_repeats_an_earlier_result(inline: bool) -> None:
-    cluster = Cluster(inline)
+    cluster = CallCluster(inline)
     client = cluster.client
     (first,) = client.history
     cluster.finish(client.apply())

@@ -26,7 +26,7 @@ WRITE_RATE = 150_000
 KINDS = ["follower", "learner", "observer"]
 
 
-class Cluster(SimulatedCluster):
+class LaggingCluster(SimulatedCluster):
     """Three members with a key-value store that is overwritten at `WRITE_RATE`. One of them is down."""
 
     def __init__(self) -> None:
@@ -90,16 +90,16 @@ class Cluster(SimulatedCluster):
 
 
 @pytest.fixture
-def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
+def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[LaggingCluster]:
     monkeypatch.setattr("zmqraft.replicated.leader.reads.BATCH_SIZE", VALUE_SIZE)
     monkeypatch.setattr("zmqraft.replicated.store.records._PART_SIZE", VALUE_SIZE)
-    yield (cluster := Cluster())
+    yield (cluster := LaggingCluster())
     for process in cluster.processes:
         process.close()
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_one_snapshot_is_enough_at_twice_the_write_rate(cluster: Cluster, kind: str) -> None:
+def test_one_snapshot_is_enough_at_twice_the_write_rate(cluster: LaggingCluster, kind: str) -> None:
     cluster.set_link(2 * WRITE_RATE)
     started_at = cluster.now
     cluster.await_catch_up(cluster.start_reader(kind))
@@ -111,7 +111,7 @@ def test_one_snapshot_is_enough_at_twice_the_write_rate(cluster: Cluster, kind: 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
-def test_slow_reader_is_reported_until_it_catches_up(cluster: Cluster, kind: str) -> None:
+def test_slow_reader_is_reported_until_it_catches_up(cluster: LaggingCluster, kind: str) -> None:
     cluster.set_link(WRITE_RATE / 2)
     node = cluster.start_reader(kind)
     cluster.run(12.0)
@@ -126,7 +126,7 @@ def test_slow_reader_is_reported_until_it_catches_up(cluster: Cluster, kind: str
     assert cluster.status["laggingReaders"] == {}
 
 
-def test_dead_reader_releases_the_log(cluster: Cluster) -> None:
+def test_dead_reader_releases_the_log(cluster: LaggingCluster) -> None:
     cluster.set_link(WRITE_RATE)
     cluster.start_reader("follower")
     cluster.run(8.0)
@@ -137,7 +137,7 @@ def test_dead_reader_releases_the_log(cluster: Cluster) -> None:
     assert cluster.status["laggingReaders"] == {}
 
 
-def test_full_disk_releases_the_log(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_releases_the_log(cluster: LaggingCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster.set_link(WRITE_RATE)
     cluster.start_reader("follower")
     cluster.run(8.0)

@@ -27,7 +27,9 @@ class Blob(StateMachineBase):
         self.data = snapshot.read(0, snapshot.size)
 
 
-class Cluster(SimulatedCluster):
+class BlobCluster(SimulatedCluster):
+    """Peers with a `Blob` as their state machine, and a client that writes commands of a given size."""
+
     def __init__(self, size: int = 3, seed: int = 1, *, round_trip: float = 0.001) -> None:
         super().__init__(size, seed)
         self.make_machine = lambda peer: Blob()
@@ -58,7 +60,7 @@ class Cluster(SimulatedCluster):
     [(100, 7_000_000, 0.001), (20, 3_000_000, 0.001), (1, 300_000, 0.001), (100, 7_000_000, 0.15)],
 )
 def test_large_entry_is_sent_once_over_slow_link(megabits: int, size: int, round_trip: float) -> None:
-    cluster = Cluster(round_trip=round_trip)
+    cluster = BlobCluster(round_trip=round_trip)
     leader, *_ = cluster.settle()
     cluster.network.bandwidth = dict.fromkeys(cluster.ids, megabits * 1e6 / 8)
     before = cluster.leader_changes()
@@ -71,7 +73,7 @@ def test_large_entry_is_sent_once_over_slow_link(megabits: int, size: int, round
 @pytest.mark.parametrize("compacts", [False, True], ids=["entry", "snapshot"])
 @pytest.mark.parametrize("is_wiped", [False, True], ids=["restarted", "wiped"])
 def test_peer_catches_up_over_slow_link(compacts: bool, is_wiped: bool) -> None:
-    cluster, size = Cluster(), 4_000_000
+    cluster, size = BlobCluster(), 4_000_000
     leader, behind, _ = cluster.settle()
     (cluster.wipe if is_wiped else cluster.kill)(behind.id)
     cluster.write(size)
@@ -90,7 +92,7 @@ def test_peer_catches_up_over_slow_link(compacts: bool, is_wiped: bool) -> None:
 
 @pytest.mark.parametrize(("round_trip", "seed"), [(0.07, 0), (0.15, 1), (0.4, 2)])
 def test_stable_leader_and_failover_with_high_latency(round_trip: float, seed: int) -> None:
-    cluster = Cluster(seed=seed, round_trip=round_trip)
+    cluster = BlobCluster(seed=seed, round_trip=round_trip)
     leader, *_ = cluster.settle()
     before = cluster.leader_changes()
     for _ in range(8):
@@ -104,7 +106,7 @@ def test_stable_leader_and_failover_with_high_latency(round_trip: float, seed: i
 
 def test_replaces_half_open_connections_without_keepalive() -> None:
     """Behind a proxy, TCP keepalive cannot detect a half-open connection."""
-    cluster = Cluster()
+    cluster = BlobCluster()
     leader, follower, _ = cluster.settle()
     cluster.network.make_half_open(follower.id, None)
     cluster.write()
@@ -116,7 +118,7 @@ def test_replaces_half_open_connections_without_keepalive() -> None:
 
 
 def test_misrouted_follower_is_not_counted_twice(caplog: pytest.LogCaptureFixture) -> None:
-    cluster = Cluster(5)
+    cluster = BlobCluster(5)
     leader, x, y, *rest = cluster.settle()
     cluster.network.misrouted[leader.id, y.id] = x.id
     cluster.network.close(leader.id, y.id)  # The leader is not notified.
@@ -131,7 +133,7 @@ def test_misrouted_follower_is_not_counted_twice(caplog: pytest.LogCaptureFixtur
 
 
 def test_misrouted_link_recovers_after_dns_fix() -> None:
-    cluster = Cluster()
+    cluster = BlobCluster()
     leader, x, y = cluster.settle()
     cluster.network.misrouted[leader.id, y.id] = x.id
     cluster.network.reset(leader.id, y.id)

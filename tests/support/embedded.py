@@ -89,7 +89,7 @@ def timeout_error(caller: Peer | Client, call: Callable[[Any], object], message:
         assert timeout < WAIT_TIMEOUT_S / 2, f"{raised.value!r} does not match {message!r}"
 
 
-class Cluster(contextlib.ExitStack):
+class EmbeddedCluster(contextlib.ExitStack):
     """Blocking peers. Leaving ``with`` closes them, and their observers and clients.
 
     Attributes:

@@ -11,7 +11,7 @@ import pytest
 import zmq
 
 import zmqraft.asyncio
-from support.embedded import Cluster
+from support.embedded import EmbeddedCluster
 from support.local_cluster import running_cluster
 from support.process import run_python
 from zmqraft import KeyValue
@@ -77,7 +77,7 @@ def test_asyncio_client_rejects_proactor_loop(monkeypatch: pytest.MonkeyPatch) -
 
 def test_program_of_the_windows_job(tmp_path: Path) -> None:
     program = Path(__file__).parents[1] / "windows_client.py"
-    with Cluster(tmp_path, "a", has_keys=True) as cluster:
+    with EmbeddedCluster(tmp_path, "a", has_keys=True) as cluster:
         cluster.start(KeyValue)
         key_file = tmp_path / "copied-key"
         key_file.write_bytes((tmp_path / "keys" / "writer").read_bytes())

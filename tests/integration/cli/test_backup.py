@@ -31,7 +31,7 @@ from support.command import (
     run_command,
     write_config,
 )
-from support.embedded import Cluster
+from support.embedded import EmbeddedCluster
 from support.local_cluster import SECRET as LOG_SECRET
 from support.local_cluster import running_cluster, wait_for
 from support.logs import batch_of, make_entry
@@ -64,7 +64,7 @@ def records(*arguments: str | Path) -> list[Any]:
     return [json.loads(line) for line in succeeds(*arguments, "--json").splitlines()]
 
 
-def stop(cluster: Cluster, ids: str) -> None:
+def stop(cluster: EmbeddedCluster, ids: str) -> None:
     """Close peers, and wait until their ports are closed, which ZeroMQ may do in the background."""
     for peer_id in ids:
         cluster.peers[peer_id].close()
@@ -72,7 +72,7 @@ def stop(cluster: Cluster, ids: str) -> None:
 
 
 def test_restored_lock_runs_out_and_tokens_never_repeat(tmp_path: Path) -> None:
-    with Cluster(tmp_path / "data", "a") as cluster:
+    with EmbeddedCluster(tmp_path / "data", "a") as cluster:
         config = write_config(tmp_path, [*cluster.urls.items()], secret=cluster.options()["secret"])
         file, tokens, cluster_ids, lost = tmp_path / "backup", [], set(), 0
         for attempt in range(3):
@@ -95,9 +95,9 @@ def test_restored_lock_runs_out_and_tokens_never_repeat(tmp_path: Path) -> None:
 
 
 @pytest.fixture
-def embedded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
+def embedded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[EmbeddedCluster]:
     """Three embedded peers, which the environment describes to the CLI."""
-    with Cluster(tmp_path / "data") as cluster:
+    with EmbeddedCluster(tmp_path / "data") as cluster:
         monkeypatch.setenv("ZMQRAFT_PEERS", ",".join(map("=".join, cluster.urls.items())))
         monkeypatch.setenv("ZMQRAFT_SECRET", cluster.options()["secret"])
         monkeypatch.setenv("ZMQRAFT_DATA_DIR", str(cluster.directory))
@@ -105,7 +105,7 @@ def embedded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluste
         yield cluster
 
 
-def test_clients_and_old_member_outlive_restore(embedded: Cluster, tmp_path: Path) -> None:
+def test_clients_and_old_member_outlive_restore(embedded: EmbeddedCluster, tmp_path: Path) -> None:
     client, observer = embedded.client(), embedded.observer(local := KeyValue())
     client.apply(KeyValue.put, "key", "kept")
     watches = [KeyValue.watch(client, timeout=WAIT_TIMEOUT_S), local.watch(observer, timeout=WAIT_TIMEOUT_S)]
@@ -145,7 +145,9 @@ def test_clients_and_old_member_outlive_restore(embedded: Cluster, tmp_path: Pat
     assert embedded.start(KeyValue, "c")[1].get("client") == "new"
 
 
-def test_restored_peer_waits_for_majority(embedded: Cluster, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_restored_peer_waits_for_majority(
+    embedded: EmbeddedCluster, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     peer, store = embedded["b"]
     peer.apply(store.put, "key", "kept")
     succeeds("backup", "--timeout", str(WAIT_TIMEOUT_S), file := tmp_path / "backup")
@@ -196,7 +198,7 @@ def test_restored_peer_waits_for_majority(embedded: Cluster, tmp_path: Path, cap
 
 def test_refuses_restore_while_old_peer_runs(tmp_path: Path) -> None:
     """The new cluster has another id, address and key, so nothing else would keep both from accepting writes."""
-    with Cluster(tmp_path / "old", "ab", has_keys=True) as old:
+    with EmbeddedCluster(tmp_path / "old", "ab", has_keys=True) as old:
         old.start(KeyValue)
         options = ("-u", old.urls["a"], "-k", old.options()["secret"], "--keys", old.options("reader")["keys"])
         succeeds("backup", *options, "--timeout", str(WAIT_TIMEOUT_S), file := tmp_path / "backup")
@@ -225,7 +227,7 @@ def test_empty_peer_explains_joining_old_cluster(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # With five members, the old cluster keeps its quorum without a and b.
-    with Cluster(tmp_path / "data", "abcde") as cluster:
+    with EmbeddedCluster(tmp_path / "data", "abcde") as cluster:
         config = write_config(tmp_path, [*cluster.urls.items()], secret=cluster.options()["secret"])
         options = ("-c", config, "--timeout", str(WAIT_TIMEOUT_S))
         cluster.start(KeyValue)
@@ -249,7 +251,7 @@ def test_empty_peer_explains_joining_old_cluster(
         wait_for(lambda: remedy() == "First resolve the peers that belong to another cluster.", "the remedy")
 
 
-def test_old_members_cannot_overwrite_recovered_peer(embedded: Cluster) -> None:
+def test_old_members_cannot_overwrite_recovered_peer(embedded: EmbeddedCluster) -> None:
     """The two others return with their data, elect a leader, and replicate to the survivor's address."""
     for peer_id in "abc":
         embedded[peer_id][0].refresh()
@@ -266,7 +268,7 @@ def test_old_members_cannot_overwrite_recovered_peer(embedded: Cluster) -> None:
     assert (store.get("key"), embedded.raft("a").engine.raft.current_term) == ("new", term)
 
 
-def test_clients_outlive_recovery(embedded: Cluster) -> None:
+def test_clients_outlive_recovery(embedded: EmbeddedCluster) -> None:
     client, observer = embedded.client(), embedded.observer(local := KeyValue())
     client.apply(KeyValue.put, "key", "kept")
     watches = [KeyValue.watch(client, timeout=WAIT_TIMEOUT_S), local.watch(observer, timeout=WAIT_TIMEOUT_S)]
@@ -292,7 +294,7 @@ def test_clients_outlive_recovery(embedded: Cluster) -> None:
     assert (local.get("key"), local.get("other")) == ("kept", "new")
 
 
-def test_recover_never_repeats_revisions_or_tokens(embedded: Cluster) -> None:
+def test_recover_never_repeats_revisions_or_tokens(embedded: EmbeddedCluster) -> None:
     embedded.peers["a"].close()
     peer, store = embedded["b"]
     with peer.lock("lock") as lock:
@@ -379,7 +381,7 @@ def test_prints_state(backup: Backup) -> None:
     assert records("state", "--backup", backup.file, "Shop.notes")[0]["value"] == "n" * 1000 + "!" + "?" * 200_000
 
 
-def test_json_escapes_lone_surrogate(embedded: Cluster) -> None:
+def test_json_escapes_lone_surrogate(embedded: EmbeddedCluster) -> None:
     embedded.client().apply(KeyValue.put, "name", os.fsdecode(b"\x80"))
     assert rb'"\udc80"' in succeeds("state", "--json", "--timeout", str(WAIT_TIMEOUT_S))
 

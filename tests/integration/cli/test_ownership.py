@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from support.command import run_command, write_config
-from support.embedded import Cluster
+from support.embedded import EmbeddedCluster
 from support.local_cluster import wait_for
 from zmqraft import KeyValue
 from zmqraft.cli.keys import create_key
@@ -58,7 +58,7 @@ def test_init_ignores_strict_umask(tmp_path: Path) -> None:
 
 
 def test_data_belongs_to_service(home: Path) -> None:
-    with Cluster(home / "data", "a") as cluster:
+    with EmbeddedCluster(home / "data", "a") as cluster:
         config = write_config(home, [*cluster.urls.items()], secret=cluster.options()["secret"])
         peer, store = cluster.start(KeyValue)
         peer.apply(store.put, "color", "red")

@@ -7,18 +7,18 @@ from pathlib import Path
 
 import pytest
 
-from support.embedded import Cluster
+from support.embedded import EmbeddedCluster
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Cluster]:
+def cluster(tmp_path: Path) -> Iterator[EmbeddedCluster]:
     """The members a, b and c."""
-    with Cluster(tmp_path) as cluster:
+    with EmbeddedCluster(tmp_path) as cluster:
         yield cluster
 
 
 @pytest.fixture
-def single(tmp_path: Path) -> Iterator[Cluster]:
+def single(tmp_path: Path) -> Iterator[EmbeddedCluster]:
     """The only member, a."""
-    with Cluster(tmp_path, "a") as cluster:
+    with EmbeddedCluster(tmp_path, "a") as cluster:
         yield cluster

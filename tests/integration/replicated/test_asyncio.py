@@ -9,11 +9,11 @@ from collections.abc import Iterator
 import pytest
 
 from support.command import WAIT_TIMEOUT_S
-from support.embedded import Cluster, Item, Shop, TooManyError
+from support.embedded import EmbeddedCluster, Item, Shop, TooManyError
 from zmqraft.asyncio import Client, Observer, Peer
 
 
-def test_calls(cluster: Cluster) -> None:
+def test_calls(cluster: EmbeddedCluster) -> None:
     async def scenario() -> None:
         cluster.start(ids="bc", wait=False)
         async with (
@@ -37,7 +37,7 @@ def test_calls(cluster: Cluster) -> None:
     asyncio.run(asyncio.wait_for(scenario(), WAIT_TIMEOUT_S))
 
 
-def test_blocked_event_loop_stops_no_one_else(cluster: Cluster) -> None:
+def test_blocked_event_loop_stops_no_one_else(cluster: EmbeddedCluster) -> None:
     """The leader keeps running commands, and objects that were read do not change until the next await."""
 
     async def scenario() -> None:
@@ -54,7 +54,7 @@ def test_blocked_event_loop_stops_no_one_else(cluster: Cluster) -> None:
     asyncio.run(scenario())
 
 
-def test_cancelled_calls_do_not_affect_others(single: Cluster) -> None:
+def test_cancelled_calls_do_not_affect_others(single: EmbeddedCluster) -> None:
     async def scenario() -> None:
         peer = single.peer("a", shop := Shop(), Peer, wait=False)
         async with peer.lifespan(None):
@@ -70,7 +70,7 @@ def test_cancelled_calls_do_not_affect_others(single: Cluster) -> None:
     asyncio.run(scenario())
 
 
-def test_leader_callback_runs_in_event_loop(single: Cluster) -> None:
+def test_leader_callback_runs_in_event_loop(single: EmbeddedCluster) -> None:
     async def scenario() -> None:
         event = asyncio.get_running_loop().create_future()
         peer = single.peer("a", Shop(), Peer)
@@ -81,7 +81,7 @@ def test_leader_callback_runs_in_event_loop(single: Cluster) -> None:
     asyncio.run(scenario())
 
 
-def test_other_event_loops(single: Cluster) -> None:
+def test_other_event_loops(single: EmbeddedCluster) -> None:
     """For example, a FastAPI handler without ``async`` that calls `asyncio.run`."""
 
     async def in_other_loop(peer: Peer, shop: Shop, client: Client) -> None:
@@ -117,7 +117,7 @@ async def begin_start(peer: Peer) -> asyncio.Task[None]:
     return starting
 
 
-def test_signal_ends_wait_for_quorum(cluster: Cluster, signals: list[int]) -> None:
+def test_signal_ends_wait_for_quorum(cluster: EmbeddedCluster, signals: list[int]) -> None:
     """uvicorn only records a signal, and acts on it after the application has started."""
 
     async def scenario() -> None:
@@ -134,7 +134,7 @@ def test_signal_ends_wait_for_quorum(cluster: Cluster, signals: list[int]) -> No
 
 
 @pytest.mark.usefixtures("signals")
-def test_keeps_signal_handler_installed_during_start(cluster: Cluster) -> None:
+def test_keeps_signal_handler_installed_during_start(cluster: EmbeddedCluster) -> None:
     async def scenario() -> None:
         starting = await begin_start(cluster.peer("a", Shop(), Peer))
         signal.signal(signal.SIGTERM, handler := lambda *_: None)

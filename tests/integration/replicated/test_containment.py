@@ -11,7 +11,7 @@ import msgpack
 import pytest
 
 from support.applications import KeyValueCluster
-from support.embedded import HOOKS, Cluster, Shop
+from support.embedded import HOOKS, EmbeddedCluster, Shop
 from support.local_cluster import RELAXED_TIMEOUTS, RawClient, wait_for
 from support.process_cluster import SECRET
 from zmqraft import (
@@ -44,7 +44,7 @@ def request(client: RawClient, operation: Operation, secret: str = SECRET) -> Re
     return messages.decode_response(send(client, operation, secret))
 
 
-def test_old_client_fails_only_its_call(cluster: Cluster) -> None:
+def test_old_client_fails_only_its_call(cluster: EmbeddedCluster) -> None:
     """The client's dataclass lacks a required field."""
     cluster.start()
     old_item = make_dataclass("Item", ["count"])
@@ -105,7 +105,7 @@ module.Settings = functools.partial(module.Settings, **{RELAXED_TIMEOUTS})
         assert len(aborts()) == 1
 
 
-def test_failing_timer_does_not_stop_expiry(single: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+def test_failing_timer_does_not_stop_expiry(single: EmbeddedCluster, caplog: pytest.LogCaptureFixture) -> None:
     HOOKS["schedule"], HOOKS["fail"] = lambda shop: shop.call_later(0, shop.call, "fail"), lambda _: min([])
     peer, (shop, store) = single.start(lambda: [Shop(), KeyValue()])
     peer.apply(shop.call, "schedule")
@@ -170,7 +170,7 @@ def test_reader_cannot_freeze_peers(tmp_path: Path) -> None:
         assert cluster.evaluate("a", "time.process_time()") - cpu_seconds < 3
 
 
-def test_reader_cannot_force_snapshots(single: Cluster) -> None:
+def test_reader_cannot_force_snapshots(single: EmbeddedCluster) -> None:
     """Requests for the state neither take snapshots, nor make the leader keep a state for each."""
     peer, shop = single.start()
     member = peer._node.member

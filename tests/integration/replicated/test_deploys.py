@@ -13,7 +13,7 @@ import pytest
 
 from support.applications import KeyValueCluster
 from support.command import WAIT_TIMEOUT_S
-from support.embedded import SECRET, Cluster
+from support.embedded import SECRET, EmbeddedCluster
 from support.local_cluster import admitted, wait_for
 from zmqraft import (
     Client,
@@ -82,7 +82,7 @@ def _await_reports(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zmqraft.replicated.leader.clock.REPORT_INTERVAL", WAIT_TIMEOUT_S)
 
 
-def deploy(cluster: Cluster, cls: type[Replicated], ids: str = "") -> None:
+def deploy(cluster: EmbeddedCluster, cls: type[Replicated], ids: str = "") -> None:
     cluster.start(lambda: {"Counter": cls()}, ids)
 
 
@@ -105,7 +105,7 @@ def test_start_waits_for_the_fix_of_a_failed_upgrade(tmp_path: Path) -> None:
             assert counter.total == 0
 
 
-def test_leader_without_method_hands_over(cluster: Cluster) -> None:
+def test_leader_without_method_hands_over(cluster: EmbeddedCluster) -> None:
     deploy(cluster, Old)
     deploy(cluster, Extended, "c")
     client = cluster.client().options(object="Counter")
@@ -116,7 +116,7 @@ def test_leader_without_method_hands_over(cluster: Cluster) -> None:
     assert client.query(Extended.half) == 1
 
 
-def test_new_leader_waits_for_reports_before_refusing(cluster: Cluster) -> None:
+def test_new_leader_waits_for_reports_before_refusing(cluster: EmbeddedCluster) -> None:
     """Otherwise, calls of new methods would fail after each election of a rolling deploy."""
     deploy(cluster, Old)
     deploy(cluster, Extended, "c")
@@ -132,7 +132,9 @@ def test_new_leader_waits_for_reports_before_refusing(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("is_query", [False, True])
-def test_call_outlasts_failed_handover(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, is_query: bool) -> None:
+def test_call_outlasts_failed_handover(
+    cluster: EmbeddedCluster, monkeypatch: pytest.MonkeyPatch, is_query: bool
+) -> None:
     monkeypatch.setattr("zmqraft.replicated.node.node.REPORT_INTERVAL", 1)
     monkeypatch.setattr("zmqraft.replicated.leader.clock._REPORT_TTL", WAIT_TIMEOUT_S)
     deploy(cluster, Old)
@@ -151,7 +153,7 @@ def test_call_outlasts_failed_handover(cluster: Cluster, monkeypatch: pytest.Mon
     assert "begin" not in vars(transfer)
 
 
-def test_leadership_does_not_bounce(cluster: Cluster) -> None:
+def test_leadership_does_not_bounce(cluster: EmbeddedCluster) -> None:
     """After a rename, no code has both commands. Leadership only moves to the newer code."""
     deploy(cluster, Old)
     deploy(cluster, RenamedCommand, "c")
@@ -167,7 +169,7 @@ def test_leadership_does_not_bounce(cluster: Cluster) -> None:
             client.apply(Old.add)
 
 
-def test_upgrade_waits_for_all_members(cluster: Cluster) -> None:
+def test_upgrade_waits_for_all_members(cluster: EmbeddedCluster) -> None:
     """Meanwhile, a member with the old code serves the old callers."""
     deploy(cluster, Old)
     deploy(cluster, Upgraded, "ab")
@@ -183,7 +185,7 @@ def test_upgrade_waits_for_all_members(cluster: Cluster) -> None:
     assert peer.apply(counter.add) == 101
 
 
-def test_old_code_cannot_write_upgraded_data(single: Cluster) -> None:
+def test_old_code_cannot_write_upgraded_data(single: EmbeddedCluster) -> None:
     deploy(single, Old)
     client = single.client().options(object="Counter")
     client.apply(Old.add)
@@ -214,7 +216,7 @@ class PricesInCents(Prices):
         self.prices["tea"] *= 100
 
 
-def test_old_caller_is_refused_after_upgrade_except_for_retries(single: Cluster) -> None:
+def test_old_caller_is_refused_after_upgrade_except_for_retries(single: EmbeddedCluster) -> None:
     deploy(single, Prices)
     client, observer = single.client().options(object="Counter"), single.observer({"Counter": (old := Prices())})
     watch = client.watch(Prices, "prices")
@@ -239,7 +241,7 @@ def user_class(*fields: Any) -> type:
     return make_dataclass("User", ["name", *fields])
 
 
-def test_client_reads_recorded_default_whichever_code_leads(single: Cluster) -> None:
+def test_client_reads_recorded_default_whichever_code_leads(single: EmbeddedCluster) -> None:
     first, second, third = user_class(), user_class(("plan", str, "free")), user_class(("plan", str, "pro"))
     peer, kv = single.start(KeyValue, types=[first])
     peer.apply(kv.put, "ada", first("Ada"))
@@ -252,7 +254,7 @@ def test_client_reads_recorded_default_whichever_code_leads(single: Cluster) -> 
 @pytest.mark.parametrize("ids", ["a", "abc"])
 def test_code_that_cannot_read_the_data_does_not_start(tmp_path: Path, ids: str) -> None:
     old, new = user_class(), user_class("email")
-    with Cluster(tmp_path, ids) as cluster:
+    with EmbeddedCluster(tmp_path, ids) as cluster:
         peer, kv = cluster.start(KeyValue, types=[old])
         peer.apply(kv.put, "ada", old("Ada"))
         peer.close()
@@ -271,7 +273,7 @@ def test_code_that_cannot_read_the_data_does_not_start(tmp_path: Path, ids: str)
             cluster.observer(KeyValue(), types=[new])
 
 
-def test_removal_is_reported_at_startup(single: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+def test_removal_is_reported_at_startup(single: EmbeddedCluster, caplog: pytest.LogCaptureFixture) -> None:
     deploy(single, Old)
     single.client().options(object="Counter").apply(Old.add)
     assert "lacks stored data" not in caplog.text
@@ -282,7 +284,7 @@ def test_removal_is_reported_at_startup(single: Cluster, caplog: pytest.LogCaptu
 
 
 @pytest.mark.parametrize("magic", [b"\xc1\x01", b"\xc1\x08", b"\xc1\x09"])
-def test_data_of_earlier_builds_is_refused_and_untouched(single: Cluster, magic: bytes) -> None:
+def test_data_of_earlier_builds_is_refused_and_untouched(single: EmbeddedCluster, magic: bytes) -> None:
     directory = single.directory / "a"
     peers = (PeerAddress("a", single.urls["a"]),)
     settings = admitted(Settings(id="a", peers=peers, secret=SECRET.encode(), data=DataSettings(directory)))

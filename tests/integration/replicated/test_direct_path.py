@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from support.command import WAIT_TIMEOUT_S
-from support.embedded import HOOKS, Cluster, Item, Shop, TooManyError
+from support.embedded import HOOKS, EmbeddedCluster, Item, Shop, TooManyError
 from support.local_cluster import wait_for
 from zmqraft import Client, Peer
 from zmqraft import asyncio as aio
@@ -60,13 +60,13 @@ class Caller(contextlib.ExitStack):
         self.callback(thread.join)
         self.callback(self._loop.call_soon_threadsafe, self._loop.stop)
 
-    def connect(self, cluster: Cluster) -> None:
+    def connect(self, cluster: EmbeddedCluster) -> None:
         async def create() -> aio.Client:
             return aio.Client(cluster.urls, **cluster.options())
 
         self._use(self._run(create).result() if self.is_async else Client(cluster.urls, **cluster.options()))
 
-    def join(self, cluster: Cluster, leader_id: str) -> None:
+    def join(self, cluster: EmbeddedCluster, leader_id: str) -> None:
         """Become the member a."""
         cluster.start(ids="bc", wait=False)
         self.target = Shop()
@@ -126,7 +126,7 @@ def gate(monkeypatch: pytest.MonkeyPatch) -> Iterator[Gate]:
     gate.is_open.set()
 
 
-def attach(caller: Caller, cluster: Cluster, role: str) -> None:
+def attach(caller: Caller, cluster: EmbeddedCluster, role: str) -> None:
     """Start the cluster, and open the path. The leader is a, unless that is the caller's role of follower."""
     if role == "client":
         cluster.start()
@@ -138,7 +138,7 @@ def attach(caller: Caller, cluster: Cluster, role: str) -> None:
 
 
 @pytest.mark.parametrize("role", ["client", "leader", "follower"])
-def test_calls_bypass_the_session_until_the_leader_changes(cluster: Cluster, caller: Caller, role: str) -> None:
+def test_calls_bypass_the_session_until_the_leader_changes(cluster: EmbeddedCluster, caller: Caller, role: str) -> None:
     attach(caller, cluster, role)
     session, submitted = caller.handle._channel.session, list[object]()
     submit = session.submit
@@ -164,7 +164,7 @@ def test_calls_bypass_the_session_until_the_leader_changes(cluster: Cluster, cal
 
 @pytest.mark.parametrize("role", ["client", "leader"])
 def test_slow_command_is_sent_again_and_runs_once(
-    cluster: Cluster, caller: Caller, gate: Gate, role: str, monkeypatch: pytest.MonkeyPatch
+    cluster: EmbeddedCluster, caller: Caller, gate: Gate, role: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     set_direct_timeout(monkeypatch, 0.05)
     attach(caller, cluster, role)
@@ -183,7 +183,7 @@ def test_slow_command_is_sent_again_and_runs_once(
     wait_for(leaves_the_path, "a slow call on the direct path")
 
 
-def test_call_fails_over_when_the_connection_is_lost(cluster: Cluster, caller: Caller, gate: Gate) -> None:
+def test_call_fails_over_when_the_connection_is_lost(cluster: EmbeddedCluster, caller: Caller, gate: Gate) -> None:
     cluster.start()
     cluster.elect("a")
     caller.connect(cluster)
@@ -195,7 +195,7 @@ def test_call_fails_over_when_the_connection_is_lost(cluster: Cluster, caller: C
     assert (result.result(WAIT_TIMEOUT_S), caller.apply("add")) == (1, 2)
 
 
-def test_call_times_out(single: Cluster, caller: Caller, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_call_times_out(single: EmbeddedCluster, caller: Caller, monkeypatch: pytest.MonkeyPatch) -> None:
     set_direct_timeout(monkeypatch, 0.05)
     single.start()
     caller.connect(single)
@@ -205,7 +205,9 @@ def test_call_times_out(single: Cluster, caller: Caller, monkeypatch: pytest.Mon
     assert caller.apply("add") == 1
 
 
-def test_call_waits_for_a_lagging_replica(cluster: Cluster, caller: Caller, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_call_waits_for_a_lagging_replica(
+    cluster: EmbeddedCluster, caller: Caller, monkeypatch: pytest.MonkeyPatch
+) -> None:
     set_direct_timeout(monkeypatch, 0.05)
     attach(caller, cluster, "follower")
     with cluster.stalled("a"):
@@ -218,7 +220,7 @@ def test_call_waits_for_a_lagging_replica(cluster: Cluster, caller: Caller, monk
 
 
 def test_close_fails_the_call_and_closes_the_connection(
-    single: Cluster, caller: Caller, gate: Gate, monkeypatch: pytest.MonkeyPatch
+    single: EmbeddedCluster, caller: Caller, gate: Gate, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if not caller.is_async:
         set_direct_timeout(monkeypatch, 0.2)
@@ -232,7 +234,9 @@ def test_close_fails_the_call_and_closes_the_connection(
     assert connection.closed
 
 
-def test_idle_path_returns_its_resources(single: Cluster, caller: Caller, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_path_returns_its_resources(
+    single: EmbeddedCluster, caller: Caller, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(direct, "_IDLE_TIMEOUT", 0.2)
     single.start()
     caller.connect(single)
@@ -242,7 +246,7 @@ def test_idle_path_returns_its_resources(single: Cluster, caller: Caller, monkey
     wait_for(lambda: caller.path._connection is None, "the connection to close")
 
 
-def test_concurrent_callers_get_their_own_results(single: Cluster, caller: Caller) -> None:
+def test_concurrent_callers_get_their_own_results(single: EmbeddedCluster, caller: Caller) -> None:
     single.start()
     caller.connect(single)
     totals = []
@@ -251,7 +255,7 @@ def test_concurrent_callers_get_their_own_results(single: Cluster, caller: Calle
     assert sorted(totals) == [*range(1, 151)]
 
 
-def test_cancelled_call_keeps_its_result_from_the_next(single: Cluster, gate: Gate) -> None:
+def test_cancelled_call_keeps_its_result_from_the_next(single: EmbeddedCluster, gate: Gate) -> None:
     with Caller(is_async=True) as caller:
         single.start()
         caller.connect(single)
@@ -285,7 +289,7 @@ def call_with_handler(call: Callable[[], object], number: int, handler: Callable
 
 @pytest.mark.parametrize("role", ["client", "leader"])
 @pytest.mark.parametrize("is_interrupt", [True, False])
-def test_signal_handler_can_run_anywhere(single: Cluster, role: str, is_interrupt: bool) -> None:
+def test_signal_handler_can_run_anywhere(single: EmbeddedCluster, role: str, is_interrupt: bool) -> None:
     peer, shop = single.start()
     handle: Any = (single.client() if role == "client" else peer).options(timeout=math.inf)
     target, path = Shop if role == "client" else shop, handle._channel.driver.direct_path
@@ -307,7 +311,7 @@ def test_signal_handler_can_run_anywhere(single: Cluster, role: str, is_interrup
 
 
 @pytest.mark.parametrize("closes_path", [False, True])
-def test_other_threads_continue_during_signal_handler(single: Cluster, closes_path: bool) -> None:
+def test_other_threads_continue_during_signal_handler(single: EmbeddedCluster, closes_path: bool) -> None:
     peer, shop = single.start()
     handle: Any = peer.options(timeout=math.inf)
     path = handle._channel.driver.direct_path

@@ -12,7 +12,7 @@ import pytest
 
 import zmqraft.asyncio
 from support.command import WAIT_TIMEOUT_S
-from support.embedded import SECRET, Cluster, Item, Shop
+from support.embedded import SECRET, EmbeddedCluster, Item, Shop
 from support.local_cluster import wait_for
 from zmqraft import ClosedError, ConfigurationError, Observer, RequestTimeoutError
 
@@ -37,7 +37,7 @@ def check_reads_raise(shop: Shop, error: type[Exception], message: str) -> None:
 
 
 @pytest.fixture
-def stopped(cluster: Cluster) -> Cluster:
+def stopped(cluster: EmbeddedCluster) -> EmbeddedCluster:
     """A cluster that has stored three pens, and whose members are all down."""
     peer, shop = cluster.start()
     peer.apply(shop.put, Item("pen", 3))
@@ -46,7 +46,7 @@ def stopped(cluster: Cluster) -> Cluster:
     return cluster
 
 
-def test_read_raises_before_start_and_after_failed_start(single: Cluster) -> None:
+def test_read_raises_before_start_and_after_failed_start(single: EmbeddedCluster) -> None:
     (single.directory / "file").touch()
     peer = single.peer("a", shop := Shop(), data_dir=single.directory / "file")
     check_reads_raise(shop, ClosedError, "not started")
@@ -55,7 +55,7 @@ def test_read_raises_before_start_and_after_failed_start(single: Cluster) -> Non
     check_reads_raise(shop, ClosedError, "closed")
 
 
-def test_read_times_out_without_quorum(stopped: Cluster) -> None:
+def test_read_times_out_without_quorum(stopped: EmbeddedCluster) -> None:
     options: dict[str, Any] = {"wait": False, "timeout": 0.01}
     member, standby, observed = Shop(), Shop(), Shop()
     stopped.enter_context(stopped.peer("a", member, **options))
@@ -72,7 +72,7 @@ def test_read_times_out_without_quorum(stopped: Cluster) -> None:
     wait_for(names_cause, "the error to name a missing member")
 
 
-def test_reads_and_callbacks_wait_for_catch_up(stopped: Cluster) -> None:
+def test_reads_and_callbacks_wait_for_catch_up(stopped: EmbeddedCluster) -> None:
     peer, totals = stopped.peer("a", shop := Shop(), wait=False), queue.Queue[int]()
     peer.on("leader", lambda *_: totals.put(shop.total))
     watch = peer.watch(shop.items)
@@ -84,7 +84,7 @@ def test_reads_and_callbacks_wait_for_catch_up(stopped: Cluster) -> None:
 
 
 @pytest.mark.parametrize("cls", [zmqraft.Peer, zmqraft.asyncio.Peer])
-def test_start_times_out_with_reason(cluster: Cluster, cls: Any) -> None:
+def test_start_times_out_with_reason(cluster: EmbeddedCluster, cls: Any) -> None:
     async def start(node: str, timeout: float) -> None:
         peer = cluster.peer(node, shop := Shop(), cls, wait=False)
         await (peer.start(timeout=timeout) or asyncio.sleep(0))
@@ -97,13 +97,13 @@ def test_start_times_out_with_reason(cluster: Cluster, cls: Any) -> None:
     asyncio.run(start("a", WAIT_TIMEOUT_S))
 
 
-def test_close_ends_waiting_read(stopped: Cluster) -> None:
+def test_close_ends_waiting_read(stopped: EmbeddedCluster) -> None:
     with ThreadPoolExecutor() as threads, stopped.peer("a", shop := Shop(), wait=False, timeout=None):
         total = threads.submit(lambda: shop.total)
     assert isinstance(total.exception(), ClosedError)
 
 
-def test_read_never_blocks_thread_of_the_library(stopped: Cluster) -> None:
+def test_read_never_blocks_thread_of_the_library(stopped: EmbeddedCluster) -> None:
     _, shop = stopped.start(ids="a", wait=False, timeout=None)
     errors = queue.Queue[str]()
 
@@ -117,7 +117,7 @@ def test_read_never_blocks_thread_of_the_library(stopped: Cluster) -> None:
     assert "has not caught up with the cluster yet" in errors.get(timeout=WAIT_TIMEOUT_S)
 
 
-def test_asyncio_read_raises_at_once_and_works_after_refresh(stopped: Cluster) -> None:
+def test_asyncio_read_raises_at_once_and_works_after_refresh(stopped: EmbeddedCluster) -> None:
     async def main() -> None:
         async with stopped.peer("a", shop := Shop(), zmqraft.asyncio.Peer, wait=False) as peer:
             check_reads_raise(shop, RequestTimeoutError, r"await peer\.refresh\(\)")

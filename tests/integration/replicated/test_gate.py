@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from support.command import WAIT_TIMEOUT_S
-from support.embedded import Cluster
+from support.embedded import EmbeddedCluster
 from support.local_cluster import wait_for
 from zmqraft import (
     JobQueue,
@@ -152,7 +152,7 @@ def test_code_sees_only_data_of_its_version(tmp_path: Any, kind: str, cls: type,
             peer = stack.enter_context(cluster.peer("a", instance := codes[version]()))
         return access(peer, version, instance)
 
-    with Cluster(tmp_path, "abc" if kind == "member" else "a") as cluster:
+    with EmbeddedCluster(tmp_path, "abc" if kind == "member" else "a") as cluster:
         peer, instance = cluster.start(codes[1])
         access(peer, 1, instance).put()
         peer, instance = cluster.start(codes[2])

@@ -16,7 +16,7 @@ import pytest
 import zmqraft.asyncio
 from support.applications import KeyValueCluster
 from support.command import WAIT_TIMEOUT_S
-from support.embedded import Cluster
+from support.embedded import EmbeddedCluster
 from support.local_cluster import wait_for
 from support.process import PYTHON, Process
 from support.process_cluster import SECRET
@@ -64,7 +64,7 @@ def empty_executions(peer: Peer, name: str) -> int:
 # --- waiting ----------------------------------------------------------------------------------------------------------
 
 
-def test_every_kind_of_caller_waits_through_a_leader_change(cluster: Cluster) -> None:
+def test_every_kind_of_caller_waits_through_a_leader_change(cluster: EmbeddedCluster) -> None:
     peer, inbox = cluster.start(Inbox)
     cluster.elect("a")
     callers = [cluster["a"], cluster["b"], (cluster.observer(copy := Inbox()), copy), (cluster.client(), Inbox)]
@@ -88,7 +88,7 @@ def test_wait_ends_with_the_error_of_the_command_or_with_the_peer() -> None:
 
 
 @pytest.mark.slow
-def test_idle_waiters_write_nothing(single: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_waiters_write_nothing(single: EmbeddedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Afterward, each gets one item, unless it was cancelled."""
     monkeypatch.setattr("zmqraft.replicated.leader.waiters.WAKEUP_TIMEOUT", WAIT_TIMEOUT_S)
     peer, _ = single.start(Inbox)
@@ -204,14 +204,14 @@ def test_async_worker_holds_no_job_between_two(monkeypatch: pytest.MonkeyPatch) 
     asyncio.run(main())
 
 
-def test_type_parameter_registers_the_payload(single: Cluster) -> None:
+def test_type_parameter_registers_the_payload(single: EmbeddedCluster) -> None:
     single.start(JobQueue[Email])
     (client := single.client()).apply(JobQueue[Email].put, Email("ada"))
     assert drain(JobQueue[Email], client) == [(Email("ada"), 1)]
 
 
 @pytest.mark.parametrize("outdated", ["worker", "leader"])
-def test_undecodable_job_is_set_aside_without_an_attempt(single: Cluster, outdated: str) -> None:
+def test_undecodable_job_is_set_aside_without_an_attempt(single: EmbeddedCluster, outdated: str) -> None:
     peer, jobs = single.start(JobQueue[Email | Report])
     for payload in (Report(1), Email("ada")):
         peer.apply(jobs.put, payload, attempts=1)

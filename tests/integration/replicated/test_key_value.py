@@ -12,7 +12,7 @@ import pytest
 
 import zmqraft.asyncio
 from support.command import WAIT_TIMEOUT_S
-from support.embedded import Cluster, Item, Shop
+from support.embedded import EmbeddedCluster, Item, Shop
 from zmqraft import Change, ClosedError, CommandError, HistoryLostError, KeyValue, Watch, command
 
 KINDS = ("peer", "observer", "client")
@@ -23,7 +23,7 @@ def take(watch: Watch[Any, Any], count: int) -> list[tuple[Any, Any]]:
 
 
 def test_every_caller_sees_put_followed_by_delete(tmp_path: Path) -> None:
-    with Cluster(tmp_path, has_keys=True) as cluster:
+    with EmbeddedCluster(tmp_path, has_keys=True) as cluster:
         peer, kv = cluster.start(KeyValue)
         cluster.elect("a")
         first = peer.apply(kv.put, "services/1", "here")
@@ -40,7 +40,7 @@ def test_every_caller_sees_put_followed_by_delete(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_asyncio_watch_survives_cancellation(single: Cluster, kind: str) -> None:
+def test_asyncio_watch_survives_cancellation(single: EmbeddedCluster, kind: str) -> None:
     async def scenario() -> None:
         kv: Any = KeyValue if kind == "client" else KeyValue()
         caller: Any
@@ -77,7 +77,7 @@ def test_asyncio_watch_survives_cancellation(single: Cluster, kind: str) -> None
     asyncio.run(scenario())
 
 
-def test_continues_across_leader_changes_and_restarts(cluster: Cluster) -> None:
+def test_continues_across_leader_changes_and_restarts(cluster: EmbeddedCluster) -> None:
     cluster.start(KeyValue)
     client, observed = cluster.client(), KeyValue()
     start = client.apply(KeyValue.put, "n", -1)
@@ -99,7 +99,7 @@ def test_continues_across_leader_changes_and_restarts(cluster: Cluster) -> None:
         assert [result.result() for result in results] == [[("n", number) for number in range(15)]] * 2
 
 
-def test_slow_watcher_catches_up_until_compaction(single: Cluster) -> None:
+def test_slow_watcher_catches_up_until_compaction(single: EmbeddedCluster) -> None:
     peer, kv = single.start(KeyValue)
     values = {f"{number:02}": bytes([number]) * 50_000 for number in range(20)}
     watch = kv.watch(peer, revision=peer.apply(kv.put, "00", 0), timeout=WAIT_TIMEOUT_S)
@@ -113,7 +113,7 @@ def test_slow_watcher_catches_up_until_compaction(single: Cluster) -> None:
     assert take(KeyValue.watch(single.client(), timeout=WAIT_TIMEOUT_S), 19) == [*values.items()][1:]
 
 
-def test_watch_continues_from_scan(single: Cluster) -> None:
+def test_watch_continues_from_scan(single: EmbeddedCluster) -> None:
     single.start(KeyValue)
     client = single.client()
     revision = client.apply(KeyValue.put, "a", 1)
@@ -133,7 +133,7 @@ class Stalled(KeyValue):
         self._timer[1].cancel()
 
 
-def test_watch_omits_expired_keys_and_their_deletion(single: Cluster) -> None:
+def test_watch_omits_expired_keys_and_their_deletion(single: EmbeddedCluster) -> None:
     peer = single.enter_context(single.peer("a", kv := Stalled()))
     peer.apply(kv.put, "a", "live", ttl=3600)
     revision = peer.apply(kv.put, "b", "plain")
@@ -150,7 +150,7 @@ def test_watch_omits_expired_keys_and_their_deletion(single: Cluster) -> None:
             assert take(watch, 2) == [(key, "new"), (key, None)]
 
 
-def test_watches_any_table(single: Cluster) -> None:
+def test_watches_any_table(single: EmbeddedCluster) -> None:
     peer, shop = single.start()
     client = single.client()
     for name in "abc":
@@ -164,7 +164,7 @@ def test_watches_any_table(single: Cluster) -> None:
         next(peer.watch(shop.items, stop="a", timeout=0.05))
 
 
-def test_changes_continue_after_timeout(single: Cluster) -> None:
+def test_changes_continue_after_timeout(single: EmbeddedCluster) -> None:
     peer, shop = single.start()
     first = next(changes := peer.changes(shop, timeout=0.01))
     with pytest.raises(TimeoutError, match=r"no change of Shop has arrived within 0\.01 s"):
@@ -182,7 +182,7 @@ def test_changes_continue_after_timeout(single: Cluster) -> None:
     asyncio.run(main())
 
 
-def test_rejects_misuse(single: Cluster) -> None:
+def test_rejects_misuse(single: EmbeddedCluster) -> None:
     peer, shop = single.start()
     client = single.client()
     with pytest.raises(TypeError, match="needs a Table"):
@@ -207,7 +207,7 @@ def test_rejects_misuse(single: Cluster) -> None:
         asyncio.run(peer.watch(shop.items).__anext__())
 
 
-def test_lease_deletes_its_keys(single: Cluster) -> None:
+def test_lease_deletes_its_keys(single: EmbeddedCluster) -> None:
     peer, kv = single.start(KeyValue)
     with peer.lease(ttl=60) as lease:
         peer.apply(kv.update, {"ephemeral": 1, "kept": 1}, lease=lease.id)
@@ -217,7 +217,7 @@ def test_lease_deletes_its_keys(single: Cluster) -> None:
     assert kv.items() == {"kept": 2, "last": 3}
 
 
-def test_key_never_vanishes_during_put(single: Cluster) -> None:
+def test_key_never_vanishes_during_put(single: EmbeddedCluster) -> None:
     peer, kv = single.start(KeyValue)
     peer.apply(kv.put, "flag", 0)
     with ThreadPoolExecutor() as pool:

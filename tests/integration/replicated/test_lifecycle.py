@@ -21,7 +21,7 @@ import pytest
 import zmqraft.asyncio
 import zmqraft.server
 from support.command import WAIT_TIMEOUT_S
-from support.embedded import HOOKS, SECRET, Cluster, Shop
+from support.embedded import HOOKS, SECRET, EmbeddedCluster, Shop
 from support.local_cluster import wait_for
 from support.process import open_descriptors
 from zmqraft import ClosedError, ConfigurationError, PeerFailedError, RequestTimeoutError
@@ -68,7 +68,7 @@ class Subject(contextlib.ExitStack):
         self.may_continue.wait(WAIT_TIMEOUT_S)
 
     def create(self, *, has_quorum: bool = True, **options: Any) -> Any:
-        self.cluster = cluster = self.enter_context(Cluster(self.directory, "a" if has_quorum else "abc"))
+        self.cluster = cluster = self.enter_context(EmbeddedCluster(self.directory, "a" if has_quorum else "abc"))
         self.shop, HOOKS["hang"] = Shop(), self._hang
         is_async = self.name.startswith("asyncio")
         module = zmqraft.asyncio if is_async else zmqraft.server if self.is_raft else zmqraft
@@ -141,7 +141,7 @@ def open_files() -> set[str]:
 @pytest.fixture(scope="module", autouse=True)
 def _open_shared_resources(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """The first peer of a process opens some that stay, such as a ZeroMQ context."""
-    with Cluster(tmp_path_factory.mktemp("first"), "a") as cluster:
+    with EmbeddedCluster(tmp_path_factory.mktemp("first"), "a") as cluster:
         cluster.start()
         cluster.client().query(Shop.get_total)
     gc.freeze()  # for fast collections
@@ -333,7 +333,7 @@ def test_failed_start_closes(subject: Subject, tmp_path: Path) -> None:
 
 def test_start_with_unusable_authorized_keys_leaks_nothing(tmp_path: Path) -> None:
     files = open_files()
-    with Cluster(tmp_path, "a", has_keys=True) as cluster:
+    with EmbeddedCluster(tmp_path, "a", has_keys=True) as cluster:
         Keys(tmp_path / "keys" / "a").authorized_path.write_text("not a key")
         with pytest.raises(ConfigurationError, match="authorized"):
             cluster.start()

@@ -19,7 +19,7 @@ import pytest
 
 import zmqraft.asyncio
 from support.command import WAIT_TIMEOUT_S, free_url
-from support.embedded import Cluster
+from support.embedded import EmbeddedCluster
 from support.local_cluster import wait_for
 from support.process import PYTHON, Process
 from zmqraft import (
@@ -230,7 +230,7 @@ def test_holder_and_waiter_survive_leader_change(tmp_path: Path) -> None:
 
 
 def test_keys_protect_locks(tmp_path: Path) -> None:
-    with Cluster(tmp_path, "ab", has_keys=True) as cluster:
+    with EmbeddedCluster(tmp_path, "ab", has_keys=True) as cluster:
         for key, role in (("other", "writer"), ("admin", "admin")):
             create_key(tmp_path / "keys" / key, role)
         cluster.start(list)
@@ -286,7 +286,7 @@ def test_holder_keeps_no_read_pending(peer: Peer, name: str, monkeypatch: pytest
 
 @pytest.mark.slow
 def test_admin_frees_lock_of_revoked_key(tmp_path: Path) -> None:
-    with Cluster(tmp_path, "a", has_keys=True) as cluster:
+    with EmbeddedCluster(tmp_path, "a", has_keys=True) as cluster:
         create_key(tmp_path / "keys" / "admin", "admin")
         cluster.start(list)
         writer, admin = map(cluster.client, ("writer", "admin"))

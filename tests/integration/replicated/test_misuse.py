@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from support.command import free_ports
-from support.embedded import HOOKS, SECRET, Cluster, Item, Shop, timeout_error
+from support.embedded import HOOKS, SECRET, EmbeddedCluster, Item, Shop, timeout_error
 from zmqraft import Client, ClosedError, Observer, Peer, Replicated, command, query
 
 URLS = {"a": "127.0.0.1:8047"}
@@ -63,8 +63,8 @@ def test_rejected_arguments_leave_objects_plain() -> None:
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(tmp_path_factory.mktemp("misuse"), "a") as cluster:
+def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EmbeddedCluster]:
+    with EmbeddedCluster(tmp_path_factory.mktemp("misuse"), "a") as cluster:
         cluster.start()
         yield cluster
 
@@ -92,7 +92,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         (lambda peer, shop: new_peer("a", URLS, shop), "already belongs to a peer; create a new object"),
     ],
 )
-def test_invalid_call_of_peer(running: Cluster, call: Callable[[Peer, Shop], object], message: str) -> None:
+def test_invalid_call_of_peer(running: EmbeddedCluster, call: Callable[[Peer, Shop], object], message: str) -> None:
     peer, shop = running["a"]
     HOOKS["object"] = lambda _: object()
     HOOKS["apply"] = lambda _: peer.apply(shop.add)
@@ -102,7 +102,7 @@ def test_invalid_call_of_peer(running: Cluster, call: Callable[[Peer, Shop], obj
         call(peer, shop)
 
 
-def test_invalid_call_of_client(running: Cluster) -> None:
+def test_invalid_call_of_client(running: EmbeddedCluster) -> None:
     with running.client() as client:
         for wrong in (running.objects["a"].add, Shop.get_total, len):
             with pytest.raises(TypeError, match="needs a @command of a class"):
@@ -113,7 +113,7 @@ def test_invalid_call_of_client(running: Cluster) -> None:
         client.query(Shop.get_total)
 
 
-def test_callback_must_not_wait(single: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+def test_callback_must_not_wait(single: EmbeddedCluster, caplog: pytest.LogCaptureFixture) -> None:
     peer = single.peer("a", shop := Shop())
     peer.on("leader", lambda *_: peer.apply(shop.add))
     with peer:
@@ -128,7 +128,7 @@ def test_timeout_names_unreachable_address() -> None:
             timeout_error(client, lambda caller: caller.query(Shop.get_total), f"{address} refuses connections")
 
 
-def test_watch_rejects_bound_of_other_type(single: Cluster) -> None:
+def test_watch_rejects_bound_of_other_type(single: EmbeddedCluster) -> None:
     peer, shop = single.start()
     peer.apply(shop.put, Item("pen"))
     with pytest.raises(TypeError, match=r"compare b'p' with the key 'pen' of Shop\.items"):

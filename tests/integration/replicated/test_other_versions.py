@@ -17,7 +17,7 @@ from prometheus_client import generate_latest
 
 from support.applications import KeyValueCluster
 from support.command import WAIT_TIMEOUT_S, run_command
-from support.embedded import SECRET, Cluster, Shop
+from support.embedded import SECRET, EmbeddedCluster, Shop
 from support.local_cluster import RawClient, wait_for
 from zmqraft import JobQueue, KeyValue, ObjectLimits
 from zmqraft.cli import status as status_command
@@ -67,7 +67,7 @@ def write_newer_entries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(entries, "encode", lambda *arguments: [newer(each) for each in encode(*arguments)])
 
 
-def command_line(cluster: Cluster, *arguments: str | Path) -> Any:
+def command_line(cluster: EmbeddedCluster, *arguments: str | Path) -> Any:
     return run_command(*arguments, "-u", cluster.urls["a"], "-k", SECRET, "--timeout", str(WAIT_TIMEOUT_S))
 
 
@@ -76,7 +76,7 @@ def assert_refused(result: Any) -> None:
     assert f"has format {NEWER}, but" in result.stderr.decode()
 
 
-def assert_start_is_refused(cluster: Cluster) -> None:
+def assert_start_is_refused(cluster: EmbeddedCluster) -> None:
     def files() -> dict[Path, bytes]:
         return {path: path.read_bytes() for path in (cluster.directory / "a").rglob("*") if path.is_file()}
 
@@ -95,7 +95,9 @@ def assert_start_is_refused(cluster: Cluster) -> None:
 # --- data ---------------------------------------------------------------------------------------------------------
 
 
-def test_newer_entry_is_refused_by_observer_cli_and_restart(single: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_newer_entry_is_refused_by_observer_cli_and_restart(
+    single: EmbeddedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     peer, shop = single.start()
     observer = single.observer(Shop())
     write_newer_entries(monkeypatch)
@@ -112,7 +114,7 @@ def test_newer_entry_is_refused_by_observer_cli_and_restart(single: Cluster, mon
     assert_start_is_refused(single)
 
 
-def test_newer_entry_stops_a_follower(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_newer_entry_stops_a_follower(cluster: EmbeddedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     peer, shop = cluster.start()
     write_newer_entries(monkeypatch)
     with contextlib.suppress(RequestError, PeerFailedError):
@@ -124,7 +126,7 @@ def test_newer_entry_stops_a_follower(cluster: Cluster, monkeypatch: pytest.Monk
     assert [node.replica.failure_count for node in nodes] == [0, 0, 0]
 
 
-def test_newer_snapshot_is_refused_at_startup(single: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_newer_snapshot_is_refused_at_startup(single: EmbeddedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     peer, shop = single.start()
     peer.apply(shop.add)
     with monkeypatch.context() as patch:
@@ -182,7 +184,7 @@ def exchange(client: RawClient, message_type: bytes, *frames: bytes) -> Response
     return messages.decode_response(client.receive()[1:])
 
 
-def test_request_that_is_not_understood_gets_an_error(single: Cluster) -> None:
+def test_request_that_is_not_understood_gets_an_error(single: EmbeddedCluster) -> None:
     peer, shop = single.start()
     cases = []
     # Each of these takes another path through the leader.
@@ -201,7 +203,7 @@ def test_request_that_is_not_understood_gets_an_error(single: Cluster) -> None:
     assert peer.apply(shop.add) == 1
 
 
-def test_watch_with_unknown_operation_raises(single: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watch_with_unknown_operation_raises(single: EmbeddedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     peer, store = single.start(KeyValue)
     peer.apply(store.put, "flag", "old")
     monkeypatch.setitem(messages._NAMES, messages.WatchTable, "Watch")
@@ -210,7 +212,7 @@ def test_watch_with_unknown_operation_raises(single: Cluster, monkeypatch: pytes
         list(changes)
 
 
-def test_newer_response_is_refused(single: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_newer_response_is_refused(single: EmbeddedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     single.start()
     receive = requests._Rpc.receive
     monkeypatch.setattr(requests._Rpc, "receive", lambda rpc, frames, *rest: receive(rpc, [newer(frames[0])], *rest))
@@ -222,7 +224,7 @@ def test_newer_response_is_refused(single: Cluster, monkeypatch: pytest.MonkeyPa
 
 @pytest.mark.parametrize("message_type", [b"zmqraft.later", b"replicated.later"])
 def test_unknown_extension_gets_an_error(tmp_path: Path, message_type: bytes) -> None:
-    with Cluster(tmp_path, "a", has_keys=True) as cluster:
+    with EmbeddedCluster(tmp_path, "a", has_keys=True) as cluster:
         cluster.start()
         with (
             ZmqRaftPeerClient(cluster.urls["a"], **cluster.options("reader")) as client,
@@ -231,7 +233,7 @@ def test_unknown_extension_gets_an_error(tmp_path: Path, message_type: bytes) ->
             client.request_message(message_type)
 
 
-def test_other_unknown_requests_stay_unanswered(single: Cluster) -> None:
+def test_other_unknown_requests_stay_unanswered(single: EmbeddedCluster) -> None:
     single.start()
     secret = SECRET.encode()
     with RawClient(single.urls["a"]) as client:
@@ -261,7 +263,7 @@ def variants(value: Any) -> Iterator[Any]:
 
 
 @pytest.mark.slow
-def test_tools_cope_with_any_status(single: Cluster) -> None:
+def test_tools_cope_with_any_status(single: EmbeddedCluster) -> None:
     peer, (queue, _) = single.start(lambda: [JobQueue(), Shop()])
     peer.apply(queue.put, "job")
     wait_for(lambda: peer._node.member.status()["objects"]["memberFormats"], "the announcement")

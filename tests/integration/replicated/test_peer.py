@@ -19,7 +19,7 @@ import pytest
 
 import zmqraft.asyncio
 from support.command import WAIT_TIMEOUT_S, free_url, run_command, write_config
-from support.embedded import HOOKS, SECRET, Cluster, Item, Shop, TooManyError, timeout_error
+from support.embedded import HOOKS, SECRET, EmbeddedCluster, Item, Shop, TooManyError, timeout_error
 from support.local_cluster import running_cluster, wait_for
 from zmqraft import (
     AccessDeniedError,
@@ -50,7 +50,7 @@ from zmqraft.server.runtime.offline import move_offline
 from zmqraft.storage import SnapshotFile
 
 
-def set_members(cluster: Cluster, urls: dict[str, str]) -> None:
+def set_members(cluster: EmbeddedCluster, urls: dict[str, str]) -> None:
     with ZmqRaftClient([*cluster.urls.items()], secret=SECRET, timeout=WAIT_TIMEOUT_S) as client:
         client.request_config_update(None, [*urls.items()])
 
@@ -64,7 +64,7 @@ def replace_lost_session(observer: Observer, shop: Shop) -> None:
 
 @pytest.mark.parametrize("ids", ["a", "abc"])
 def test_logs_new_cluster_once(tmp_path: Path, caplog: pytest.LogCaptureFixture, ids: str) -> None:
-    with Cluster(tmp_path, ids) as cluster:
+    with EmbeddedCluster(tmp_path, ids) as cluster:
         cluster.start()
         wait_for(lambda: all(f"{each}: created a new, empty cluster" in caplog.text for each in ids), "the warnings")
         cluster.start()
@@ -75,7 +75,7 @@ def test_logs_new_cluster_once(tmp_path: Path, caplog: pytest.LogCaptureFixture,
 # --- calls ------------------------------------------------------------------------------------------------------------
 
 
-def test_concurrent_calls_through_every_peer(cluster: Cluster) -> None:
+def test_concurrent_calls_through_every_peer(cluster: EmbeddedCluster) -> None:
     cluster.start()
 
     def add(number: int) -> int:
@@ -92,7 +92,7 @@ def test_concurrent_calls_through_every_peer(cluster: Cluster) -> None:
         assert (shop.total, len(shop.items)) == (90, 0)
 
 
-def test_client_follows_leader_and_keeps_idempotency(cluster: Cluster) -> None:
+def test_client_follows_leader_and_keeps_idempotency(cluster: EmbeddedCluster) -> None:
     cluster.start()
     cluster.elect("a")
     client = cluster.client()
@@ -107,7 +107,7 @@ def test_client_follows_leader_and_keeps_idempotency(cluster: Cluster) -> None:
     assert client.query(Shop.get_total, factor=2) == 6
 
 
-def test_named_and_nested_objects(single: Cluster) -> None:
+def test_named_and_nested_objects(single: EmbeddedCluster) -> None:
     peer, shops = single.start(lambda: {"today": Shop(), "ever": Shop()})
     today, ever = (single.client().options(object=name) for name in ("today", "ever"))
     settings = ever.nested(Shop, "settings")
@@ -121,7 +121,7 @@ def test_named_and_nested_objects(single: Cluster) -> None:
         single.client().apply(Shop.add)
 
 
-def test_large_values(cluster: Cluster) -> None:
+def test_large_values(cluster: EmbeddedCluster) -> None:
     """They exceed the size of a batch, and of a chunk of the snapshot that an observer copies."""
     cluster.start()
     cluster.elect("a")
@@ -135,7 +135,7 @@ def test_large_values(cluster: Cluster) -> None:
     assert cluster.client().nested(Shop, "settings").query(KeyValue.items) == values
 
 
-def test_calls_wait_for_quorum(cluster: Cluster) -> None:
+def test_calls_wait_for_quorum(cluster: EmbeddedCluster) -> None:
     peer, shop = cluster.start(ids="a", wait=False)
     with ThreadPoolExecutor(1) as thread:
         result = thread.submit(peer.apply, shop.add)
@@ -147,7 +147,7 @@ def test_calls_wait_for_quorum(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("leader_id", ["a", "b"])
-def test_timeouts_fire_while_raft_thread_hangs(cluster: Cluster, leader_id: str) -> None:
+def test_timeouts_fire_while_raft_thread_hangs(cluster: EmbeddedCluster, leader_id: str) -> None:
     peer, shop = cluster.start()
     cluster.elect(leader_id)
     peer.apply(shop.add)
@@ -162,7 +162,7 @@ def test_timeouts_fire_while_raft_thread_hangs(cluster: Cluster, leader_id: str)
     assert once.apply(shop.add) == shop.total == 3
 
 
-def test_peer_never_dials_itself(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_peer_never_dials_itself(cluster: EmbeddedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Behind NAT, its own address may be unreachable. This covers the start, failovers and the loss of the quorum."""
     dialed, connect = defaultdict(set), Driver._connect
 
@@ -193,7 +193,7 @@ def test_client_of_cluster_without_objects(tmp_path: Path) -> None:
                 call()
 
 
-def test_options_keep_idempotency_key(single: Cluster) -> None:
+def test_options_keep_idempotency_key(single: EmbeddedCluster) -> None:
     peer, shop = single.start()
     once = peer.options(idempotency_key="order 1")
     assert once.apply(shop.add, 100) == once.options(timeout=60).apply(shop.add, 100) == 100
@@ -202,7 +202,7 @@ def test_options_keep_idempotency_key(single: Cluster) -> None:
     assert shop.total == 100
 
 
-def test_decorated_commands_keep_their_names(single: Cluster) -> None:
+def test_decorated_commands_keep_their_names(single: EmbeddedCluster) -> None:
     def without_wraps(method: Callable[[Any, int], int]) -> Callable[[Any, int], int]:
         return lambda self, amount: method(self, amount)
 
@@ -222,7 +222,7 @@ def test_decorated_commands_keep_their_names(single: Cluster) -> None:
     assert single.client().apply(Account.deposit, 100) == 100
 
 
-def test_result_outlasts_many_other_calls(single: Cluster) -> None:
+def test_result_outlasts_many_other_calls(single: EmbeddedCluster) -> None:
     async def scenario() -> None:
         async with single.peer("a", shop := Shop(), zmqraft.asyncio.Peer) as peer:
             once = peer.options(idempotency_key="first")
@@ -237,7 +237,7 @@ def test_result_outlasts_many_other_calls(single: Cluster) -> None:
 # --- reads and events -------------------------------------------------------------------------------------------------
 
 
-def test_reading_pins_revision_without_blocking_commands(single: Cluster) -> None:
+def test_reading_pins_revision_without_blocking_commands(single: EmbeddedCluster) -> None:
     peer, shop = single.start()
     with peer.reading(), ThreadPoolExecutor(1) as thread:
         thread.submit(peer.apply, shop.put, Item("pen")).result()
@@ -247,7 +247,7 @@ def test_reading_pins_revision_without_blocking_commands(single: Cluster) -> Non
     assert (shop.total, [*shop.items]) == (1, ["pen"])
 
 
-def test_changes_are_coalesced(single: Cluster) -> None:
+def test_changes_are_coalesced(single: EmbeddedCluster) -> None:
     peer, (shop, other) = single.start(lambda: [Shop(), KeyValue()])
     changes = peer.changes(shop)
     assert next(changes) <= (first := shop.revision)
@@ -264,7 +264,7 @@ def test_changes_are_coalesced(single: Cluster) -> None:
         next(changes)
 
 
-def test_leader_callbacks(cluster: Cluster) -> None:
+def test_leader_callbacks(cluster: EmbeddedCluster) -> None:
     events: dict[str, list[tuple[str | None, str]]] = {peer_id: [(None, "none yet")] for peer_id in "abc"}
     peers = {peer_id: cluster.peer(peer_id, Shop(), wait=False) for peer_id in "abc"}
     for peer_id, peer in peers.items():
@@ -277,7 +277,7 @@ def test_leader_callbacks(cluster: Cluster) -> None:
     assert all(reason for _, reason in one + other)
 
 
-def test_subscribers_get_transactions(single: Cluster) -> None:
+def test_subscribers_get_transactions(single: EmbeddedCluster) -> None:
     peer, shop = single.start(pub=free_url())
     counts = []
     with ZmqRaftSubscriber(single.urls["a"], secret=SECRET) as subscriber:
@@ -287,7 +287,7 @@ def test_subscribers_get_transactions(single: Cluster) -> None:
         wait_for(lambda: any(counts), "the transaction")
 
 
-def test_logs_what_start_waits_for(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+def test_logs_what_start_waits_for(cluster: EmbeddedCluster, caplog: pytest.LogCaptureFixture) -> None:
     cluster.start()
     cluster.close()
     caplog.clear()
@@ -305,7 +305,7 @@ def test_logs_what_start_waits_for(cluster: Cluster, caplog: pytest.LogCaptureFi
     assert not (observer.ready)
 
 
-def test_refresh_waits_for_repair(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_refresh_waits_for_repair(cluster: EmbeddedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The leader commits more after the repair has copied its state."""
     leader, leader_shop = cluster.start()
     cluster.pin_leader("a")
@@ -331,7 +331,7 @@ def test_refresh_waits_for_repair(cluster: Cluster, monkeypatch: pytest.MonkeyPa
         assert total.result() == 3
 
 
-def test_read_never_sees_half_a_command(single: Cluster) -> None:
+def test_read_never_sees_half_a_command(single: EmbeddedCluster) -> None:
     """Another thread reads in the middle of a command that replaces the key."""
     peer, shop = single.start()
     peer.apply(shop.settings.put, "flag", "old")
@@ -350,7 +350,7 @@ def test_read_never_sees_half_a_command(single: Cluster) -> None:
 # --- storage and repair -----------------------------------------------------------------------------------------------
 
 
-def test_only_member_refuses_calls_after_replica_failure(single: Cluster) -> None:
+def test_only_member_refuses_calls_after_replica_failure(single: EmbeddedCluster) -> None:
     """It has nobody to copy the state from, but its log is intact."""
     peer, shop = single.start()
     peer.apply(shop.add)
@@ -360,7 +360,7 @@ def test_only_member_refuses_calls_after_replica_failure(single: Cluster) -> Non
     assert single.start()[1].total == 1
 
 
-def test_log_is_compacted(single: Cluster) -> None:
+def test_log_is_compacted(single: EmbeddedCluster) -> None:
     """The snapshot keeps the state, timers and idempotency keys."""
     HOOKS["later"] = lambda shop: shop.call_later(3600, shop.add)
     peer, shop = single.start(limits=ObjectLimits(history_size=10_000))
@@ -377,7 +377,7 @@ def test_log_is_compacted(single: Cluster) -> None:
 
 @pytest.mark.parametrize("damage", ["none", "missing", "file", "records", "other term"])
 def test_restart_begins_at_deferred_snapshot(
-    single: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, damage: str
+    single: EmbeddedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, damage: str
 ) -> None:
     """Without a usable one, the log is replayed, and is never compacted to the damaged one."""
     peer, shop = single.start()
@@ -409,7 +409,7 @@ def test_restart_begins_at_deferred_snapshot(
     assert (single.raft("a").compact().result(WAIT_TIMEOUT_S) == index) == (damage == "none")
 
 
-def test_log_files_are_limited_by_size(single: Cluster, tmp_path: Path) -> None:
+def test_log_files_are_limited_by_size(single: EmbeddedCluster, tmp_path: Path) -> None:
     peer, shop = single.start()
     for key in "abcde":
         peer.apply(shop.settings.put, key, bytes(7 * 2**20))
@@ -418,7 +418,7 @@ def test_log_files_are_limited_by_size(single: Cluster, tmp_path: Path) -> None:
     assert [*shop.settings] == [*"abcde"]
 
 
-def test_timer_fires_on_next_leader(cluster: Cluster) -> None:
+def test_timer_fires_on_next_leader(cluster: EmbeddedCluster) -> None:
     HOOKS["later"] = lambda shop: shop.call_later(0.3, shop.add)
     peer, shop = cluster.start()
     cluster.elect("a")
@@ -438,7 +438,7 @@ def test_hosted_objects_delete_old_files_by_default(tmp_path: Path) -> None:
         assert raft.settings.old_files_max == 0
 
 
-def test_diverged_replica_is_repaired(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+def test_diverged_replica_is_repaired(cluster: EmbeddedCluster, caplog: pytest.LogCaptureFixture) -> None:
     """The peer keeps voting meanwhile, and writes a snapshot of the right state."""
     peer, shop = cluster.start()
     cluster.pin_leader("b")
@@ -457,7 +457,7 @@ def test_diverged_replica_is_repaired(cluster: Cluster, caplog: pytest.LogCaptur
 # --- workers ----------------------------------------------------------------------------------------------------------
 
 
-def test_standby_worker_takes_over(single: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+def test_standby_worker_takes_over(single: EmbeddedCluster, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO")
     first, shop = single.start()
     with single.peer("a", standby_shop := Shop()) as standby:
@@ -470,14 +470,14 @@ def test_standby_worker_takes_over(single: Cluster, caplog: pytest.LogCaptureFix
     assert single.start()[1].total == 3
 
 
-def test_standby_worker_reports_missing_object(single: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+def test_standby_worker_reports_missing_object(single: EmbeddedCluster, caplog: pytest.LogCaptureFixture) -> None:
     single.start(lambda: [Shop(), KeyValue()])
     with single.peer("a", Shop()):
         assert "a: this code lacks stored data: object KeyValue" in caplog.text
 
 
 def test_failed_takeover_is_logged_once(
-    single: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    single: EmbeddedCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("zmqraft.replicated.node.node._TAKEOVER_INTERVAL", 0.01)
     attempts = threading.Semaphore(0)
@@ -493,7 +493,7 @@ def test_failed_takeover_is_logged_once(
     assert caplog.messages.count("a: cannot take over: entry 2 is damaged") == 1
 
 
-def test_standby_worker_takes_over_restored_backup(single: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_standby_worker_takes_over_restored_backup(single: EmbeddedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its replica is ahead of that log, and must not be mixed with it."""
     peer, shop = single.start()
     peer.apply(shop.add)
@@ -515,7 +515,7 @@ def test_standby_worker_takes_over_restored_backup(single: Cluster, monkeypatch:
 # --- observers --------------------------------------------------------------------------------------------------------
 
 
-def test_observer_follows_failover(cluster: Cluster) -> None:
+def test_observer_follows_failover(cluster: EmbeddedCluster) -> None:
     peer, shop = cluster.start()
     cluster.elect("b")
     peer.apply(shop.add)
@@ -533,7 +533,7 @@ def test_observer_follows_failover(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("count", [0, 20])
-def test_observer_follows_new_bootstrap(single: Cluster, count: int) -> None:
+def test_observer_follows_new_bootstrap(single: EmbeddedCluster, count: int) -> None:
     """It neither applies the new entries to its old state, nor waits until the new log is as long as the old one."""
     single.start()
     observer = single.observer(observed := Shop())
@@ -547,7 +547,7 @@ def test_observer_follows_new_bootstrap(single: Cluster, count: int) -> None:
     assert observer.apply(observed.add) == observed.total == count + 1
 
 
-def test_observer_follows_recovery(cluster: Cluster) -> None:
+def test_observer_follows_recovery(cluster: EmbeddedCluster) -> None:
     """The survivor lacks entries that the observer has applied."""
     peer, shop = cluster.start()
     observer = cluster.observer(observed := Shop())
@@ -573,7 +573,7 @@ def test_observer_follows_recovery(cluster: Cluster) -> None:
 # --- membership and keys ----------------------------------------------------------------------------------------------
 
 
-def test_all_original_members_are_replaced(single: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+def test_all_original_members_are_replaced(single: EmbeddedCluster, caplog: pytest.LogCaptureFixture) -> None:
     """Peers and observers only have the first member in their lists."""
     first, shop = single.start()
     first.apply(shop.add)
@@ -593,7 +593,7 @@ def test_all_original_members_are_replaced(single: Cluster, caplog: pytest.LogCa
     assert observer.apply(observed.add) == observed.total == 5
 
 
-def test_drop(cluster: Cluster) -> None:
+def test_drop(cluster: EmbeddedCluster) -> None:
     peer, (_, old) = cluster.start(lambda: [Shop(), KeyValue()])
     peer.apply(old.put, "key", 1)
     peer, _ = cluster.start(ids="ab")
@@ -608,7 +608,7 @@ def test_drop(cluster: Cluster) -> None:
 
 
 def test_roles(tmp_path: Path) -> None:
-    with Cluster(tmp_path, has_keys=True) as cluster:
+    with EmbeddedCluster(tmp_path, has_keys=True) as cluster:
         peer, shop = cluster.start(secret=SECRET)
         peer.apply(shop.add)
         assert cluster.client("writer").apply(Shop.add) == 2
@@ -628,7 +628,7 @@ def test_roles(tmp_path: Path) -> None:
 def test_migration_to_keys(tmp_path: Path) -> None:
     """The cluster only knows the unencrypted addresses, but its peers and the observer have keys."""
     plain = {peer_id: free_url() for peer_id in "abc"}
-    with Cluster(tmp_path, has_keys=True) as cluster:
+    with EmbeddedCluster(tmp_path, has_keys=True) as cluster:
         peer, _ = cluster.start(plain=plain)
         for each, objects in map(cluster.__getitem__, "abc"):
             each.apply(objects.add)
@@ -643,7 +643,7 @@ def test_migration_to_keys(tmp_path: Path) -> None:
 
 def test_moved_cluster(tmp_path: Path) -> None:
     """Its log still has the old address, but the processes use the new one."""
-    with Cluster(tmp_path, "a", has_keys=True) as cluster:
+    with EmbeddedCluster(tmp_path, "a", has_keys=True) as cluster:
         peer, _ = cluster.start()
         settings = peer._node.peer.settings
         peer.close()
@@ -659,7 +659,7 @@ def test_moved_cluster(tmp_path: Path) -> None:
             wait_for(lambda: not observer.ready, "the loss of contact")
 
 
-def test_one_wrong_clock_does_not_change_cluster_time(cluster: Cluster) -> None:
+def test_one_wrong_clock_does_not_change_cluster_time(cluster: EmbeddedCluster) -> None:
     """The leader's clock is 30 days ahead. Later, all machines sleep for 8 hours."""
     HOOKS["hours ahead"], slept = lambda shop: round((shop.now.timestamp() - time.time()) / 3600), [0]
     for peer_id, ahead in zip("abc", (30 * 24, 0, 0), strict=True):

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from support.embedded import HOOKS, Cluster, Shop
+from support.embedded import HOOKS, EmbeddedCluster, Shop
 from zmqraft import (
     KeyValue,
     Replicated,
@@ -39,7 +39,7 @@ class Books(Replicated):
         return {key: repr(value) for key, value in self.values.items()}
 
 
-def test_values_survive_snapshot(single: Cluster) -> None:
+def test_values_survive_snapshot(single: EmbeddedCluster) -> None:
     values = {"due": datetime(2030, 1, 1, tzinfo=timezone(timedelta(hours=1))), "seats": bytearray(b"\1\0")}
     peer, books = single.start(Books)
     for key, value in values.items():
@@ -53,7 +53,7 @@ def test_values_survive_snapshot(single: Cluster) -> None:
     assert peer.apply(books.types) == {key: repr(value) for key, value in values.items()}
 
 
-def test_unsupported_value_fails_its_command(single: Cluster) -> None:
+def test_unsupported_value_fails_its_command(single: EmbeddedCluster) -> None:
     peer, (books, _) = single.start(lambda: [Books(), KeyValue()])
     HOOKS["counter"], HOOKS["lock"] = lambda _: collections.Counter("aba"), lambda _: threading.Lock()
     peer.apply(books.store, "words", "counter")
@@ -64,7 +64,7 @@ def test_unsupported_value_fails_its_command(single: Cluster) -> None:
     assert single.observer(observed := Books()).apply(observed.types) == {"words": "Counter({'a': 2, 'b': 1})"}
 
 
-def test_aliased_value_is_refused(single: Cluster) -> None:
+def test_aliased_value_is_refused(single: EmbeddedCluster) -> None:
     peer, books = single.start(Books)
     HOOKS["alias"] = lambda books: books.aliases.setdefault("ada", {"credit": 0})
     with pytest.raises(ValueError, match=r"Books\.\w+: .* the same dict is in two places"):
@@ -72,7 +72,7 @@ def test_aliased_value_is_refused(single: Cluster) -> None:
     assert books.values == books.aliases == {}
 
 
-def test_nested_object_stays_current(single: Cluster) -> None:
+def test_nested_object_stays_current(single: EmbeddedCluster) -> None:
     for value in (1, 2):
         flags = (shop := Shop()).settings
         peer, _ = single.start(lambda shop=shop: shop)

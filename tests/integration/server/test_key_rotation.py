@@ -29,7 +29,7 @@ from zmqraft.server.runtime.peer import ZmqRaft
 pytestmark = pytest.mark.slow
 
 
-class Cluster:
+class RestartableCluster:
     """Running peers, by id."""
 
     def __init__(self, settings: Sequence[Settings]) -> None:
@@ -58,8 +58,8 @@ class Cluster:
 
 
 @contextlib.contextmanager
-def running(settings: Sequence[Settings]) -> Iterator[Cluster]:
-    cluster = Cluster(settings)
+def running(settings: Sequence[Settings]) -> Iterator[RestartableCluster]:
+    cluster = RestartableCluster(settings)
     try:
         for each in settings:
             cluster.start(each.id)

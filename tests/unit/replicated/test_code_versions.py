@@ -287,7 +287,7 @@ def history(seed: int) -> list[Code]:
 # --- the system under test --------------------------------------------------------------------------------------------
 
 
-class Cluster:
+class VersionedLeader:
     """All that the test needs of zmqraft's internals."""
 
     def __init__(self, code: Code) -> None:
@@ -365,7 +365,7 @@ class Case:
         self.random, self.codes = Random(f"case {seed}"), history(seed // CASES_PER_HISTORY)
         #: The last leader, and the last one that had the version of the data.
         self.leader = self.deployed = self.codes[0]
-        self.cluster = Cluster(self.leader)
+        self.cluster = VersionedLeader(self.leader)
         self.items: list[dict[str, Any]] = []
         self.version, self.recorded = 1, dict(self.leader.defaults)
         self.is_one_record = self.leader.spec.container in ("dict", "list")

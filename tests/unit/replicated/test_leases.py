@@ -57,7 +57,7 @@ class Leader(InlineLeader):
         return super().wall_seconds() + self.wall_offset
 
 
-class Cluster:
+class LeaseCluster:
     """A leader, or none, and the processes that use it."""
 
     def __init__(self) -> None:
@@ -128,7 +128,7 @@ class Polled:
 class Process:
     """A `SessionDriver`, and an application that acquires one lease."""
 
-    def __init__(self, cluster: Cluster, terms: Terms) -> None:
+    def __init__(self, cluster: LeaseCluster, terms: Terms) -> None:
         self.cluster = cluster
         self.keeper: LeaseKeeper | None = None
         self.error: BaseException | None = None
@@ -203,14 +203,14 @@ class Process:
 
 
 @pytest.fixture
-def cluster() -> Cluster:
-    return Cluster()
+def cluster() -> LeaseCluster:
+    return LeaseCluster()
 
 
 LEASE = Terms(TTL, 10.0)
 
 
-def test_live_lease_survives_outage(cluster: Cluster) -> None:
+def test_live_lease_survives_outage(cluster: LeaseCluster) -> None:
     process, keeper = cluster.holder(LEASE)
     cluster.has_leader = False
     cluster.run(10 * TTL)
@@ -220,7 +220,7 @@ def test_live_lease_survives_outage(cluster: Cluster) -> None:
     assert cluster.has_lease(keeper.id)
 
 
-def test_live_lease_survives_leader_that_cannot_commit(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_live_lease_survives_leader_that_cannot_commit(cluster: LeaseCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """While its disk hangs, the leader receives no renewals, but its executor keeps running."""
     process, keeper = cluster.holder(LEASE)
     proposals: list[Proposal] = []
@@ -236,7 +236,7 @@ def test_live_lease_survives_leader_that_cannot_commit(cluster: Cluster, monkeyp
     assert (process.is_held, cluster.has_lease(keeper.id)) == (True, True)
 
 
-def test_renewal_overtakes_backlog_of_slow_commands(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_renewal_overtakes_backlog_of_slow_commands(cluster: LeaseCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     holder, _ = cluster.holder()
     # At each step, the leader runs one call of one batch, and sends the others back.
     holder.sends_one_per_step = True
@@ -257,7 +257,9 @@ def test_renewal_overtakes_backlog_of_slow_commands(cluster: Cluster, monkeypatc
 
 
 @pytest.mark.parametrize("timeout", [0, math.inf])
-def test_waits_for_lock_while_disk_is_full(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, timeout: float) -> None:
+def test_waits_for_lock_while_disk_is_full(
+    cluster: LeaseCluster, monkeypatch: pytest.MonkeyPatch, timeout: float
+) -> None:
     """Otherwise, a full disk would end `run_on_one` in the process that has just lost the lock because of it."""
     with monkeypatch.context() as patch:
         patch.setattr(cluster.leader, "request", lambda *_: (Status.REFUSED, refusal(DiskFullError("full"))))
@@ -267,7 +269,7 @@ def test_waits_for_lock_while_disk_is_full(cluster: Cluster, monkeypatch: pytest
     assert process.is_held if timeout else isinstance(process.error, DiskFullError)
 
 
-def test_lease_is_held_until_cluster_reports_expiry(cluster: Cluster) -> None:
+def test_lease_is_held_until_cluster_reports_expiry(cluster: LeaseCluster) -> None:
     process, keeper = cluster.holder(LEASE)
     process.can_send = False
     cluster.run(3 * TTL)
@@ -278,7 +280,7 @@ def test_lease_is_held_until_cluster_reports_expiry(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("term_seconds", [0.1, 0.3, 1.5])
-def test_frequent_elections_do_not_keep_dead_lease(cluster: Cluster, term_seconds: float) -> None:
+def test_frequent_elections_do_not_keep_dead_lease(cluster: LeaseCluster, term_seconds: float) -> None:
     process, keeper = cluster.holder(LEASE)
     process.is_running = False
     while cluster.has_lease(keeper.id):
@@ -288,13 +290,13 @@ def test_frequent_elections_do_not_keep_dead_lease(cluster: Cluster, term_second
 
 
 @pytest.mark.parametrize("offset", [86400.0, -86400.0])
-def test_wall_clock_step_does_not_change_expiry(cluster: Cluster, offset: float) -> None:
+def test_wall_clock_step_does_not_change_expiry(cluster: LeaseCluster, offset: float) -> None:
     process, keeper = cluster.holder(LEASE)
     process.is_running, cluster.leader.wall_offset = False, offset
     assert cluster.run_until(lambda: not cluster.has_lease(keeper.id)) == pytest.approx(TTL, abs=3 * STEP)
 
 
-def test_lease_starts_no_earlier_than_its_request(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lease_starts_no_earlier_than_its_request(cluster: LeaseCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The executor stalls at the start of a round, and the request arrives meanwhile."""
     leader, start_round = cluster.leader, cluster.leader.executor._run_round
 
@@ -310,7 +312,7 @@ def test_lease_starts_no_earlier_than_its_request(cluster: Cluster, monkeypatch:
 
 
 @pytest.mark.parametrize("fault", ["can_send", "can_receive"])
-def test_partitioned_holder_gives_up_before_expiry(cluster: Cluster, fault: str) -> None:
+def test_partitioned_holder_gives_up_before_expiry(cluster: LeaseCluster, fault: str) -> None:
     holder, keeper = cluster.holder()
     waiter = cluster.lock()
     cluster.run(2 * TTL)
@@ -321,7 +323,7 @@ def test_partitioned_holder_gives_up_before_expiry(cluster: Cluster, fault: str)
     cluster.run_until(lambda: waiter.is_held, TTL)
 
 
-def test_late_response_does_not_revive_lock(cluster: Cluster) -> None:
+def test_late_response_does_not_revive_lock(cluster: LeaseCluster) -> None:
     holder, keeper = cluster.holder()
     holder.can_receive = False
     cluster.run(0.85 * TTL)
@@ -331,7 +333,7 @@ def test_late_response_does_not_revive_lock(cluster: Cluster) -> None:
     assert not holder.is_held
 
 
-def test_suspend_counts_against_holder(cluster: Cluster) -> None:
+def test_suspend_counts_against_holder(cluster: LeaseCluster) -> None:
     holder, _ = cluster.holder()
     holder.is_running = False
     cluster.run(TTL)
@@ -339,7 +341,7 @@ def test_suspend_counts_against_holder(cluster: Cluster) -> None:
     assert not holder.is_held
 
 
-def test_never_enters_with_expired_lease(cluster: Cluster) -> None:
+def test_never_enters_with_expired_lease(cluster: LeaseCluster) -> None:
     process = cluster.lock()
     cluster.run_until(lambda: not cluster.is_empty())
     process.can_receive = False
@@ -352,7 +354,7 @@ def test_never_enters_with_expired_lease(cluster: Cluster) -> None:
     cluster.run_until(lambda: process.is_held, TTL)
 
 
-def test_lagging_replica_delays_entry_but_no_renewal(cluster: Cluster) -> None:
+def test_lagging_replica_delays_entry_but_no_renewal(cluster: LeaseCluster) -> None:
     """Otherwise, the process would renew the lease forever without ever entering."""
     process = cluster.lock()
     cluster.run_until(lambda: not cluster.is_empty())
@@ -366,7 +368,7 @@ def test_lagging_replica_delays_entry_but_no_renewal(cluster: Cluster) -> None:
     assert process.is_held
 
 
-def test_waiters_keep_their_order_through_outage(cluster: Cluster) -> None:
+def test_waiters_keep_their_order_through_outage(cluster: LeaseCluster) -> None:
     processes, tokens = [], []
     for _ in range(4):
         processes.append(cluster.lock())
@@ -387,7 +389,7 @@ def test_waiters_keep_their_order_through_outage(cluster: Cluster) -> None:
     cluster.run_until(cluster.is_empty, 1)
 
 
-def test_dead_waiter_leaves_queue(cluster: Cluster) -> None:
+def test_dead_waiter_leaves_queue(cluster: LeaseCluster) -> None:
     _, keeper = cluster.holder()
     dead = cluster.lock()
     cluster.run(1)
@@ -399,7 +401,7 @@ def test_dead_waiter_leaves_queue(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("timeout", [0, 1])
-def test_impatient_caller_gets_lock_of_dead_holder(cluster: Cluster, timeout: float) -> None:
+def test_impatient_caller_gets_lock_of_dead_holder(cluster: LeaseCluster, timeout: float) -> None:
     holder, _ = cluster.holder()
     holder.is_running, early = False, cluster.lock(timeout)
     assert cluster.run_until(lambda: early.error) == pytest.approx(timeout, abs=0.5)
@@ -410,7 +412,7 @@ def test_impatient_caller_gets_lock_of_dead_holder(cluster: Cluster, timeout: fl
 
 
 @pytest.mark.parametrize("timeout", [0, 1, 30])
-def test_timeout_without_leader_is_request_timeout(cluster: Cluster, timeout: float) -> None:
+def test_timeout_without_leader_is_request_timeout(cluster: LeaseCluster, timeout: float) -> None:
     cluster.has_leader = False
     process = cluster.lock(timeout)
     cluster.run_until(lambda: process.error, (timeout or 10) + 1)
@@ -418,7 +420,7 @@ def test_timeout_without_leader_is_request_timeout(cluster: Cluster, timeout: fl
 
 
 @pytest.mark.parametrize("steps", range(3))
-def test_cancelled_attempt_leaves_lock_free(cluster: Cluster, steps: int) -> None:
+def test_cancelled_attempt_leaves_lock_free(cluster: LeaseCluster, steps: int) -> None:
     process = cluster.lock()
     cluster.run(steps * STEP)
     process.resume(KeyboardInterrupt())
@@ -432,7 +434,7 @@ def test_cancelled_attempt_leaves_lock_free(cluster: Cluster, steps: int) -> Non
     assert cluster.is_empty()
 
 
-def test_closing_ends_holding_and_waiting(cluster: Cluster) -> None:
+def test_closing_ends_holding_and_waiting(cluster: LeaseCluster) -> None:
     holder, keeper = cluster.holder()
     waiter = cluster.lock()
     cluster.run(1)
@@ -446,7 +448,7 @@ def test_closing_ends_holding_and_waiting(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("releases", [True, False])
-def test_broken_lock_passes_on_after_release_or_expiry(cluster: Cluster, releases: bool) -> None:
+def test_broken_lock_passes_on_after_release_or_expiry(cluster: LeaseCluster, releases: bool) -> None:
     holder, keeper = cluster.holder()
     waiter = cluster.lock()
     with pytest.raises(AccessDeniedError, match="needs the role admin"):
@@ -460,7 +462,7 @@ def test_broken_lock_passes_on_after_release_or_expiry(cluster: Cluster, release
     assert (cluster.run_until(lambda: waiter.is_held, TTL + 1) < TTL / 2) == releases
 
 
-def test_lock_cannot_have_a_long_lease(cluster: Cluster) -> None:
+def test_lock_cannot_have_a_long_lease(cluster: LeaseCluster) -> None:
     cluster.call(WRITER, "grant", lease=1, ttl=601.0)
     for lease, ttl in ((1, 1.0), (2, 601.0)):
         with pytest.raises(ValueError, match="to 600"):
@@ -468,7 +470,7 @@ def test_lock_cannot_have_a_long_lease(cluster: Cluster) -> None:
     assert not cluster.has_lease(2)
 
 
-def test_forced_break_removes_requests_of_holders_key(cluster: Cluster) -> None:
+def test_forced_break_removes_requests_of_holders_key(cluster: LeaseCluster) -> None:
     for lease, caller in enumerate((WRITER, WRITER, OTHER, WRITER), 1):
         cluster.call(caller, "acquire", lease=lease, ttl=600.0, name="job", label="x", wait=True)
     live_waiter = cluster.lock()
@@ -482,7 +484,7 @@ def test_forced_break_removes_requests_of_holders_key(cluster: Cluster) -> None:
     cluster.run_until(lambda: live_waiter.is_held)
 
 
-def test_other_writer_cannot_touch_lease(cluster: Cluster) -> None:
+def test_other_writer_cannot_touch_lease(cluster: LeaseCluster) -> None:
     holder, keeper = cluster.holder()
     for method, arguments in {
         "renew": {},
@@ -505,7 +507,7 @@ def test_other_writer_cannot_touch_lease(cluster: Cluster) -> None:
 @pytest.mark.parametrize(
     "arguments", [{"lease": 0}, {"lease": 2**64}, {"lease": "1"}, {"ttl": 0}, {"ttl": math.nan}, {"name": "a\n"}]
 )
-def test_rejects_invalid_request(cluster: Cluster, arguments: dict[str, Any]) -> None:
+def test_rejects_invalid_request(cluster: LeaseCluster, arguments: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match="must be"):
         cluster.call(WRITER, "acquire", **{"lease": 1, "ttl": 1, "name": "a", "label": "x", "wait": True} | arguments)
 

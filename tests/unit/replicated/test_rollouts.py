@@ -113,7 +113,7 @@ def catalog_for(release: Release) -> Catalog:
     return Catalog({"App": App()}, [*classes, sys.modules["rollout_models"].Cat])
 
 
-class Cluster:
+class Deployment:
     """The stored schema and manifests, and the code that each member runs."""
 
     def __init__(self, code: Catalog) -> None:
@@ -157,7 +157,7 @@ def test_refined_annotation_is_accepted(annotations: list[str], is_evaluated: bo
         for text in annotations
     }
     for old in annotations:
-        cluster = Cluster(codes[old])
+        cluster = Deployment(codes[old])
         assert [new for new in annotations if cluster.refusal(codes[new])] == [], f"after {old}"
 
 
@@ -176,27 +176,27 @@ def test_refined_annotation_is_accepted(annotations: list[str], is_evaluated: bo
     ],
 )
 def test_unrelated_type_is_refused(old: str, new: str) -> None:
-    assert "Order.value changes its type" in str(Cluster(order(old)).restart("a", order(new)))
-    assert "Order.value changes its type" in str(Cluster(order(new)).restart("a", order(old)))
+    assert "Order.value changes its type" in str(Deployment(order(old)).restart("a", order(new)))
+    assert "Order.value changes its type" in str(Deployment(order(new)).restart("a", order(old)))
 
 
 def test_refusal_names_each_rename_and_how_to_convert_the_values_of_recipes(models: Any) -> None:
     old = catalog_for({"Parcel": {"weight": Field("int")}, "Notice": {"text": Field("str")}})
     new = catalog_for({"Parcel": {"grams": Field("int")}, "Notice": {"body": Field("str")}})
-    refusal = str(Cluster(old).restart("a", new))
+    refusal = str(Deployment(old).restart("a", new))
     for word in ("grams", "body", "migrate()"):
         assert word in refusal
 
 
 @pytest.mark.parametrize("between", [{"value": Field("int | str")}, {"value": Field("Any")}, {}], ids=str)
 def test_type_can_change_in_two_deploys(between: dict[str, Field]) -> None:
-    cluster = Cluster(order("int"))
+    cluster = Deployment(order("int"))
     for code in (catalog_for({"Order": between}), order("str")):
         assert [cluster.restart(member, code) for member in MEMBERS] == [None] * 3
 
 
 def test_placeholder_of_type_none_can_get_any_type() -> None:
-    assert Cluster(order("None")).restart("a", order("Status | None")) is None
+    assert Deployment(order("None")).restart("a", order("Status | None")) is None
 
 
 def test_enum_that_pydantic_stores_as_its_value_is_accepted(models: Any) -> None:
@@ -204,7 +204,7 @@ def test_enum_that_pydantic_stores_as_its_value_is_accepted(models: Any) -> None
         namespace = {"__module__": __name__, "__annotations__": {"value": annotation}}
         return Catalog({"App": App()}, [type("Order", (models.BaseModel,), namespace, use_enum_values=True)])
 
-    assert Cluster(code(str)).restart("a", code(models.Status)) is None
+    assert Deployment(code(str)).restart("a", code(models.Status)) is None
 
 
 # --- random rollouts --------------------------------------------------------------------------------------------------
@@ -244,10 +244,10 @@ def next_release(release: Release, random: Random) -> Release:
 
 
 def roll_out(random: Random) -> None:
-    """Deploy a series of releases, each compatible with the one before. `Cluster.restart` looks for lockouts."""
+    """Deploy a series of releases, each compatible with the one before. `Deployment.restart` looks for lockouts."""
     release = first_release(random)
     previous = catalog_for(release)
-    cluster = Cluster(previous)
+    cluster = Deployment(previous)
     for _ in range(RELEASE_COUNT):
         candidate = next_release(release, random)
         code = catalog_for(candidate)

@@ -41,7 +41,7 @@ READER = Caller("r", "dashboard", KeyRole.READER)
 CODEC = catalog_of(KeyValue()).definitions["KeyValue"].codec
 
 
-class Cluster:
+class WatchedLog:
     """A log with one table, the `Watches` of its leader, and a caller. Time passes only while the caller waits."""
 
     def __init__(self, entry_size_max: int = 10_000) -> None:
@@ -229,8 +229,8 @@ def summary(changes: list[Change[Any, Any]]) -> list[tuple[int, str, Any]]:
 
 
 @pytest.fixture
-def cluster() -> Cluster:
-    return Cluster()
+def cluster() -> WatchedLog:
+    return WatchedLog()
 
 
 @pytest.fixture
@@ -238,7 +238,7 @@ def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watches, "PAGE_SIZE", 40)
 
 
-def test_yields_contents_then_every_change(cluster: Cluster) -> None:
+def test_yields_contents_then_every_change(cluster: WatchedLog) -> None:
     first = cluster.write({"a/2": 2}, {"a/1": 1, "b": 0})
     watch = cluster.watch("a/")
     assert drain(watch) == [Change("a/1", 1, 0, first), Change("a/2", 2, first, first)]
@@ -246,13 +246,13 @@ def test_yields_contents_then_every_change(cluster: Cluster) -> None:
     assert drain(watch) == [Change("a/3", 3, last - 2, last - 2), Change("a/3", None, last, last, is_deleted=True)]
 
 
-def test_reports_only_last_write_of_transaction_to_key(cluster: Cluster) -> None:
+def test_reports_only_last_write_of_transaction_to_key(cluster: WatchedLog) -> None:
     start = cluster.write({"a": 1})
     cluster.commit([(SPACE, encode_key("a"), None), (SPACE, encode_key("a"), CODEC.encode(2))])
     assert summary(drain(cluster.watch("", start))) == [(start + 1, "a", 2)]
 
 
-def test_resuming_from_any_change_skips_nothing(cluster: Cluster) -> None:
+def test_resuming_from_any_change_skips_nothing(cluster: WatchedLog) -> None:
     cluster.write({"a": 1, "b": 1})
     watch = cluster.watch()
     changes = drain(watch)
@@ -265,7 +265,7 @@ def test_resuming_from_any_change_skips_nothing(cluster: Cluster) -> None:
 
 
 @pytest.mark.usefixtures("small_pages")
-def test_paged_contents_end_at_one_revision(cluster: Cluster) -> None:
+def test_paged_contents_end_at_one_revision(cluster: WatchedLog) -> None:
     keys = [f"{number:02}" for number in range(30)]
     cluster.write(dict.fromkeys(keys, 0))
     watch, copy = cluster.watch(), {}
@@ -286,7 +286,7 @@ def test_is_gapless_or_fails(seed: int, run: int, monkeypatch: pytest.MonkeyPatc
     """With fragments, elections and compaction, a watch only fails if it is behind the start of the log."""
     monkeypatch.setattr("zmqraft.replicated.watch._STREAM_AFTER", run % 4)
     random = Random(f"{seed} {run}")
-    cluster = Cluster(entry_size_max=random.choice((30, 90, 10_000)))
+    cluster = WatchedLog(entry_size_max=random.choice((30, 90, 10_000)))
     keys = [first + second for first in "ab" for second in "123456"]
 
     def transaction() -> dict[str, Any]:
@@ -330,7 +330,7 @@ def test_is_gapless_or_fails(seed: int, run: int, monkeypatch: pytest.MonkeyPatc
         assert summary([change for change in changes if change.mod_revision > after]) == expected
 
 
-def test_compaction_fails_only_watchers_that_lack_changes(cluster: Cluster) -> None:
+def test_compaction_fails_only_watchers_that_lack_changes(cluster: WatchedLog) -> None:
     behind, current = cluster.write({"a": 1}), cluster.write({"a": 2})
     cluster.commit([("other", b"", b"")])
     cluster.compact()
@@ -342,7 +342,7 @@ def test_compaction_fails_only_watchers_that_lack_changes(cluster: Cluster) -> N
             next(watch)
 
 
-def test_upgrade_fails_only_watchers_that_lack_older_changes(cluster: Cluster) -> None:
+def test_upgrade_fails_only_watchers_that_lack_older_changes(cluster: WatchedLog) -> None:
     behind, current = cluster.watch("a", timeout=0.001), cluster.watch("b", timeout=0.001)
     assert drain(behind) == drain(current) == []
     schema = NO_SCHEMA._replace(upgraded_at=cluster.write({"a": 1}) + 1)
@@ -354,7 +354,7 @@ def test_upgrade_fails_only_watchers_that_lack_older_changes(cluster: Cluster) -
 
 
 def test_snapshot_within_fragments_fails_watcher() -> None:
-    cluster = Cluster(entry_size_max=60)
+    cluster = WatchedLog(entry_size_max=60)
     start = cluster.revision
     cluster.write({"a": "x" * 200})
     cluster.compact(cluster.log.last_index - 1)
@@ -362,7 +362,7 @@ def test_snapshot_within_fragments_fails_watcher() -> None:
         next(cluster.watch("", start))
 
 
-def test_short_timeouts_keep_up_with_other_keys(cluster: Cluster) -> None:
+def test_short_timeouts_keep_up_with_other_keys(cluster: WatchedLog) -> None:
     watch = cluster.watch("a", timeout=WATCH_WAIT / 10)
     for _ in range(25):
         cluster.write({"b": cluster.revision})
@@ -374,7 +374,7 @@ def test_short_timeouts_keep_up_with_other_keys(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("new_writes", [0, 2, 5])
-def test_detects_replaced_history(cluster: Cluster, new_writes: int) -> None:
+def test_detects_replaced_history(cluster: WatchedLog, new_writes: int) -> None:
     kept, watch = cluster.write({"a": 0}), cluster.watch()
     next(watch)
     cluster.write({"a": "lost"})
@@ -387,7 +387,7 @@ def test_detects_replaced_history(cluster: Cluster, new_writes: int) -> None:
         next(watch)
 
 
-def test_survives_recovery_that_loses_nothing_it_has_seen(cluster: Cluster) -> None:
+def test_survives_recovery_that_loses_nothing_it_has_seen(cluster: WatchedLog) -> None:
     kept, watch = cluster.write({"a": 0}), cluster.watch()
     next(watch)
     cluster.write({"a": "lost"})
@@ -396,7 +396,7 @@ def test_survives_recovery_that_loses_nothing_it_has_seen(cluster: Cluster) -> N
     assert next(watch).value == "new"
 
 
-def test_refuses_revision_that_a_recovery_has_skipped(cluster: Cluster) -> None:
+def test_refuses_revision_that_a_recovery_has_skipped(cluster: WatchedLog) -> None:
     kept, lost = cluster.write({"a": 0}), cluster.write({"a": "lost"})
     cluster.recover(kept)
     position, store = cluster.states[-1]
@@ -410,7 +410,7 @@ def test_refuses_revision_that_a_recovery_has_skipped(cluster: Cluster) -> None:
         next(cluster.watch(revision=lost))
 
 
-def test_detects_other_origin(cluster: Cluster) -> None:
+def test_detects_other_origin(cluster: WatchedLog) -> None:
     cluster.write({"a": 0})
     next(watch := cluster.watch())
     position, store = cluster.states[-1]
@@ -420,13 +420,13 @@ def test_detects_other_origin(cluster: Cluster) -> None:
         next(watch)
 
 
-def test_rejects_future_revision(cluster: Cluster) -> None:
+def test_rejects_future_revision(cluster: WatchedLog) -> None:
     with pytest.raises(HistoryLostError, match="another history"):
         next(cluster.watch("", cluster.revision + 1))
 
 
 @pytest.mark.parametrize("is_recreated", [False, True])
-def test_dropped_table_fails_watcher(cluster: Cluster, is_recreated: bool) -> None:
+def test_dropped_table_fails_watcher(cluster: WatchedLog, is_recreated: bool) -> None:
     cluster.write({"a": 0})
     drain(watch := cluster.watch())
     cluster.commit([(SPACE, None, None), *[(SPACE, None, True)] * is_recreated])
@@ -434,7 +434,7 @@ def test_dropped_table_fails_watcher(cluster: Cluster, is_recreated: bool) -> No
         next(watch)
 
 
-def test_missing_table_fails_unless_declared(cluster: Cluster) -> None:
+def test_missing_table_fails_unless_declared(cluster: WatchedLog) -> None:
     cluster.commit([("App", b"table", None)])
     with pytest.raises(CommandError, match="no such Table"):
         next(cluster.watch())
@@ -444,7 +444,7 @@ def test_missing_table_fails_unless_declared(cluster: Cluster) -> None:
     assert next(watch).key == "a"
 
 
-def test_undecodable_change_is_not_skipped(cluster: Cluster) -> None:
+def test_undecodable_change_is_not_skipped(cluster: WatchedLog) -> None:
     watch = cluster.watch("", cluster.revision)
     cluster.commit([(SPACE, encode_key("a"), b"\xc1")])
     for _ in range(2):
@@ -452,7 +452,7 @@ def test_undecodable_change_is_not_skipped(cluster: Cluster) -> None:
             next(watch)
 
 
-def test_slow_watcher_holds_one_page(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_watcher_holds_one_page(cluster: WatchedLog, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watches, "PAGE_SIZE", 1000)
     watch = cluster.watch("", cluster.revision)
     for _ in range(100):
@@ -461,7 +461,7 @@ def test_slow_watcher_holds_one_page(cluster: Cluster, monkeypatch: pytest.Monke
     assert max(sizes) < 5
 
 
-def test_short_lived_watch_leaves_no_stream(cluster: Cluster) -> None:
+def test_short_lived_watch_leaves_no_stream(cluster: WatchedLog) -> None:
     """Each abandoned stream would get the next 128 changes."""
     for count in (1, 3):
         watch = cluster.watch("", cluster.revision)
@@ -471,7 +471,7 @@ def test_short_lived_watch_leaves_no_stream(cluster: Cluster) -> None:
         assert not cluster._pending
 
 
-def start_stream(cluster: Cluster) -> Watch[Any, Any]:
+def start_stream(cluster: WatchedLog) -> Watch[Any, Any]:
     """Return a watch that has read enough to ask for a stream."""
     watch = cluster.watch("", cluster.revision, timeout=0.001)
     for _ in range(10):
@@ -481,7 +481,7 @@ def start_stream(cluster: Cluster) -> Watch[Any, Any]:
     return watch
 
 
-def test_streams_changes_up_to_a_limit(cluster: Cluster) -> None:
+def test_streams_changes_up_to_a_limit(cluster: WatchedLog) -> None:
     watch = start_stream(cluster)
     request_count = cluster.request_count
     for number in range(200):
@@ -493,7 +493,7 @@ def test_streams_changes_up_to_a_limit(cluster: Cluster) -> None:
     assert [change.value for change in drain(watch)] == [*range(128, 200)]
 
 
-def test_stream_notices_lost_response(cluster: Cluster) -> None:
+def test_stream_notices_lost_response(cluster: WatchedLog) -> None:
     watch = start_stream(cluster)
     for number in range(3):
         cluster.lost_count = number == 1
@@ -502,7 +502,7 @@ def test_stream_notices_lost_response(cluster: Cluster) -> None:
     assert [change.value for change in drain(watch)] == [0, 1, 2]
 
 
-def test_watchers_share_decoding_and_ignore_other_tables(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watchers_share_decoding_and_ignore_other_tables(cluster: WatchedLog, monkeypatch: pytest.MonkeyPatch) -> None:
     watchers = [cluster.watch(f"{number}/", timeout=0.001) for number in range(100)]
     assert not any(map(drain, watchers))
     wake_count = cluster.wake_count
@@ -516,7 +516,7 @@ def test_watchers_share_decoding_and_ignore_other_tables(cluster: Cluster, monke
     assert next(watchers[7]).value == 1
 
 
-def test_releases_old_state(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_releases_old_state(cluster: WatchedLog, monkeypatch: pytest.MonkeyPatch) -> None:
     """It would keep every record in memory that other tables have replaced since."""
     monkeypatch.setattr(watches, "_STATE_AGE_MAX", 5)
     assert not drain(cluster.watch(timeout=0.001))
@@ -525,7 +525,7 @@ def test_releases_old_state(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -
     assert cluster._watches._state_before.store.revision > cluster.revision - 8
 
 
-def test_equal_watches_share_one_request(cluster: Cluster) -> None:
+def test_equal_watches_share_one_request(cluster: WatchedLog) -> None:
     watchers = [cluster.watch("a", timeout=0.001) for _ in range(100)]
     assert not any(map(drain, watchers))
     assert len(cluster._pending) == 1
@@ -536,7 +536,7 @@ def test_equal_watches_share_one_request(cluster: Cluster) -> None:
     assert summary(drain(watchers[0])) == [(second, "a", [2])]
 
 
-def test_idle_watchers_advance_as_one(cluster: Cluster) -> None:
+def test_idle_watchers_advance_as_one(cluster: WatchedLog) -> None:
     watchers = []
     for number in range(20):
         cluster.write({"other": number})
@@ -551,7 +551,7 @@ def test_rejects_malformed_request(fields: tuple[Any, Any]) -> None:
         messages.decode_request(*messages.encode_request(messages.WatchTable(SPACE, b"", None, *fields)))
 
 
-def add_watches(cluster: Cluster, caller: Caller, stops: list[bytes], revision: int) -> None:
+def add_watches(cluster: WatchedLog, caller: Caller, stops: list[bytes], revision: int) -> None:
     for stop in stops:
         watch = messages.WatchTable(SPACE, b"", stop, revision)
         cluster._watches.add(cast(Any, SimpleNamespace(caller=caller)), watch)
@@ -560,7 +560,7 @@ def add_watches(cluster: Cluster, caller: Caller, stops: list[bytes], revision: 
 @pytest.mark.parametrize("range_count", [1, 100])
 def test_responses_are_built_a_few_at_a_time(range_count: int) -> None:
     """Otherwise, a few KiB of requests for one large value would take gigabytes."""
-    cluster, sizes, peak = Cluster(entry_size_max=10**6), list[int](), 0
+    cluster, sizes, peak = WatchedLog(entry_size_max=10**6), list[int](), 0
     revision = cluster.revision
     cluster.write({"large": bytes(300_000)})
     cluster._watches._respond = lambda request, frame, is_last: sizes.append(len(frame))
@@ -574,7 +574,7 @@ def test_responses_are_built_a_few_at_a_time(range_count: int) -> None:
     assert peak < 3_000_000
 
 
-def test_watches_of_a_key_in_debt_wait_while_others_continue(cluster: Cluster) -> None:
+def test_watches_of_a_key_in_debt_wait_while_others_continue(cluster: WatchedLog) -> None:
     revision, served = cluster.revision, list[Caller]()
     cluster.write({"a": 1})
     cluster._watches._respond = lambda request, frame, is_last: served.append(request.caller)
