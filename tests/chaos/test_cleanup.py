@@ -12,29 +12,9 @@ from chaos.run import VIOLATION, Report
 from support.command import WAIT_TIMEOUT_S, command_lines
 from support.local_cluster import wait_for
 from support.namespaces import missing_for_network
-from support.process import Process
+from support.process import Process, program
 
 CODE = "import sys; from chaos.command import main; sys.exit(main())"
-#: Interrupts a run after its second client has started but before it is registered, and again during the cleanup.
-INTERRUPTED = """
-import os, signal, subprocess
-from chaos.run import main
-
-execute, wait = subprocess.Popen._execute_child, subprocess.Popen.wait
-
-def execute_and_interrupt(self, args, *rest):
-    execute(self, args, *rest)
-    if "asyncio log" in args:
-        subprocess.Popen.wait = interrupt_and_wait
-        os.kill(os.getpid(), signal.SIGTERM)
-
-def interrupt_and_wait(self, timeout=None):
-    os.kill(os.getpid(), signal.SIGTERM)
-    return wait(self, timeout)
-
-subprocess.Popen._execute_child = execute_and_interrupt
-main()
-"""
 
 
 def processes_of(directory: Path) -> list[str]:
@@ -60,7 +40,7 @@ def test_leaves_no_processes_or_mounts(tmp_path: Path, topology: list[str], numb
 
 def test_sigterm_during_process_start(tmp_path: Path) -> None:
     arguments = ["--seed", "1", "--seconds", "30", "--directory", str(tmp_path), "--proxies"]
-    with Process(sys.executable, "-c", INTERRUPTED, *arguments) as process:
+    with Process(sys.executable, program("interrupted_chaos_run"), *arguments) as process:
         assert process.wait(WAIT_TIMEOUT_S) != 0
     wait_for(lambda: not processes_of(tmp_path), "all processes to exit")
     assert Report.read(tmp_path).outcome == VIOLATION

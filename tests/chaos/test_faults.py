@@ -11,20 +11,7 @@ import pytest
 from chaos.faults import Tracer, missing_for
 from support.command import WAIT_TIMEOUT_S
 from support.local_cluster import wait_for
-from support.process import Process
-
-SYNCING = """
-import os, sys, threading
-
-def sync(number):
-    with open(f"{sys.argv[1]}-{number}", "wb", buffering=0) as file:
-        while True:
-            file.write(b"x")
-            os.fdatasync(file.fileno())
-
-for number in range(3):
-    threading.Thread(target=sync, args=(number,)).start()
-"""
+from support.process import Process, program
 
 
 @pytest.mark.skipif(missing_for("slow disk", namespaces=True) is not None, reason="strace cannot attach")
@@ -34,7 +21,7 @@ def test_tracer_releases_process(tmp_path: Path, is_killed: bool) -> None:
     file, output = tmp_path / "file-0", tmp_path / "strace"
     options = ["-e", "trace=fdatasync", "-e", "inject=fdatasync:delay_enter=50ms"]
     for _ in range(10):
-        with Process(sys.executable, "-c", SYNCING, tmp_path / "file") as process:
+        with Process(sys.executable, program("syncing_threads"), tmp_path / "file") as process:
             wait_for(lambda: file.exists() and file.stat().st_size > 1, "a sync")
             with Tracer(process.pid, options, output) as tracer:
                 wait_for(tracer.injected, "a slow sync")

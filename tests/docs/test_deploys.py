@@ -14,52 +14,11 @@ import pytest
 from support.applications import KeyValueCluster
 from support.command import WAIT_TIMEOUT_S, free_url
 from support.local_cluster import wait_for
-from support.process import NEW_CLUSTER_WARNING, PYTHON, run_process
+from support.process import NEW_CLUSTER_WARNING, PYTHON, program_text, run_process
 
 PAGE = (Path(__file__).parents[2] / "docs/deploys.md").read_text(encoding="utf-8")
 PROGRAM, UPGRADE, EXPAND, SWITCH, CONTRACT = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
 BROKEN = UPGRADE.replace("self.charges.migrate(convert)", "pass")
-
-#: Sells, reads and works in threads. Each line of ``events`` is one outcome. Item "a5" always costs 5 dollars.
-LOAD = f"""
-import itertools, time
-objects, stop, events = [shop := Shop()], threading.Event(), open(os.environ["EVENTS"], "a", buffering=1)
-options["timeout"] = {WAIT_TIMEOUT_S}
-
-def note(*event):
-    events.write(json.dumps([node, *event]) + "\\n")
-
-def sell():
-    for dollars in itertools.count(int(time.monotonic() * 1000) * 1000):
-        try:
-            peer.options(timeout=TIMEOUT).apply(shop.sell, f"{{node}}{{dollars}}", dollars)
-            note("sold", 100 * dollars)
-            note("read", 100 * dollars, shop.cents(f"{{node}}{{dollars}}"))
-            note("read", 1200, shop.cents("tea"))
-        except Exception as error:
-            note("error", type(error).__name__, str(error))
-        if stop.wait(0.02):
-            return
-
-def work():
-    for job in shop.charges.consume(peer.options(timeout=TIMEOUT), stop=stop, ttl=2):
-        with job:
-            note("charged", job.payload.in_cents())
-
-def begin():
-    peer.refresh()
-    try:
-        note("read", 1200, shop.cents("tea"))
-    except SchemaError as error:
-        note("error", "SchemaError", str(error))
-    threads.extend(threading.Thread(target=each, daemon=True) for each in (sell, work))
-    return [thread.start() for thread in threads]
-
-def end():
-    return stop.set(), [thread.join() for thread in threads]
-
-threads = []
-"""
 
 
 def application(*changes: str) -> str:
@@ -84,9 +43,14 @@ class Hosts(KeyValueCluster):
             self.evaluate(node, "end()")
         for node in [each for each in nodes if each in self.running]:
             self.kill(node)
-        source = application(*changes) + LOAD.replace('os.environ["EVENTS"]', repr(str(self.directory / "events")))
+        constants = {
+            "EVENTS": str(self.directory / "events"),
+            "TIMEOUT": self.call_timeout,
+            "WAIT_TIMEOUT_S": WAIT_TIMEOUT_S,
+        }
+        source = f"globals().update({constants})\n" + application(*changes) + program_text("fragments/shop_load")
         for node in nodes:
-            self.launch(node, code=f"TIMEOUT = {self.call_timeout}\n{source}", www=self.monitors[node])
+            self.launch(node, code=source, www=self.monitors[node])
         if not self.events("read"):
             self.evaluate("a", "peer.apply(shop.sell, 'tea', 12)")
             # A job that is pending during every deploy.

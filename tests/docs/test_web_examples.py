@@ -13,6 +13,7 @@ import pytest
 from support.applications import ScriptCluster
 from support.command import WAIT_TIMEOUT_S, free_ports
 from support.local_cluster import wait_for
+from support.process import program_text
 from support.web import DJANGO, EXAMPLES, Browser, django_site, documented_arguments, gunicorn, three_hosts
 
 pytestmark = pytest.mark.slow
@@ -97,19 +98,7 @@ def test_rate_limits(cluster: ScriptCluster) -> None:
 
 
 def test_slowapi(cluster: ScriptCluster) -> None:
-    source = """if True:
-        import fastapi, slowapi, zmqraft.contrib.limits
-        from slowapi.util import get_remote_address
-
-        app = fastapi.FastAPI()
-        limiter = slowapi.Limiter(key_func=get_remote_address, storage_uri="zmqraft://local:data")
-        limiter.limiter.storage.connection.start_peer()
-
-        @app.get("/")
-        @limiter.limit("2/day")
-        async def index(request: fastapi.Request): ...
-    """
-    (cluster.directory / "app.py").write_text(source, encoding="utf-8")
+    (cluster.directory / "app.py").write_text(program_text("slowapi_app"), encoding="utf-8")
     (port,) = free_ports(1)
     cluster.python("web", "-m", "uvicorn", "app:app", "--port", str(port)).wait_logged("Uvicorn running")
     assert [Browser().request(port, "GET", "/")[0] for _ in range(3)] == [200, 200, 429]

@@ -27,7 +27,7 @@ import zmqraft.asyncio
 from support.command import WAIT_TIMEOUT_S, free_url
 from support.guests import ASYNCIO, BLOCKING, CLIENTS, SECRET, Guest, settings_of
 from support.local_cluster import wait_for
-from support.process import run_python
+from support.process import run_program
 from zmqraft import Client, ClosedError, KeyValue, Peer
 from zmqraft._logging import LOG_QUEUE, get_logger
 from zmqraft.cli.keys import create_key
@@ -216,33 +216,11 @@ def test_close_gives_up_only_in_signal_handler(monkeypatch: pytest.MonkeyPatch) 
 
 # --- interpreter exit -------------------------------------------------------------------------------------------------
 
-EXIT_PROGRAM = """
-import atexit, os, sys
-from support.guests import ASYNCIO, BLOCKING, Guest
-
-class Late:
-    def __init__(self, name):
-        self.name, self.guest = name, Guest(name, {urls!r}, name)
-        self.guest.call()
-
-    def __del__(self, write=os.write, is_finalizing=sys.is_finalizing):
-        if self.guest.loop is None and is_finalizing():
-            try:
-                self.guest.call()
-            except Exception as error:
-                write(1, f"{{self.name}}: {{error}}\\n".encode())
-            self.guest.close()
-
-# Unlike globals, which the frames of daemon threads can keep alive, this is certain to be collected.
-sys.last_value = [Late(name) for name in BLOCKING + ASYNCIO]
-"""
-
 
 @pytest.fixture(scope="module")
 def exit_output(urls: Urls, tmp_path_factory: pytest.TempPathFactory) -> str:
     """The output of a process that closes nothing, and then uses the blocking classes in ``__del__``."""
-    tests = str(Path(__file__).parent.parent)
-    done = run_python(EXIT_PROGRAM.format(urls=urls), tmp_path_factory.mktemp("exit"), PYTHONPATH=tests)
+    done = run_program("exit_without_close", *urls, cwd=tmp_path_factory.mktemp("exit"))
     assert (done.returncode, "Traceback" in done.stderr) == (0, False), done.stderr
     return done.stdout
 

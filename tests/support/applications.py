@@ -14,51 +14,11 @@ from typing import Any
 
 from support.command import WAIT_TIMEOUT_S, free_url
 from support.namespaces import PORT, NamespaceNetwork
-from support.process import Process
+from support.process import Process, program
 from support.process_cluster import SECRET, ProcessCluster
 
 #: The addresses of the peers a, b and c in the examples.
 _ADDRESSES = ("127.0.0.1:8047", "127.0.0.1:8147", "127.0.0.1:8247")
-
-_SOURCE = """
-import json, logging, os, sys, threading
-from zmqraft import *
-from zmqraft.client import ZmqRaftSubscriber
-
-logging.basicConfig(level="INFO", format="%(asctime)s %(levelname)s %(message)s")
-node, peers, options, code = json.loads(sys.argv[1])
-kv, indexes = KeyValue(), [0]
-objects = [kv]
-exec(code)
-if node == "subscriber":
-    peer = ZmqRaftSubscriber([*peers.values()], **options)
-    threading.Thread(target=lambda: [indexes.append(entry.index) for entry in peer], daemon=True).start()
-elif node == "client":
-    peer = Client([*peers.values()], **options)
-else:
-    options["wait"] = False
-    peer = Peer(node, peers, objects, **options) if node in peers else Observer(peers, objects, **options)
-    peer.start()
-
-def put(key, value, timeout):
-    try:
-        return peer.options(timeout=timeout).apply(KeyValue.put if node == "client" else kv.put, key, value)
-    except RequestTimeoutError:
-        return None
-
-def error_of(function, *arguments):
-    try:
-        function(*arguments)
-    except Exception as error:
-        return repr(error)
-
-def status():
-    return peer._node.peer.status().result()
-
-for line in sys.stdin:
-    print(json.dumps(eval(line)))
-peer.close()
-"""
 
 
 class ScriptCluster(ProcessCluster):
@@ -120,7 +80,7 @@ class KeyValueCluster(ProcessCluster):
                 own["pub"] = f"tcp://{self.network.name(node)}:{PORT + 1}"
         arguments = json.dumps([node, {each: self.urls[each] for each in listed or self.urls}, own | options, code])
         prefix = self.network.prefix(node) if self.network else ()
-        return self.adopt(node, Process(*prefix, sys.executable, "-u", "-c", _SOURCE, arguments))
+        return self.adopt(node, Process(*prefix, sys.executable, "-u", program("key_value_node"), arguments))
 
     def roll(self, code: str) -> None:
         """Deploy code to one peer after the other."""

@@ -167,8 +167,26 @@ def run_python(code: str, cwd: Path, **env: str) -> subprocess.CompletedProcess[
 
     ``cwd`` should not be the checkout: ``-c`` puts it on the path, where it would hide an installed zmqraft.
     """
-    unset = {name: None for name in os.environ if name.startswith("ZMQRAFT_")}
-    return run_process(sys.executable, "-c", code, cwd=cwd, env=unset | env)
+    return run_process(sys.executable, "-c", code, cwd=cwd, env=_unset_zmqraft_variables() | env)
+
+
+def program(name: str) -> Path:
+    """Return the path of a program in tests/programs. ``name`` has no suffix."""
+    return Path(__file__).parents[1] / "programs" / f"{name}.py"
+
+
+def program_text(name: str) -> str:
+    """Return the source of a `program`, for tests that execute it as a part of another one."""
+    return program(name).read_text(encoding="utf-8")
+
+
+def run_program(name: str, *arguments: object, cwd: Path) -> subprocess.CompletedProcess[str]:
+    """Run a `program` without the inherited ZMQRAFT_* variables."""
+    return run_process(sys.executable, program(name), *map(str, arguments), cwd=cwd, env=_unset_zmqraft_variables())
+
+
+def _unset_zmqraft_variables() -> dict[str, str | None]:
+    return {name: None for name in os.environ if name.startswith("ZMQRAFT_")}
 
 
 def disk_usage_mib(directory: Path) -> float:

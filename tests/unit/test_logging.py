@@ -16,7 +16,7 @@ import pytest
 import zmqraft
 from support.command import WAIT_TIMEOUT_S, free_url
 from support.local_cluster import wait_for
-from support.process import PYTHON
+from support.process import PYTHON, program, run_checked, run_process
 from zmqraft import Client, KeyValue, Peer
 from zmqraft._logging import LOG_QUEUE, get_logger
 
@@ -88,56 +88,26 @@ def test_caplog_sees_other_threads_at_once(caplog: pytest.LogCaptureFixture) -> 
     assert seen == ["hello"]
 
 
-@pytest.mark.parametrize("ending", ["pass", "peer.close(); os._exit(0)"])
+@pytest.mark.parametrize("ending", ["exit", "os._exit"])
 def test_slow_handler_gets_last_records(tmp_path: Path, ending: str) -> None:
-    program = f"""
-import logging, os, threading, time
-from zmqraft import KeyValue, Peer, _logging
-_logging.LogQueue.flush.__defaults__ = ({WAIT_TIMEOUT_S},)
-(peer := Peer("a", dict(a={free_url()!r}), KeyValue(), data_dir={str(tmp_path)!r}, secret="s")).start()
-if {ending == "pass"}:
-    peer.close()
-logging.lastResort.addFilter(lambda record: time.sleep(0.3) or True)
-(thread := threading.Thread(target=_logging.get_logger("zmqraft.test").error, args=["last words"])).start()
-thread.join()
-{ending}
-"""
-    assert b"last words" in subprocess.run([*PYTHON, "-c", program], capture_output=True, check=True).stderr
+    done = run_process(*PYTHON, program("slow_log_handler"), ending, free_url(), tmp_path, str(WAIT_TIMEOUT_S))
+    assert done.returncode == 0, done.stderr
+    assert "last words" in done.stderr
 
 
 def test_fork_waits_for_handler() -> None:
     """The child would inherit the locks that the handler holds, such as that of a buffered stream."""
-    program = f"""
-import logging, os, threading, time, warnings
-from zmqraft import _logging
-warnings.filterwarnings("ignore", "This process .* is multi-threaded")
-_logging._CLOSE_WAIT = {WAIT_TIMEOUT_S}
-lock, entered = threading.Lock(), threading.Event()
-def emit(record):
-    with lock:
-        entered.set()
-        time.sleep(0.3)
-logging.lastResort.emit = emit
-_logging.get_logger("zmqraft.test").error("first")
-entered.wait()
-if os.fork() == 0:
-    os._exit(lock.locked())
-assert os.wait()[1] == 0
-entered.clear()
-_logging.get_logger("zmqraft.test").error("second")
-assert entered.wait({WAIT_TIMEOUT_S})
-"""
-    subprocess.run([*PYTHON, "-c", program], check=True)
+    run_checked(*PYTHON, program("fork_during_logging"), str(WAIT_TIMEOUT_S))
 
 
 def test_multiprocessing_child_keeps_last_records() -> None:
-    program = """
+    code = """
 import logging, multiprocessing, time
 from zmqraft import _logging
 logging.lastResort.addFilter(lambda record: time.sleep(0.3) or True)
 multiprocessing.get_context("fork").Process(target=_logging.get_logger("zmqraft.test").error, args=["last"]).start()
 """
-    assert b"last\n" in subprocess.run([*PYTHON, "-c", program], capture_output=True, check=True).stderr
+    assert b"last\n" in subprocess.run([*PYTHON, "-c", code], capture_output=True, check=True).stderr
 
 
 def server_command(tmp_path: Path, url: str) -> list[str]:

@@ -13,7 +13,7 @@ import zmq
 import zmqraft.asyncio
 from support.embedded import EmbeddedCluster
 from support.local_cluster import running_cluster
-from support.process import run_python
+from support.process import program, run_python
 from zmqraft import KeyValue
 from zmqraft.errors import ConfigurationError
 from zmqraft.protocol import outgoing
@@ -29,23 +29,8 @@ for name in ("O_DIRECTORY", "fchmod", "fdatasync", "fork", "geteuid", "major", "
     if hasattr(os, name):
         delattr(os, name)
 """
-CLIENTS = """
-import asyncio
-import zmqraft.asyncio
-import zmqraft.cli.commands, zmqraft.cli.status, zmqraft.common, zmqraft.monitor, zmqraft.utils
-from zmqraft.protocol import new_request_id
-from zmqraft.client import ZmqRaftClient
-
-with ZmqRaftClient({url!r}, secret="sekret") as client:
-    print(client.request_update(new_request_id(), b"one"))
-
-async def main():
-    async with zmqraft.asyncio.ZmqRaftClient({url!r}, secret="sekret") as client:
-        print(await client.request_update(new_request_id(), b"two"))
-
-asyncio.run(main())
-"""
-WINDOWS_CLIENT = """
+#: Runs a program with ``arguments`` as its command line.
+RUN_PROGRAM = """
 import runpy
 sys.argv = {arguments!r}
 runpy.run_path(sys.argv[0], run_name="__main__")
@@ -58,7 +43,8 @@ class WindowsPath(PureWindowsPath):
 
 def test_clients(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 1) as (peer,):
-        done = run_python(WITHOUT_POSIX + CLIENTS.format(url=peer.url), tmp_path)
+        arguments = [str(program("both_clients")), peer.url]
+        done = run_python(WITHOUT_POSIX + RUN_PROGRAM.format(arguments=arguments), tmp_path)
     assert done.returncode == 0, done.stderr
     first, second = map(int, done.stdout.split())
     assert 0 < first < second
@@ -76,14 +62,14 @@ def test_asyncio_client_rejects_proactor_loop(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_program_of_the_windows_job(tmp_path: Path) -> None:
-    program = Path(__file__).parents[1] / "windows_client.py"
+    path = Path(__file__).parents[1] / "windows_client.py"
     with EmbeddedCluster(tmp_path, "a", has_keys=True) as cluster:
         cluster.start(KeyValue)
         key_file = tmp_path / "copied-key"
         key_file.write_bytes((tmp_path / "keys" / "writer").read_bytes())
         key_file.chmod(0o666)  # as Windows reports for every file
-        arguments = [str(program), cluster.urls["a"], str(key_file)]
-        done = run_python(WITHOUT_POSIX + WINDOWS_CLIENT.format(arguments=arguments), tmp_path)
+        arguments = [str(path), cluster.urls["a"], str(key_file)]
+        done = run_python(WITHOUT_POSIX + RUN_PROGRAM.format(arguments=arguments), tmp_path)
     assert done.returncode == 0, done.stderr
     assert "OK (skipped=1)" in done.stderr
 

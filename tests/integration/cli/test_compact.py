@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import textwrap
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -12,42 +11,17 @@ import pytest
 from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_ports, run_command, write_config
 from support.local_cluster import wait_for
 from support.logs import make_entry
+from support.process import program_text
 from zmqraft.protocol import EntryBatch
 from zmqraft.server import build_peer
 from zmqraft.server.config.loading import load_settings
 from zmqraft.storage import FileLog, RaftPersistence, StatePersistence
 
-MACHINE = """
-import zlib
-from zmqraft.api import SnapshotBase, StateMachineBase
-from zmqraft.protocol import EntryBatch
-
-class Lines(StateMachineBase):
-    def __init__(self, level=1):
-        self.level = level
-        self.lines = []
-
-    def apply_entries(self, entries, term):
-        self.lines += [entry.data for entry in entries if entry.is_state]
-
-    def snapshot(self):
-        return zlib.compress(b"\\n".join(self.lines), self.level)
-
-    def restore(self, snapshot):
-        self.lines = zlib.decompress(b"".join(snapshot.chunks())).split(b"\\n")
-
-class Bare(StateMachineBase):
-    def apply_entries(self, entries, term):
-        pass
-
-number = 5
-"""
-
 
 @pytest.fixture
 def machine(tmp_path: Path) -> str:
     path = tmp_path / "lines.py"
-    path.write_text(textwrap.dedent(MACHINE))
+    path.write_text(program_text("line_machines"))
     return f"{path}:Lines"
 
 

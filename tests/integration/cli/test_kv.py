@@ -11,7 +11,7 @@ import pytest
 
 from support.command import WAIT_TIMEOUT_S, assert_fails_in_one_line, free_ports, run_command, write_config
 from support.local_cluster import SECRET, running_cluster
-from support.process import ZMQRAFT, Process, running_peer
+from support.process import ZMQRAFT, Process, program_text, running_peer
 from zmqraft import Client, KeyValue, Replicated
 from zmqraft.server.config.loading import load_settings
 from zmqraft.server.runtime.offline import load_class
@@ -123,24 +123,9 @@ def test_cluster_without_objects_is_reported(tmp_path: Path) -> None:
         assert_fails_in_one_line(result, "has no replicated objects")
 
 
-APP = """
-from zmqraft import Replicated, command
-
-
-class Tally(Replicated):
-    def __init__(self):
-        self.total = 0
-
-    @command
-    def add(self, amount):
-        self.total += amount
-        return self.total
-"""
-
-
 def test_run_with_object_option(tmp_path: Path) -> None:
     """The object survives a restart, and anything but a `Replicated` subclass is rejected."""
-    (tmp_path / "tally.py").write_text(APP)
+    (tmp_path / "tally.py").write_text(program_text("tally"))
     config = write_config(tmp_path, [["a", f"tcp://127.0.0.1:{free_ports(1)[0]}"]], secret="store")
     name = f"{tmp_path / 'tally.py'}:Tally"
     tally: Any = load_class(name, Replicated)

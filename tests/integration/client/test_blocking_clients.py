@@ -17,7 +17,7 @@ import zmq
 from support.command import free_ports
 from support.fake_peers import SECRET, FakePeers, fake_peers
 from support.local_cluster import wait_for
-from support.process import run_python
+from support.process import run_program, run_python
 from zmqraft.client import ClientOptions, ZmqRaftClient, ZmqRaftPeerClient, ZmqRaftSubscriber, ZmqSocketBase
 from zmqraft.client.arguments import ClientKeywords, Urls
 from zmqraft.client.io.io_thread import IoThread, RequestFuture
@@ -299,41 +299,10 @@ def test_io_thread_waits_briefly_for_released_threads(resumes: bool, monkeypatch
         assert done.wait(LONG_S)
 
 
-#: A server that repeatedly disconnects while the client is reading.
-DISCONNECT_SCRIPT = """
-import threading
-import time
-
-import zmq
-
-from zmqraft.client.io.sockets import ZmqSocketBase
-
-with zmq.Context() as servers, zmq.Context() as clients:
-    for _ in range(5):
-        router = servers.socket(zmq.ROUTER)
-        router.linger = 0
-        router.sndhwm = 0
-        port = router.bind_to_random_port("tcp://127.0.0.1")
-        with ZmqSocketBase(zmq.DEALER, clients, f"tcp://127.0.0.1:{port}") as client:
-            while not client.try_send([b"hello"]):
-                time.sleep(0.001)
-                client.advance(time.monotonic())
-            identity = router.recv_multipart()[0]
-            for _ in range(200):
-                router.send_multipart([identity, *[b"frame"] * 200])
-            closing = threading.Thread(target=router.close)
-            closing.start()
-            while client.socket.poll(20):
-                client.receive()
-            closing.join()
-print("survived")
-"""
-
-
 class TestSocketBase:
     def test_disconnect_within_message_does_not_abort(self, tmp_path: Path) -> None:
         """libzmq used to abort the process in nearly every run: "Assertion failed: !_more (src/fq.cpp:80)"."""
-        result = run_python(DISCONNECT_SCRIPT, tmp_path)
+        result = run_program("disconnecting_server", cwd=tmp_path)
         assert (result.returncode, result.stdout, result.stderr) == (0, "survived\n", "")
 
     def test_send_fails_without_connection(self) -> None:

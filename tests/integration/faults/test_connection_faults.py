@@ -21,7 +21,7 @@ import zmq
 from support.both_clients import Clients
 from support.command import WAIT_TIMEOUT_S, free_ports
 from support.local_cluster import SECRET, cluster_settings, running_cluster, wait_for
-from support.process import run_python
+from support.process import run_program
 from zmqraft import Client, KeyValue, Observer, Peer
 from zmqraft.cli.options import ClusterAddress
 from zmqraft.client import ZmqRaftClient, ZmqRaftPeerClient, ZmqRaftSubscriber
@@ -312,15 +312,5 @@ def test_doctor_reports_unreachable_member(tmp_path: Path, dns: Resolver) -> Non
 @pytest.mark.parametrize("sockets_max", [1, 2])
 def test_socket_exhaustion_fails_the_attempt(tmp_path: Path, sockets_max: int) -> None:
     """A connection takes three sockets. A monitor without a receiver would deadlock libzmq, hence the subprocess."""
-    code = f"""
-import faulthandler, time, zmq
-from zmqraft.protocol.outgoing import OutgoingConnection
-faulthandler.dump_traceback_later({WAIT_TIMEOUT_S / 2}, exit=True)
-context = zmq.Context()
-context.set(zmq.MAX_SOCKETS, {sockets_max})
-connection = OutgoingConnection(zmq.DEALER, context, "tcp://127.0.0.1:1")
-connection.advance(time.monotonic())
-print(connection.failure.name)
-"""
-    done = run_python(code, tmp_path)
+    done = run_program("socket_exhaustion", sockets_max, WAIT_TIMEOUT_S / 2, cwd=tmp_path)
     assert done.stdout == "NO_SOCKET\n", done.stderr

@@ -13,6 +13,7 @@ import pytest
 from support.applications import KeyValueCluster
 from support.embedded import HOOKS, EmbeddedCluster, Shop
 from support.local_cluster import RELAXED_TIMEOUTS, RawClient, wait_for
+from support.process import program_text
 from support.process_cluster import SECRET
 from zmqraft import (
     AccessDeniedError,
@@ -64,19 +65,7 @@ def test_old_client_fails_only_its_call(cluster: EmbeddedCluster) -> None:
 
 def test_endless_command_is_aborted_once(tmp_path: Path) -> None:
     """Its failure is committed, so that the next leader responds to a retry without running it."""
-    code = """
-class Pages(Replicated):
-    def __init__(self):
-        self.count = 0
-    @command
-    def split(self, size, step):
-        self.count += 1
-        while size > 0:
-            size -= step
-        return self.count
-objects.append(pages := Pages())
-options["limits"] = ObjectLimits(command_timeout=1)
-"""
+    code = program_text("fragments/endless_command")
     # The raw client does not follow the leader, and the next one would run the command again if it is not committed.
     code += f"""
 import functools, zmqraft.replicated.peer as module

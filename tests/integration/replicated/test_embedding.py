@@ -11,7 +11,7 @@ import zmq
 
 from support.command import WAIT_TIMEOUT_S, free_ports
 from support.local_cluster import key_of_peer, running_cluster, wait_for
-from support.process import run_python
+from support.process import run_program, run_python
 from zmqraft import KeyValue, Peer
 from zmqraft.monitor.source import source_of
 
@@ -52,22 +52,7 @@ print(random.getstate() == state)
 
 def test_failure_shuts_down_asgi_server(tmp_path: Path) -> None:
     """Otherwise, the process would fail every request until someone notices, and no supervisor would restart it."""
-    done = run_python(
-        f"""
-import contextlib, fastapi, uvicorn
-from zmqraft.asyncio import Peer
-peer = Peer("a", {{"a": "127.0.0.1:{free_ports(1)[0]}"}}, [], data_dir={str(tmp_path)!r}, secret="")
-
-@contextlib.asynccontextmanager
-async def lifespan(app):
-    async with peer.lifespan(app):
-        peer._node.peer.call_soon(lambda: 1 / 0)
-        yield
-
-uvicorn.run(fastapi.FastAPI(lifespan=lifespan), port=0)
-""",
-        tmp_path,
-    )
+    done = run_program("failing_asgi_peer", f"127.0.0.1:{free_ports(1)[0]}", tmp_path, cwd=tmp_path)
     assert "a: shutting down the server, because the peer has failed: division by zero" in done.stderr
 
 

@@ -18,7 +18,7 @@ from support.applications import KeyValueCluster
 from support.command import WAIT_TIMEOUT_S
 from support.embedded import EmbeddedCluster
 from support.local_cluster import wait_for
-from support.process import PYTHON, Process
+from support.process import PYTHON, Process, program
 from support.process_cluster import SECRET
 from zmqraft import Client, ClosedError, JobQueue, Peer, Queue, Replicated, command
 from zmqraft.client.io.waiting import run
@@ -353,26 +353,12 @@ def test_job_of_a_cancelled_task_goes_to_another() -> None:
     asyncio.run(main())
 
 
-WORKER = """
-import sys, time
-from zmqraft import Client, JobQueue
-
-with Client(sys.argv[2:], secret=sys.argv[1]) as client:
-    for job in JobQueue.consume(client, ttl=3):
-        with job:
-            if job.payload % 200 == 50 and job.attempts == 1:
-                print("stuck", flush=True)
-                time.sleep(3600)
-            print(job.payload, flush=True)
-"""
-
-
 @pytest.mark.slow
 def test_no_job_is_lost_when_leaders_and_workers_are_killed(tmp_path: Path) -> None:
     with KeyValueCluster(tmp_path) as cluster, Client(cluster.urls, secret=SECRET, timeout=WAIT_TIMEOUT_S) as client:
 
         def start_worker() -> Process:
-            return cluster.enter_context(Process(*PYTHON, "-c", WORKER, SECRET, *cluster.urls.values()))
+            return cluster.enter_context(Process(*PYTHON, program("job_worker"), SECRET, *cluster.urls.values()))
 
         def kill_stuck_workers() -> None:
             for worker in [each for each in workers if each.output[-1:] == ["stuck"] and each.poll() is None]:

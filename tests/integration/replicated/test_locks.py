@@ -21,7 +21,7 @@ import zmqraft.asyncio
 from support.command import WAIT_TIMEOUT_S, free_url
 from support.embedded import EmbeddedCluster
 from support.local_cluster import wait_for
-from support.process import PYTHON, Process
+from support.process import PYTHON, Process, program
 from zmqraft import (
     AccessDeniedError,
     Client,
@@ -527,64 +527,16 @@ def test_run_on_one_restarts_after_break(peers: Peers, name: str) -> None:
     assert (events[:2], {*events[2:]}) == (["started", "cancelled"], {"started"})
 
 
-FAILING_PEER = """
-import asyncio, resource, sys, zmqraft.asyncio
-
-async def main():
-    async def job():
-        # As on a broken disk, the next write to the log fails.
-        resource.setrlimit(resource.RLIMIT_FSIZE, (1, 1))
-        write = asyncio.create_task(peer.break_lock("other"))
-        try:
-            await asyncio.Future()
-        finally:
-            print("cancelled")
-            await asyncio.gather(write, return_exceptions=True)
-
-    async with zmqraft.asyncio.Peer("a", {"a": sys.argv[1]}, [], data_dir=sys.argv[2], secret="s") as peer:
-        try:
-            await peer.run_on_one("scheduler", job, ttl=600)
-        except zmqraft.PeerFailedError:
-            print("failed")
-
-asyncio.run(main())
-"""
-
-
 def test_run_on_one_stops_when_peer_fails(tmp_path: Path) -> None:
-    with Process(*PYTHON, "-c", FAILING_PEER, free_url(), tmp_path) as process:
+    with Process(*PYTHON, program("failing_lock_holder"), free_url(), tmp_path) as process:
         assert (process.finish(), process.output) == (0, ["cancelled", "failed"]), process
-
-
-CONTENDER = """
-import json, sys, time, zmqraft
-
-me, peers, directory = sys.argv[1], json.loads(sys.argv[2]), sys.argv[3]
-if me in peers:
-    peer = zmqraft.Peer(me, peers, [], data_dir=directory, secret="s", timeout=None)
-else:
-    peer = zmqraft.Observer(peers, [], secret="s", timeout=None)
-with peer, open(f"{directory}/turns", "ab", buffering=0) as turns:
-    print("ready", flush=True)
-    input()
-    for remaining in reversed(range(4)):
-        with peer.lock("work", ttl=600):
-            turns.write(me.encode())
-            time.sleep(0.02)
-            # Otherwise, a process that stalls before its next request would miss turns.
-            while remaining and len(peer.locks()["work"].waiters) < 3:
-                time.sleep(0.005)
-            turns.write(me.encode())
-    print("done", flush=True)
-    input()
-"""
 
 
 def test_four_processes_share_lock_fairly(tmp_path: Path) -> None:
     peers = {peer_id: free_url() for peer_id in "abc"}
     with contextlib.ExitStack() as stack:
         client = stack.enter_context(Client(peers, secret="s", timeout=WAIT_TIMEOUT_S))
-        command = (*PYTHON, "-c", CONTENDER)
+        command = (*PYTHON, program("lock_contender"))
         processes = [stack.enter_context(Process(*command, me, json.dumps(peers), tmp_path)) for me in "abco"]
         assert [process.readline() for process in processes] == ["ready"] * 4
         with client.lock("work", ttl=TTL):

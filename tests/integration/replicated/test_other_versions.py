@@ -19,6 +19,7 @@ from support.applications import KeyValueCluster
 from support.command import WAIT_TIMEOUT_S, run_command
 from support.embedded import SECRET, EmbeddedCluster, Shop
 from support.local_cluster import RawClient, wait_for
+from support.process import program_text
 from zmqraft import JobQueue, KeyValue, ObjectLimits
 from zmqraft.cli import status as status_command
 from zmqraft.client import ZmqRaftPeerClient
@@ -290,47 +291,6 @@ def test_tools_cope_with_any_status(single: EmbeddedCluster) -> None:
 
 # --- a rolling upgrade --------------------------------------------------------------------------------------------
 
-#: Announces a wider range and another field, and has another field in its status. It writes this format.
-LATER_VERSION = """
-import msgpack
-from zmqraft.replicated.node import member
-from zmqraft.replicated import messages
-from zmqraft.replicated.caller import session as requests
-from zmqraft.replicated.store import formats
-
-formats.SUPPORTED = range(formats.FORMAT, formats.FORMAT + 2)
-
-def encode_request(operation):
-    message_type, (header, body) = messages.encode_request(operation)
-    if isinstance(operation, messages.Announce):
-        header = formats.PREFIX + msgpack.packb([*msgpack.unpackb(header[2:]), {"later": True}])
-    return message_type, [header, body]
-
-requests.encode_request = encode_request
-member_status = member.Member.status
-member.Member.status = lambda self: member_status(self) | {"later": [1]}
-"""
-#: `start_load` writes and reads until `stop_load`. Any error ends it, and so does a write that is lost or repeated.
-LOAD = """
-import time
-from concurrent.futures import ThreadPoolExecutor
-count, stopping = [0], threading.Event()
-
-def load():
-    while not stopping.wait(0.005):
-        assert peer.apply(KeyValue.incr, "count") == count[0] + 1
-        assert peer.query(KeyValue.get, "count") == count[0] + 1
-        count[0] += 1
-
-def start_load():
-    global running
-    running = ThreadPoolExecutor().submit(load)
-
-def stop_load():
-    stopping.set()
-    return error_of(running.result)
-"""
-
 
 @pytest.mark.slow
 def test_rolls_to_a_later_version_and_back_under_load(tmp_path: Path) -> None:
@@ -338,10 +298,10 @@ def test_rolls_to_a_later_version_and_back_under_load(tmp_path: Path) -> None:
     with KeyValueCluster(tmp_path) as cluster:
         cluster.roll("")
         cluster.launch("observer")
-        cluster.launch("client", code=LOAD, timeout=2 * WAIT_TIMEOUT_S)
+        cluster.launch("client", code=program_text("fragments/counting_load"), timeout=2 * WAIT_TIMEOUT_S)
         cluster.evaluate("client", "start_load()")
         announced = dict.fromkeys(cluster.ids, current)
-        for code, supported in ((LATER_VERSION, wider), ("", current)):
+        for code, supported in ((program_text("fragments/later_version"), wider), ("", current)):
             for peer_id in cluster.ids:
                 old = cluster.running.pop(peer_id)
                 assert old.stdin is not None

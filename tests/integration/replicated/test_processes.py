@@ -9,6 +9,7 @@ from support.applications import ScriptCluster
 from support.command import WAIT_TIMEOUT_S
 from support.journal import Journal
 from support.local_cluster import wait_for
+from support.process import program
 from zmqraft import Client, KeyValue, Peer
 
 ROOT = Path(__file__).parents[3]
@@ -47,36 +48,9 @@ def test_calls_survive_kill_of_any_peer(tmp_path: Path) -> None:
 
 
 def test_forked_child_cannot_use_or_block_peer(tmp_path: Path) -> None:
-    source = """
-import os, sys, threading
-from zmqraft import Client, ClosedError, KeyValue, Peer
-
-def hold_locks():
-    # This thread will not exist in the child.
-    with peer._node._lock:
-        is_held.set()
-        threading.Event().wait()
-
-peers, store = {"a": "127.0.0.1:8047"}, KeyValue()  # and 127.0.0.1:8147, 127.0.0.1:8247
-with Peer("a", peers, store, data_dir="data", secret="demo") as peer, Client(peers, secret="demo") as client:
-    peer.apply(store.put, "color", "red")
-    client.apply(KeyValue.put, "size", 5)
-    is_held = threading.Event()
-    threading.Thread(target=hold_locks, daemon=True).start()
-    is_held.wait()
-    if os.fork():
-        os.kill(os.getpid(), 9)
-    for call in (lambda: peer.apply(store.put, "color", "blue"), peer.reading, store.items, peer.start):
-        try:
-            call()
-        except ClosedError as error:
-            print("--preload" in str(error), peer.ready)
-print("left")
-sys.stdin.read()
-"""
     with ScriptCluster(tmp_path) as cluster:
-        cluster.write("fork.py", source)
-        (parent := cluster.python("parent", "fork.py")).wait(WAIT_TIMEOUT_S)
+        parent = cluster.python("parent", str(program("orphaned_child")), cluster.peers["a"])
+        parent.wait(WAIT_TIMEOUT_S)
         cluster.wait_for_lines("parent", "left")
         assert parent.output[:-1] == ["True False"] * 4
         with Peer("a", {"a": cluster.peers["a"]}, store := KeyValue(), data_dir=tmp_path / "data", secret="demo"):

@@ -16,7 +16,7 @@ from limits.strategies import MovingWindowRateLimiter, SlidingWindowCounterRateL
 
 from support.command import free_url
 from support.django_settings import configure_django
-from support.process import run_python
+from support.process import run_program
 from zmqraft import Client, KeyValue, Replicated, RequestError, command
 from zmqraft.contrib.connection import Connection
 from zmqraft.contrib.django import RaftCache, SessionStore
@@ -171,22 +171,7 @@ def test_own_objects(location: str, totals: list[int], tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_fork(tmp_path: Path) -> None:
     """Parallel test processes each get their own memory. Workers share a directory, and outlive their parent."""
-    code = """if True:
-        import os
-        from zmqraft.contrib.limits import RaftStorage
-
-        def count():
-            print(*(RaftStorage(f"zmqraft://{each}").incr("key", 600) for each in ("memory", "local:data")), flush=True)
-
-        count()
-        reader, writer = os.pipe()
-        if os.fork() == 0:
-            os.close(writer)
-            count()
-            os.read(reader, 1)
-            count()
-    """
-    result = run_python(code, tmp_path)
+    result = run_program("forked_rate_limits", cwd=tmp_path)
     assert result.stdout.splitlines() == ["1 1", "1 2", "2 3"], result.stderr
 
 

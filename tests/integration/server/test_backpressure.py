@@ -14,7 +14,7 @@ import pytest
 from support.command import WAIT_TIMEOUT_S
 from support.hostile import RawConnection
 from support.local_cluster import SECRET, RawClient, cluster_settings, wait_for
-from support.process import run_python
+from support.process import run_program
 from zmqraft.api import PeerHandle, StateMachineBase
 from zmqraft.client import ZmqRaftClient, ZmqRaftSubscriber
 from zmqraft.errors import RequestTimeoutError
@@ -146,25 +146,6 @@ def test_connection_flood_does_not_speed_up_eviction_of_slow_readers(
     assert evictions == [1000, 1200, 1400, 1600, 1800]
 
 
-_CONCURRENT_STARTS = """
-import sys
-import threading
-
-from zmq.utils.garbage import gc
-
-from zmqraft.server.transport.tracking import prepare_tracking
-
-sys.setswitchinterval(1e-6)
-for _ in range(50):
-    gc.stop()
-    threads = [threading.Thread(target=prepare_tracking) for _ in range(8)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-"""
-
-
 def test_concurrent_tracking_start_is_safe(tmp_path: Path) -> None:
     """A race in pyzmq's lazy start would hang or crash the process, usually within a few attempts."""
-    assert run_python(_CONCURRENT_STARTS, tmp_path).returncode == 0
+    assert run_program("concurrent_tracking", cwd=tmp_path).returncode == 0

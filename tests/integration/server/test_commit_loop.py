@@ -15,6 +15,7 @@ from simulator.machine import KeyValueMachine, encode_command
 from support.builds import BUILDS, COMPILED
 from support.command import WAIT_TIMEOUT_S, free_url
 from support.local_cluster import SECRET, RawClient, admitted, wait_for
+from support.process import program
 from zmqraft import KeyValue, Peer
 from zmqraft.constants import REQUEST_UPDATE
 from zmqraft.protocol import decode_json
@@ -27,51 +28,6 @@ from zmqraft.server.runtime import compaction, host
 pytestmark = pytest.mark.skipif(COMPILED not in BUILDS, reason="needs the compiled modules")
 
 _NEVER = 3600.0
-#: A leader of term 1. For each number on its input, it sends that many entries, each after the acknowledgment of the
-#: previous one. Then it prints how many were acknowledged.
-_LEADER = r"""
-import os, sys, time, zmq
-
-own_url, follower_url, identity, secret, timeout = sys.argv[1:]
-context = zmq.Context()
-router, dealer = context.socket(zmq.ROUTER), context.socket(zmq.DEALER)
-dealer.routing_id = bytes.fromhex(identity)
-router.bind(own_url)
-dealer.connect(follower_url)
-index = 0
-for line in sys.stdin:
-    count = 0
-    while count < int(line):
-        entry = int(time.time()).to_bytes(4, "big") + index.to_bytes(8, "big") + b"\0\1" + bytes(6) + b'["get", 1]'
-        message_id, previous = (index + 1).to_bytes(2, "little"), index.to_bytes(2, "little")
-        previous_term = b"\1" if index else b"\0"
-        header = [message_id, b"+", secret.encode(), b"1", b"\1"]
-        dealer.send_multipart([*header, previous, previous_term, previous, entry])
-        if not dealer.poll(1000 * float(timeout)) or dealer.recv_multipart() != [message_id, b"\1", b"\1"]:
-            break
-        index, count = index + 1, count + 1
-    os.write(1, b"%d\n" % count)
-context.destroy(linger=0)
-"""
-#: Likewise, a client that sends ReadIndex requests.
-_READER = r"""
-import os, sys, zmq
-
-url, secret = sys.argv[1:]
-dealer = zmq.Context.instance().socket(zmq.DEALER)
-dealer.connect(url)
-for line in sys.stdin:
-    while dealer.poll(0):  # Late replies from the previous attempt.
-        dealer.recv_multipart()
-    count = 0
-    while count < int(line):
-        dealer.send_multipart([b"\1", b"zmqraft.read", secret.encode()])
-        if not dealer.poll(1000) or not dealer.recv_multipart()[1]:
-            break
-        count += 1
-    os.write(1, b"%d\n" % count)
-dealer.close(linger=0)
-"""
 
 
 @pytest.fixture(autouse=True)
@@ -126,7 +82,7 @@ def test_follower_acknowledges_entries_while_another_thread_holds_the_gil(
     settings = settings_of_last_peer(tmp_path, 2)
     identity = routing_id(bytes(NONCE_SIZE), settings.id, "").hex()
     urls = [peer.url for peer in settings.peers]
-    command = [sys.executable, "-c", _LEADER, *urls, identity, SECRET.decode(), str(WAIT_TIMEOUT_S)]
+    command = [sys.executable, program("raw_leader"), *urls, identity, SECRET.decode(), str(WAIT_TIMEOUT_S)]
     with (
         subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as leader,
         build_peer(settings, state_machine=new_machine) as follower,
@@ -151,7 +107,7 @@ def test_follower_acknowledges_entries_while_another_thread_holds_the_gil(
 
 
 def test_leader_of_objects_replies_while_another_thread_holds_the_gil(tmp_path: Path) -> None:
-    command = [sys.executable, "-c", _READER, url := free_url(), SECRET.decode()]
+    command = [sys.executable, program("raw_reader"), url := free_url(), SECRET.decode()]
     with (
         Peer("a", {"a": url}, KeyValue(), data_dir=tmp_path, secret=SECRET),
         subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as reader,

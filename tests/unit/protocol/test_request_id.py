@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from support.process import run_python
+from support.process import run_program
 from zmqraft.protocol import request_id
 from zmqraft.protocol.request_id import (
     new_request_id,
@@ -59,23 +59,9 @@ def test_unique_across_threads() -> None:
     assert len(set(made)) == 20_000
 
 
-FORK = """
-import os
-from zmqraft.protocol.request_id import new_request_id
-before = new_request_id(0)
-reader, writer = os.pipe()
-child = os.fork()
-if child == 0:
-    os.write(writer, new_request_id(0))
-    os._exit(0)
-os.waitpid(child, 0)
-print(before.hex(), new_request_id(0).hex(), os.read(reader, 12).hex())
-"""
-
-
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="this system has no fork")
 def test_unique_after_fork(tmp_path: Path) -> None:
-    done = run_python(FORK, tmp_path)
+    done = run_program("forked_request_ids", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     before, after, forked = map(bytes.fromhex, done.stdout.split())
     assert int.from_bytes(after[9:], "big") == (int.from_bytes(before[9:], "big") + 1) % 2**24

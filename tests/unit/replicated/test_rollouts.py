@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 import pytest
 
+from support.process import program_text
 from zmqraft import Replicated
 from zmqraft.errors import SchemaError
 from zmqraft.replicated import manifests
@@ -23,39 +24,6 @@ ROLLOUT_COUNT = int(os.environ.get("ZMQRAFT_ROLLOUTS", "20"))
 RELEASE_COUNT = 8
 MEMBERS = "abc"
 
-#: The module in which the annotations below are resolved.
-MODELS = """
-import enum
-from collections import Counter, deque
-from collections.abc import Hashable, Mapping, Sequence
-from dataclasses import dataclass
-from datetime import date, datetime
-from decimal import Decimal
-from pathlib import Path, PosixPath
-from typing import *
-from pydantic import BaseModel, HttpUrl, StrictInt
-
-T = TypeVar("T", bound=int)
-UserId = NewType("UserId", int)
-class Status(enum.Enum): PAID = "paid"
-class Color(enum.StrEnum): RED = "red"
-class Level(enum.IntEnum): LOW = 1
-class Point(NamedTuple): x: int
-class Options(TypedDict): x: int
-class Named(Protocol): name: str
-class Plain: pass
-@dataclass
-class Animal(Plain): pass
-@dataclass
-class Pet: pass
-@dataclass
-class Cat(Animal, Pet): pass
-@dataclass
-class Box(Generic[T]): pass
-class User(BaseModel): pass
-class Admin(User): pass
-class Team(BaseModel): pass
-"""
 
 #: Each line has annotations that may all describe the same values.
 REFINEMENTS = [
@@ -96,7 +64,7 @@ Release: TypeAlias = dict[str, dict[str, Field]]
 def models() -> Any:
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(sys.modules, "rollout_models", module := ModuleType("rollout_models"))
-        exec(MODELS, vars(module))
+        exec(program_text("rollout_models"), vars(module))
         yield module
 
 
