@@ -35,11 +35,11 @@ done
 tests=(
   tests/unit/protocol/test_entry.py tests/unit/protocol/test_frames.py tests/unit/protocol/test_frames_differential.py
   tests/unit/protocol/test_log_index_differential.py tests/fuzz/test_decoders.py
-  tests/unit/storage/test_request_index.py tests/unit/storage/test_checksums.py tests/unit/server/test_router.py
-  tests/unit/protocol/test_zmq_io_differential.py tests/unit/replicated/test_tree.py
-  tests/unit/replicated/test_codec.py tests/fuzz/test_values.py tests/unit/replicated/test_kernel.py
-  tests/unit/replicated/test_transactions.py tests/unit/replicated/test_equivalence.py
-  tests/unit/server/test_queues.py
+  tests/unit/storage/test_request_index.py tests/unit/storage/test_checksums.py tests/unit/server/engine/test_router.py
+  tests/unit/protocol/test_zmq_io_differential.py tests/unit/replicated/store/test_tree.py
+  tests/unit/replicated/store/test_codec.py tests/fuzz/test_values.py tests/unit/replicated/store/test_kernel.py
+  tests/unit/replicated/store/test_transactions.py tests/unit/replicated/store/test_equivalence.py
+  tests/unit/server/engine/test_queues.py
   tests/fuzz/test_commit_loop.py tests/integration/server/test_commit_loop.py
 )
 export PYTHONPATH=. PYTHONMALLOC=malloc ZMQRAFT_REQUIRE_EXTENSIONS=1

@@ -50,7 +50,7 @@ def query(settings: Settings, statement: str) -> list[tuple[int, ...]]:
 def test_page_shows_the_example() -> None:
     shown = re.findall(r"^```python\n(.*?)^```$", (ROOT / "docs/custom-storage.md").read_text(), re.M | re.DOTALL)
     assert shown[0] == (ROOT / "examples" / "sqlite_log.py").read_text()
-    assert shown[1].strip() in (ROOT / "tests/unit/storage/test_store_log.py").read_text()
+    assert shown[1].strip() in (ROOT / "tests/unit/storage/log/test_store_log.py").read_text()
 
 
 @pytest.mark.parametrize("log", [open_log, open_with_snapshots], ids=["sqlite_log.py", "sqlite_snapshots.py"])

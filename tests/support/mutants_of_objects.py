@@ -20,7 +20,7 @@ from zmqraft.server.engine.clients.requests import ClientRequests
 from zmqraft.server.engine.engine import Engine
 
 _ADOPTED_WITHOUT_RESPONSE = (
-    "unit/replicated/test_requests.py::test_adopted_batch_is_retried",
+    "unit/replicated/caller/test_requests.py::test_adopted_batch_is_retried",
     {"response": None, "is_same_batch": True, "error": OutcomeUnknownError},
 )
 
@@ -86,7 +86,7 @@ OBJECTS = (
         "",
         changed(CallSession, "_on_session_expired", "rpc.attempts > 1", "False"),
         (
-            "unit/replicated/test_requests.py::test_refusal_is_definite_unless_earlier_attempt_may_have_run",
+            "unit/replicated/caller/test_requests.py::test_refusal_is_definite_unless_earlier_attempt_may_have_run",
             {"first": None, "second": Status.SESSION_EXPIRED, "error": OutcomeUnknownError},
         ),
     ),
@@ -145,6 +145,9 @@ OBJECTS = (
         "objects: a lease expires early",
         "",
         changed(Locks, "_extend", "context.uptime_us + ttl_us", "context.uptime_us + ttl_us // 2"),
-        ("unit/replicated/test_leases.py::test_partitioned_holder_gives_up_before_expiry", {"fault": "can_send"}),
+        (
+            "unit/replicated/caller/test_leases.py::test_partitioned_holder_gives_up_before_expiry",
+            {"fault": "can_send"},
+        ),
     ),
 )

@@ -13,7 +13,7 @@ from zmqraft.storage.log.index_file import IndexFile
 from zmqraft.storage.state.file_persistence import FilePersistence
 
 _SCENARIOS = "simulation/test_scenarios.py"
-_CHECKSUMS = "unit/storage/test_checksum_opening.py"
+_CHECKSUMS = "unit/storage/log/test_checksum_opening.py"
 
 
 def _truncation_is_not_synced() -> contextlib.AbstractContextManager[object]:

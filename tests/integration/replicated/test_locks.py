@@ -1,4 +1,4 @@
-"""Leases and locks with real peers. tests/unit/replicated/test_leases.py covers the timing, in virtual time.
+"""Leases and locks with real peers. tests/unit/replicated/caller/test_leases.py covers the timing, in virtual time.
 
 The usual ttl is longer than any wait, so a test cannot pass by waiting for a renewal or an expiry.
 """

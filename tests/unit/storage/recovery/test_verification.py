@@ -19,7 +19,7 @@ from zmqraft.protocol import EntryBatch, LogEntry
 from zmqraft.storage import OS_FILE_SYSTEM, FileLog, FileSystem, IndexFile, RaftPersistence, SnapshotFile
 from zmqraft.storage.recovery.verification import FileReport, Severity, verify
 
-COMPAT = Path(__file__).parents[2] / "compat" / "data"
+COMPAT = Path(__file__).parents[3] / "compat" / "data"
 FIRST = "/data/log/00000/00/00/00000000000001.rlog"
 SECOND = "/data/log/00000/00/00/00000000000008.rlog"
 

@@ -241,7 +241,7 @@ def test_recovers_joined_peer_absent_from_settings() -> None:
 
 @pytest.mark.parametrize("name", ["multifile", "truncated", "compacted", "installed"])
 def test_recovers_zmq_raft_files(tmp_path: Path, name: str) -> None:
-    source = Path(__file__).parents[2] / "compat/data"
+    source = Path(__file__).parents[3] / "compat/data"
     shutil.copytree(source / name, tmp_path, dirs_exist_ok=True)
     shutil.copy(source / "raft.pers", tmp_path / "raft.pers")
     settings = Settings(id="1", peers=PEERS, data=DataSettings(tmp_path))
