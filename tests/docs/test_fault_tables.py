@@ -9,7 +9,7 @@ import pytest
 
 TESTS = Path(__file__).parent.parent
 TEXT = (TESTS / "faults.md").read_text(encoding="utf-8")
-NAMED = sorted(set(re.findall(r"`([a-z_/]+/test_\w+\.py(?:::\w+)*)`", TEXT)))
+NAMED = sorted(set(re.findall(r"`(?:tests/)?([a-z_/]+/test_\w+\.py(?:::\w+)*)`", TEXT)))
 
 
 @pytest.mark.parametrize("name", NAMED)
