@@ -1,7 +1,12 @@
 """Python objects whose state is replicated to every peer of a cluster.
 
-``store`` holds the state and runs transactions on it, ``node`` connects that to a cluster, and ``recipes`` has
-ready-made objects. Applications import these names from `zmqraft`.
+Applications import the names below from `zmqraft`. The subpackages are:
+
+- ``store``: the state of the objects, and the transactions that change it.
+- ``caller``: sends commands and queries to the leader, and retries them.
+- ``leader``: runs commands, queries, timers and watches on the leader.
+- ``node``: connects a process's copy of the state to a cluster.
+- ``recipes``: ready-made objects, such as `KeyValue`.
 """
 
 from __future__ import annotations

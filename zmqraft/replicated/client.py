@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any, ParamSpec, Self, TypeVar, cast
 
@@ -47,11 +48,13 @@ _R = TypeVar("_R")
 
 
 class _ClientChannel(Channel):
-    """A channel that connects again, with a new session, on its first use in a forked child.
+    """The `Channel` through which a client sends its calls. In a forked child, it reconnects with a new session.
 
-    All handles, watches and locks of a client refer to it, so it closes when the last of them is garbage-collected.
+    The client, the copies that `ClientBase.options` returns, and their watches and locks all refer to one channel. The
+    channel closes itself when the last of them is garbage-collected.
     """
 
+    # `__del__` reads this default if `__init__` has failed to connect.
     _is_closed = True
 
     def __init__(self, connect: Callable[[], tuple[CallSession, ChannelDriver]]) -> None:
@@ -59,10 +62,11 @@ class _ClientChannel(Channel):
         super().__init__(session)
         self._connect = connect
         self._is_closed = False
-        # By process id, because an inherited lock may be held by a thread that no longer exists.
-        # Reentrant, because a signal handler may close the client.
+        # One lock per process id, because a lock that was inherited through a fork may be held by a thread that does
+        # not exist in the child. The locks are reentrant, because a signal handler may close the client.
         self._locks: dict[int, threading.RLock] = {}
-        # Never collected, because finalizers would act on the parent's sockets and requests.
+        # The drivers that were inherited through a fork. This list keeps them from being garbage-collected, because
+        # their finalizers would act on the parent's sockets and requests.
         self._inherited: list[ChannelDriver] = []
 
     def check(self) -> None:
@@ -72,6 +76,7 @@ class _ClientChannel(Channel):
             with self._locks.setdefault(process_id, threading.RLock()):
                 if self._is_closed:
                     raise ClosedError("the client is closed")
+                # Check again, because another thread may have reconnected while this one waited for the lock.
                 if self.process_id != process_id:
                     self._inherited.append(self.driver)
                     self.session, self.driver = self._connect()
@@ -92,6 +97,7 @@ class _ClientChannel(Channel):
 class ClientBase(CallerBase):
     """Base class of the blocking and asyncio `Client`."""
 
+    #: The class that does the I/O for the session: in a thread, or in an event loop.
     _driver_type: Callable[..., ChannelDriver]
 
     def __init__(
@@ -106,20 +112,24 @@ class ClientBase(CallerBase):
         super().__init__(timeout)
         options = client_options(secret, keys)
         self._types = value_types(types)
+        # The name of the top-level object to call, or None to use the name of its class.
         self._object: str | None = None
-        # The class of the top-level object and the path within it, if this handle calls a nested object.
+        # The class of the top-level object and the path within it, if this client was returned by `nested`.
         self._nesting: tuple[type[Replicated], str] | None = None
+        # The cache of `_locate`. A key is the class of the top-level object and the class of the called object.
         self._codecs: dict[tuple[type, ...], Codec] = {}
-        # By `_object`, `_nesting`, the class of the method, and the method.
+        # The cache of `_look_up`. A key is `_object`, `_nesting`, the class of the method, and the method.
         self._methods: dict[tuple[str | None, object, type, Method], Callee] = {}
-        # The channel must not refer to the client, or only the cyclic garbage collector could free them.
+        # The channel keeps `connect`, so that function must use these locals instead of `self`. A reference cycle would
+        # keep a dropped client open until the cyclic garbage collector runs.
         urls = parse_urls(peers, options)
         driver_type = self._driver_type
 
         def connect() -> tuple[CallSession, ChannelDriver]:
             session = CallSession(urls, options.secret_bytes)
             # Each process needs its own ZeroMQ context.
-            return session, driver_type(session, replace(options, context=PrivateContext.instance()))
+            process_options = replace(options, context=PrivateContext.instance())
+            return session, driver_type(session, process_options)
 
         self._channel = _ClientChannel(connect)
 
@@ -137,8 +147,8 @@ class ClientBase(CallerBase):
 
         Args:
             path: A YAML, JSON, HJSON or TOML file, such as the one that ``zmqraft init`` writes.
-            keys: The path of this process's own key file. The default is that of the ``zmqraft`` command: ``admin``
-                in the key directory, or else the key of a local peer.
+            keys: The path of this process's own key file. The default is the same as for the ``zmqraft`` command: the
+                file ``admin`` in the key directory, or else the key of a local peer.
             namespace: The top-level key that contains the settings.
             types: As for the constructor.
             timeout: As for the constructor.
@@ -149,14 +159,16 @@ class ClientBase(CallerBase):
         Raises:
             ConfigurationError: The file is unreadable or invalid, or its parser is not installed.
         """
-        return cls(**client_arguments(load_for_clients(path, namespace=namespace), keys), types=types, timeout=timeout)
+        arguments = client_arguments(load_for_clients(path, namespace=namespace), keys)
+        return cls(**arguments, types=types, timeout=timeout)
 
     @classmethod
     def from_env(cls, *, types: Iterable[type] = (), timeout: float | timedelta | None = TIMEOUT) -> Self:
         """Create a client from environment variables. The arguments are those of the constructor.
 
         Set ``ZMQRAFT_PEERS`` (``a=host:port,b=host:port,...``), and ``ZMQRAFT_KEYS`` or ``ZMQRAFT_SECRET``. Or set
-        ``ZMQRAFT_CONFIG``, the path of a file for `from_config`, whose credentials those two variables override.
+        ``ZMQRAFT_CONFIG``, the path of a file for `from_config`. Then ``ZMQRAFT_KEYS`` and ``ZMQRAFT_SECRET``
+        override the credentials in that file.
 
         Returns:
             A client that connects in the background.
@@ -181,9 +193,10 @@ class ClientBase(CallerBase):
             A client that connects in the background.
 
         Raises:
-            ConfigurationError: `Peer.local` has never used the directory, or would refuse it or the environment.
+            ConfigurationError: `Peer.local` has never used the directory, or would raise this error itself.
         """
-        return local_config(data_dir, lambda path: cls.from_config(path, types=types, timeout=timeout), create=False)
+        create_client = partial(cls.from_config, types=types, timeout=timeout)
+        return local_config(data_dir, create_client, create=False)
 
     def options(
         self,
@@ -225,14 +238,15 @@ class ClientBase(CallerBase):
         """Return a handle that calls a nested object: ``client.nested(Shop, "prices").apply(KeyValue.put, "tea", 3)``.
 
         Args:
-            outer: The class of the top-level object. Its `~Replicated.version` is that of the calls.
-            path: The attribute that holds the nested object, or several with dots between them.
+            outer: The class of the top-level object. The calls are made with the `~Replicated.version` of this class.
+            path: The name of the attribute that holds the nested object, or a dotted path for deeper nesting.
 
         Raises:
             TypeError: ``outer`` is not a subclass of `Replicated`, or ``path`` is not a string.
             ValueError: This handle already calls a nested object.
         """
-        if Replicated not in getattr(outer, "__mro__", ()) or type(path) is not str:
+        is_replicated_class = Replicated in getattr(outer, "__mro__", ())
+        if not is_replicated_class or type(path) is not str:
             raise TypeError(f"nested() needs a class and an attribute, as in (Shop, 'prices'), not {(outer, path)!r}")
         if self._nesting is not None:
             _, parent = self._nesting
@@ -255,8 +269,8 @@ class ClientBase(CallerBase):
         """Iterate over the current contents of a `Table`, and then over every change.
 
         A client has no objects, so it names the class and the attribute: ``client.watch(BoxOffice, "seats")``. The
-        other arguments and the guarantees are those of `Peer.watch`, except that the type of a bound is only checked
-        against the keys that arrive.
+        other arguments and the guarantees are the same as for `Peer.watch`. However, the types of ``prefix``, ``start``
+        and ``stop`` are only checked against the keys as they arrive.
 
         Returns:
             An iterator for ``for``, or with asyncio, for ``async for``.
@@ -273,8 +287,15 @@ class ClientBase(CallerBase):
         return open_watch(self._channel, selection, revision, timeout)
 
     def _locate(self, owner: type[Any]) -> tuple[str, Codec, bytes]:
-        """Return the path of the object that a class stands for, its codec, and the encoded `Code` of this caller."""
-        root, nested_path = self._nesting or (owner, "")
+        """Find the object that a call to a method of the class ``owner`` addresses.
+
+        Returns:
+            The object's path, its codec, and the encoded `Code`, which describes this caller's classes to the leader.
+        """
+        root = owner
+        nested_path = ""
+        if self._nesting is not None:
+            root, nested_path = self._nesting
         codec = self._codecs.get((root, owner))
         if codec is None:
             codec = codec_for([root, owner], self._types)
@@ -378,6 +399,7 @@ class Client(ClientBase, Locking):
 
 
 def reset_time(client: Client) -> None:
-    """Implement ``zmqraft timers reset-time``. Raises the same errors as `Client.apply`."""
+    """Set the cluster time back, for ``zmqraft timers reset-time``. Raises the same errors as `Client.apply`."""
     channel, timeout = channel_of(client)
-    run(channel.run_builtin(RESET_TIME, int(time.time()).to_bytes(8), timeout))
+    unix_time = int(time.time()).to_bytes(length=8)
+    run(channel.run_builtin(RESET_TIME, unix_time, timeout))

@@ -1,8 +1,12 @@
-"""Compares code with the stored records: at startup, at the end of an upgrade, and for ``zmqraft check``.
+"""Checks that code can use the stored records: at startup, at the end of an upgrade, and for ``zmqraft check``.
 
-The gate only compares code with code. The checks here also need the data. The schema says which classes may be
-affected, and a search finds a record for each way in which they are stored. So code that equals the schema reads no
-record.
+Each top-level object has a `Definition`, which describes the code in this process, and a stored `Schema`, which
+describes the code that has written the data. `check_code` only compares those two. The checks here also read the
+records, which are grouped into *spaces*: one for each object, `Table` and `Queue`.
+
+Reading all records would be slow. So the checks first use the schema to find the classes that may be affected, and then
+search for one record for each set of fields with which those classes are stored. If the code matches the schema, no
+class is affected, and no search is needed.
 """
 
 from __future__ import annotations
@@ -30,15 +34,16 @@ from zmqraft.replicated.store.schema import (
 )
 from zmqraft.replicated.store.transaction import COLLECTIONS, decode_at, label_of
 
+#: An attribute that is not a plain value has a marker as its record. This maps each marker to its name in messages.
 _KINDS: Final[dict[bytes | None, str]] = {TABLE: "table", QUEUE: "queue", NESTED: "nested object"}
 
 
 class Report(NamedTuple):
     """The result of `check`."""
 
-    #: Why the code must not start.
+    #: The reasons why the code must not start.
     errors: list[str]
-    #: Why it cannot use an object until other code is deployed, or the data is upgraded.
+    #: The reasons why the code cannot use an object yet. It must wait for a deploy or for an upgrade of the data.
     warnings: list[str]
     #: The stored objects, attributes, classes and fields that the code lacks, as after a rollback.
     orphans: list[str]
@@ -52,7 +57,10 @@ class Report(NamedTuple):
 
 
 def check(catalog: Catalog, store: Store, *, expects_all_objects: bool) -> Report:
-    """Compare code with the data."""
+    """Compare the code in ``catalog`` with the data in ``store``.
+
+    If ``expects_all_objects`` is true, each stored object that the code lacks is reported as an orphan.
+    """
     spaces = store.spaces
     names = [key.decode() for key in store.space(SCHEMAS).keys()]  # noqa: SIM118
     lacking = [name for name in names if name not in catalog.definitions]
@@ -60,7 +68,11 @@ def check(catalog: Catalog, store: Store, *, expects_all_objects: bool) -> Repor
     report = Report(errors=[], warnings=[], orphans=[])
     if expects_all_objects:
         report.orphans.extend(f"object {name}" for name in lacking)
-    if added and (lost := [name for name in lacking if any(manifests.codes_of(spaces, name))]):
+    lost = []
+    if added:
+        # These are the objects that this code lacks, although the code of some member still has them.
+        lost = [name for name in lacking if manifests.codes_of(spaces, name)]
+    if lost:
         report.errors.append(
             f"it adds the object {added[0]} and lacks {lost[0]}, which looks like a rename. To keep the data, pass "
             f"{{{lost[0]!r}: ...}} as the objects. Otherwise, add and remove them in separate deploys, members first"
@@ -83,7 +95,8 @@ def _check_object(definition: Definition, schema: Schema, spaces: Mapping[str, S
     if definition.version < schema.version:
         return
     is_upgrade = definition.version > schema.version
-    # An upgrade can turn plain values and collections into each other. Without one, only a plain value can change.
+    # An attribute can never change to or from a nested object. It can change between a plain value and a collection.
+    # A change from one kind of collection to the other needs an upgrade.
     for path, old, new in _changed_kinds(definition, spaces):
         if NESTED in (old, new):
             report.errors.append(f"{_describe_change(path, old, new)}; give the new attribute another name")
@@ -99,7 +112,8 @@ def _check_object(definition: Definition, schema: Schema, spaces: Mapping[str, S
 def leftovers(definition: Definition, schema: Schema, spaces: Mapping[str, Space]) -> Iterator[str]:
     """Describe the data that an upgrade has failed to convert. ``schema`` is still that of the old version.
 
-    Data that this code lacks must not be kept, because later code would take it for data of the new version.
+    An upgrade must not leave attributes or fields that the new code lacks. Later code that defines the same names would
+    mistake the old values for data of the new version.
     """
     codec = definition.codec
     for path in _orphaned_attributes(definition, schema):
@@ -116,9 +130,12 @@ def leftovers(definition: Definition, schema: Schema, spaces: Mapping[str, Space
             decode_at(codec.scope(Versioning(schema.defaults)).decode, data, label)
         except DecodeError as error:
             yield f"it would leave unconverted data ({error}); a KeyValue or JobQueue has migrate() for that"
-        # An instance that lacks a removed field has its default, which may have to be converted, too.
+        # Every stored instance must have exactly the new fields. An instance that was stored without a removed field
+        # implicitly has the default value of that field, which may have to be converted, too.
         for cls in sorted(lacking.keys() & codec.shapes.keys()):
-            if census.found.get(cls, set()) - {frozenset(codec.fields[cls])}:
+            new_fields = frozenset(codec.fields[cls])
+            stored_field_sets = census.found.get(cls, set())
+            if any(fields != new_fields for fields in stored_field_sets):
                 yield (
                     f"it would leave a {cls} in {label} with the field {min(lacking[cls])}, which this code lacks; "
                     "pass each instance to unknown_fields(), with migrate() for those in a JobQueue or KeyValue, "
@@ -127,19 +144,29 @@ def leftovers(definition: Definition, schema: Schema, spaces: Mapping[str, Space
 
 
 def _samples(definition: Definition, spaces: Mapping[str, Space], census: Census) -> Iterator[tuple[str, bytes]]:
-    """Add an object's records and timers to a census. Yield the place and value of each that shows something new."""
+    """Add an object's records and timers to a `Census`, which collects the sets of fields that each class has.
+
+    Yield a label and the encoded value for each record or timer that adds something new to the census.
+    """
     for name, key, data in scan_layouts(spaces, definition.name, census):
         yield label_of(*_place(definition, name, key)), data
     for _, timer in timers.timers_of(spaces, definition.name):
         path, _, command = timer.name.rpartition(".")
-        # No upgrade can reach the timers of a command that the code lacks. They wait, and nothing reads them.
+        # Skip the timers of a command that the code lacks. An upgrade cannot convert them, and they do no harm, because
+        # they wait without being decoded.
         has_command = hasattr(definition.classes.get(path), command)
-        if has_command and census.pattern.search(timer.arguments) and census.add(timer.arguments):
+        if not has_command or not census.pattern.search(timer.arguments):
+            continue
+        is_new = census.add(timer.arguments)
+        if is_new:
             yield f"a timer for {timer.name}", timer.arguments
 
 
 def _changed_kinds(definition: Definition, spaces: Mapping[str, Space]) -> Iterator[tuple[str, bytes, bytes | None]]:
-    """Yield the path, the stored record and the initial record of each attribute that is stored as another kind."""
+    """Find the attributes whose kind (plain value, table, queue or nested object) differs between data and code.
+
+    Yield the path of each attribute, its stored record, and the record of the value that ``__init__`` assigns.
+    """
     for path in definition.attributes:
         old = record_of(spaces, path)
         new = record_of(definition.initial, path)
@@ -154,26 +181,36 @@ def _describe_change(path: str, old: bytes, new: bytes | None) -> str:
 def _renamed_classes(definition: Definition, schema: Schema, spaces: Mapping[str, Space]) -> Iterator[str]:
     """Describe each stored class that the code seems to have renamed. Its instances could not be read anymore."""
     own = definition.codec.names.keys()
-    if added := sorted(own - schema.fields.keys()):
-        deployed = {name for code in manifests.codes_of(spaces, definition.name) for name in code.names}
-        lost = deployed.intersection(schema.fields).difference(own)
-        for stored_name in sorted(lost.intersection(stored_layouts(spaces, definition.name, lost))):
-            name = stored_name.removeprefix(ENUM_PREFIX)
-            yield (
-                f"it adds the class {added[0].removeprefix(ENUM_PREFIX)} and lacks the stored class {name}, which "
-                f"looks like a rename; keep that class, or write `__zmqraft_name__ = {name!r}` in its replacement"
-            )
+    added = sorted(own - schema.fields.keys())
+    if not added:
+        return
+    deployed: set[str] = set()
+    for code in manifests.codes_of(spaces, definition.name):
+        deployed.update(code.names)
+    # These are the classes that this code lacks, although the code of some member still has them.
+    lost = deployed.intersection(schema.fields).difference(own)
+    layouts = stored_layouts(spaces, definition.name, lost)
+    for stored_name in sorted(lost.intersection(layouts)):
+        name = stored_name.removeprefix(ENUM_PREFIX)
+        yield (
+            f"it adds the class {added[0].removeprefix(ENUM_PREFIX)} and lacks the stored class {name}, which "
+            f"looks like a rename; keep that class, or write `__zmqraft_name__ = {name!r}` in its replacement"
+        )
 
 
 def undecodable(definition: Definition, spaces: Mapping[str, Space]) -> Iterator[str]:
-    """Decode every record, and yield the errors. This also finds what the schema cannot show, such as a time zone."""
+    """Decode every record of an object, and yield the error messages.
+
+    This also finds problems that the schema cannot reveal, such as a time zone that this process does not know.
+    """
     versioning = definition.versioning(spaces)
     schema = read_schema(spaces, definition.name) or NO_SCHEMA
     for name, space in _reachable(definition, schema, spaces).items():
         for key, data in space.items():
             try:
                 if data not in MARKERS:
-                    decode_at(definition.codec.scope(versioning).decode, data, *_place(definition, name, key))
+                    decode = definition.codec.scope(versioning).decode
+                    decode_at(decode, data, *_place(definition, name, key))
             except DecodeError as error:
                 yield str(error)
 
@@ -186,22 +223,25 @@ def _place(definition: Definition, name: str, key: bytes) -> tuple[str, bytes | 
 
 
 def _reachable(definition: Definition, schema: Schema, spaces: Mapping[str, Space]) -> dict[str, Space]:
-    """Return the spaces without the attributes that the code lacks, which nothing reads."""
-    reachable = {
-        name: space
-        for name, space in spaces.items()
-        if name in definition.classes
-        or (name.rpartition(".")[0] in definition.classes and record_of(spaces, name) in COLLECTIONS)
-    }
+    """Return the spaces of an object, without the attributes that the code lacks. The code never reads those."""
+    reachable = {}
+    for name, space in spaces.items():
+        parent, _, _ = name.rpartition(".")
+        is_object = name in definition.classes
+        is_collection = parent in definition.classes and record_of(spaces, name) in COLLECTIONS
+        if is_object or is_collection:
+            reachable[name] = space
     for orphan in _orphaned_attributes(definition, schema):
         path, _, name = orphan.rpartition(".")
         reachable.pop(orphan, None)
         if path in reachable:
+            # Writing None returns a copy of the space without the record.
             reachable[path] = reachable[path].write(name.encode(), None)
     return reachable
 
 
 def _hidden_attributes(definition: Definition, spaces: Mapping[str, Space]) -> Iterator[str]:
+    """Describe each stored attribute that an upgrade could not read, because a class attribute has the same name."""
     for path, cls in definition.classes.items():
         is_stored = path == definition.name or record_of(spaces, path) == NESTED
         if not is_stored:
@@ -213,14 +253,17 @@ def _hidden_attributes(definition: Definition, spaces: Mapping[str, Space]) -> I
 
 
 def _orphaned_attributes(definition: Definition, schema: Schema) -> list[str]:
-    return sorted({*schema.attributes} - {*definition.attributes})
+    """Return the paths of the attributes that the schema has and the code lacks."""
+    return sorted(set(schema.attributes) - set(definition.attributes))
 
 
 def _orphans(definition: Definition, schema: Schema, spaces: Mapping[str, Space]) -> Iterator[str]:
+    """Describe the stored attributes, classes, fields and enum members that the code lacks."""
     for path in _orphaned_attributes(definition, schema):
-        if path.rpartition(".")[0] in definition.classes and record_of(spaces, path) is not None:
+        parent, _, _ = path.rpartition(".")
+        if parent in definition.classes and record_of(spaces, path) is not None:
             yield f"attribute {path}"
-    # The schema lists every class that the code could store, but only stored ones matter.
+    # The schema lists every class that could have been stored. Report only the classes that occur in a record.
     lacking = definition.lacking_fields(schema)
     layouts = stored_layouts(spaces, definition.name, lacking)
     for name in sorted(lacking.keys() & layouts.keys()):

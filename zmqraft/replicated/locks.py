@@ -1,4 +1,8 @@
-"""The blocking `Lease` and `Lock`, and the base classes that they share with their asyncio versions."""
+"""The blocking `Lease` and `Lock`, and the base classes that they share with their asyncio versions.
+
+These classes are the public interface. A `LeaseKeeper` does the work: it acquires, renews and releases one lease. A
+lock is a lease that also has a place in the lock's queue.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ from zmqraft.errors import LockTimeoutError, shown
 from zmqraft.replicated.caller.call_queue import CallKind
 from zmqraft.replicated.caller.calls import CallerBase, Channel
 from zmqraft.replicated.caller.keeper import LeaseKeeper, Terms, acquire, locks_codec
-from zmqraft.replicated.messages import decode_result
+from zmqraft.replicated.messages import builtin_invocation, decode_result
 from zmqraft.replicated.store.locks import (
     LEASE_ID_LIMIT,
     LOCK_TTL_MAX,
@@ -35,24 +39,34 @@ _F = TypeVar("_F", bound=Callable[..., object])
 
 
 class _ExitMethod:
+    """The descriptor behind `exit_method`. It gives the lease a weak reference to the method that it returns."""
+
     def __init__(self, function: Callable[..., object]) -> None:
         self._function = function
 
     def __get__(self, lease: LeaseBase | None, _owner: object = None) -> Callable[..., object]:
         if lease is None:
             return self._function
-        # Unlike a bound method, a partial object stays alive while it is called.
+        # The weak reference must stay valid until the method returns. So this is a partial object, because Python may
+        # free a bound method as soon as the call begins.
         method = partial(self._function, lease)
         lease._exit_method = weakref.ref(method)
         return method
 
 
 def exit_method(function: _F) -> _F:
-    """Return an ``__exit__`` or ``__aexit__`` method through which a lease notices the end of its ``with`` statement.
+    """Decorate ``__exit__`` or ``__aexit__``, so that a lease notices when its ``with`` statement ends in any way.
 
-    A signal handler can raise between the acquisition and the block, or on the first line of the exit method, where no
-    ``try`` can catch it. The lease object may live on, in a variable or a traceback. But only the statement refers to
-    the exit method that it has looked up, and drops it however it ends.
+    A signal handler can raise an exception between the acquisition and the block, or on the first line of the exit
+    method. No ``try`` can catch it there, so the lease is not released. A finalizer would not help, because a variable
+    or a traceback may keep the lease object alive.
+
+    However, a ``with`` statement looks up the exit method before it enters the block, and holds the only reference to
+    that method until the statement ends. So the lease watches the method through a weak reference. Once the method is
+    gone, the lease is released instead of renewed.
+
+    Returns:
+        A descriptor that behaves like the method.
     """
     return cast(_F, _ExitMethod(function))
 
@@ -65,6 +79,7 @@ class LeaseBase:
         self._terms = terms
         self._is_used = False
         self._keeper: LeaseKeeper | None = None
+        # A weak reference that returns None unless a `with` statement is using this lease; see `exit_method`.
         self._exit_method: Callable[[], object] = lambda: None
 
     @property
@@ -74,15 +89,15 @@ class LeaseBase:
 
     @property
     def is_held(self) -> bool:
-        """Whether it has been acquired, and neither lost nor released since. Once lost, it stays lost."""
+        """Whether the lease has been acquired, and neither lost nor released since. A lost lease stays lost."""
         return self._keeper is not None and self._keeper.loss() is None
 
     def check(self) -> None:
-        """Raise an exception unless it `is_held`. This makes no request.
+        """Raise an exception unless the lease `is_held`. This makes no request.
 
         Raises:
-            LeaseLostError: It was lost or released. The message says why.
-            RuntimeError: It has not been acquired.
+            LeaseLostError: The lease was lost or released. The message says why.
+            RuntimeError: The lease has not been acquired.
         """
         if (error := self._acquired().loss()) is not None:
             raise error
@@ -93,17 +108,20 @@ class LeaseBase:
         return self._keeper
 
     async def _enter(self, timeout: float | timedelta | None = None, *, is_manual: bool = False) -> None:
+        """Acquire the lease. ``is_manual`` is true for `Lock.acquire`, and false for ``__enter__``."""
         was_used = self._is_used
         self._is_used = True
         if was_used:
             name = type(self).__name__
             raise RuntimeError(f"a {name} can only be used once; call {name.lower()}() again for each use")
+        # The keeper renews the lease only while `holder()` returns something other than None.
         holder: Callable[[], object]
         if is_manual:
-            # `if peer.lock(name).acquire():` keeps no reference, but relies on the lock. So this never returns None.
+            # Code such as `if peer.lock(name).acquire():` relies on the lock without keeping a reference to it. So the
+            # lock must be renewed until it is released. `object()` never returns None.
             holder = object
         elif self._exit_method() is None:
-            # Without a `with` statement, as in an ExitStack, whoever refers to this object is the holder.
+            # There is no `with` statement, as with an ExitStack. Renew the lease while anything refers to this object.
             holder = weakref.ref(self)
         else:
             holder = self._exit_method
@@ -130,10 +148,10 @@ class LockBase(LeaseBase):
 
     @property
     def token(self) -> int:
-        """The fencing token, which is greater than that of every earlier holder.
+        """The fencing token, which is greater than the token of every earlier holder of the lock.
 
-        Send it with each write to an external resource, and let the resource reject tokens below the highest one that
-        it has seen. That also stops a holder that was paused between checking the lock and writing.
+        Send the token with each write to an external resource, and let the resource reject tokens below the highest one
+        that it has seen. This even stops a former holder that was paused between checking the lock and writing.
         """
         return cast(LockRequest, self._acquired().request).token
 
@@ -147,7 +165,7 @@ class LockBase(LeaseBase):
     async def _release(self) -> None:
         if self._exit_method() is not None:
             raise RuntimeError("release() belongs to acquire(); to release this lock, leave the block")
-        await self._exit(None)
+        await self._exit(error=None)
 
 
 def process_label() -> str:
@@ -156,7 +174,9 @@ def process_label() -> str:
 
 
 def _wait_seconds(timeout: object) -> float:
+    """Validate how long to wait for a lock, and return that time in seconds. Raises ValueError."""
     seconds = math.inf if timeout is None else as_seconds(timeout)
+    # Unlike `seconds < 0`, `not seconds >= 0` also rejects NaN.
     if not isinstance(seconds, (int, float)) or not seconds >= 0:
         raise ValueError(f"timeout must be None or a number of seconds from 0 on, not {shown(timeout)}")
     return seconds
@@ -165,8 +185,8 @@ def _wait_seconds(timeout: object) -> float:
 class Lease(LeaseBase):
     """A lease that is renewed in the background during a ``with`` block. `Peer.lease` returns it.
 
-    It is held until the cluster reports that it has expired, or the peer or client stops. The block is not interrupted
-    then, so use `is_held`, `check` or `wait_lost`. If the lease was lost, leaving the block raises
+    The lease is lost if the cluster reports that it has expired, or if the peer or client stops. A loss does not
+    interrupt the block, so use `is_held`, `check` or `wait_lost` to notice it. After a loss, leaving the block raises
     `~zmqraft.errors.LeaseLostError`, unless another exception is propagating.
     """
 
@@ -179,27 +199,31 @@ class Lease(LeaseBase):
         run(self._exit(error))
 
     def wait_lost(self, timeout: float | timedelta | None = None) -> bool:
-        """Block until it is no longer held. Use this instead of `time.sleep`, or in a thread that stops the work.
+        """Block until the lease is no longer held.
+
+        Use this instead of `time.sleep`, or call it in a separate thread that then stops the work.
 
         Args:
             timeout: The time limit, in seconds or as a timedelta, or None for no limit.
 
         Returns:
-            True if it was lost or released, and False if it is still held after the timeout.
+            True if the lease was lost or released, and False if it is still held after the timeout.
         """
-        return run(self._acquired().wait_lost(math.inf if timeout is None else as_seconds(timeout)))
+        keeper = self._acquired()
+        seconds = math.inf if timeout is None else as_seconds(timeout)
+        return run(keeper.wait_lost(seconds))
 
 
 class Lock(LockBase, Lease):
     """A distributed lock, held during a ``with`` block or from `acquire` to `release`. `Peer.lock` returns it.
 
     `is_held` turns False before anyone else can get the lock: at the latest, once no renewal has succeeded for 80% of
-    the ttl. The block is not interrupted then, so call `check` before each step. If the lock was lost, leaving the
+    the ttl. A loss does not interrupt the block, so call `check` before each step. If the lock was lost, leaving the
     block raises `~zmqraft.errors.LeaseLostError`, unless another exception is propagating.
     """
 
     def acquire(self, *, timeout: float | timedelta | None = None) -> bool:
-        """Wait for the lock, where a ``with`` block does not fit. It is renewed until `release`.
+        """Acquire the lock without a ``with`` block. The lock is renewed until `release` is called.
 
         This can also raise the errors of ``apply``. After a failed attempt, it can be called again.
 
@@ -217,22 +241,22 @@ class Lock(LockBase, Lease):
         return run(self._acquire(timeout))
 
     def release(self) -> None:
-        """Release the lock after `acquire`. If the cluster is unavailable, it expires after its ttl instead.
+        """Release the lock after `acquire`. If the cluster is unavailable, the lock expires after its ttl instead.
 
         Raises:
             LeaseLostError: The lock was already lost or released.
-            RuntimeError: It has not been acquired, or belongs to a ``with`` block.
+            RuntimeError: The lock has not been acquired, or belongs to a ``with`` block.
         """
         run(self._release())
 
 
 class LockingBase(CallerBase):
-    """What the blocking and asyncio methods for leases and locks share. They ignore the idempotency key."""
+    """Base class of the blocking and asyncio `Locking`. Calls for leases and locks ignore the idempotency key."""
 
     def _lease_terms(self, ttl: float | timedelta) -> Terms:
         ttl = as_seconds(ttl)
         check_ttl(ttl)
-        return Terms(float(ttl), self._timeout)
+        return Terms(ttl=float(ttl), call_timeout=self._timeout)
 
     async def _grant_lease(self, ttl: float | timedelta) -> int:
         ttl = as_seconds(ttl)
@@ -250,7 +274,9 @@ class LockingBase(CallerBase):
         check_text("label", label)
         ttl = as_seconds(ttl)
         check_ttl(ttl, LOCK_TTL_MAX)
-        return Terms(float(ttl), self._timeout, str(name), str(label), _wait_seconds(timeout))
+        return Terms(
+            ttl=float(ttl), call_timeout=self._timeout, name=str(name), label=str(label), timeout=_wait_seconds(timeout)
+        )
 
     async def _locks(self, name: str | None) -> dict[str, LockInfo]:
         if name is not None:
@@ -263,9 +289,11 @@ class LockingBase(CallerBase):
         return cast("LockRequest | None", holder)
 
     async def _call_locks(self, kind: CallKind, method: str, **arguments: Any) -> Any:
+        """Call a method of `Locks`, the built-in replicated object that manages all leases and locks."""
         codec = locks_codec()
-        invocation = (f"{LOCKS}.{method}", None, codec.encode(arguments), b"")
-        return decode_result(codec, await self._channel.request(kind, invocation, self._timeout))
+        invocation = builtin_invocation(f"{LOCKS}.{method}", codec.encode(arguments))
+        result = await self._channel.request(kind, invocation, self._timeout)
+        return decode_result(codec, result)
 
 
 class Locking(LockingBase):
@@ -295,8 +323,8 @@ class Locking(LockingBase):
     def grant_lease(self, *, ttl: float | timedelta = TTL) -> int:
         """Return the id of a new lease that is not renewed.
 
-        It ends no earlier than ``ttl`` seconds after this call began, whatever the wall clocks do. Use it for a
-        heartbeat that must stop when your own loop hangs, whereas `lease` is renewed while the process lives::
+        The lease ends no earlier than ``ttl`` seconds after this call began, whatever the wall clocks do. Use it for a
+        heartbeat that must stop when your own loop hangs. In contrast, `lease` keeps renewing while the process lives::
 
             while is_healthy():
                 peer.apply(kv.put, "workers/1", "ok", lease=peer.grant_lease(ttl=10))
@@ -323,7 +351,7 @@ class Locking(LockingBase):
     ) -> Lock:
         """Return a context manager for a distributed lock.
 
-        Waiters get the lock in FIFO order, and it is not reentrant::
+        Waiters get the lock in FIFO order, and the lock is not reentrant::
 
             with peer.lock("report", timeout=30) as lock:
                 for page in pages:
@@ -339,7 +367,7 @@ class Locking(LockingBase):
             ttl: The time, in seconds or as a timedelta, after which the lock of a dead holder is released, from 0.1 to
                 600 s. A live holder keeps it through an outage of about half this time.
             timeout: How long to wait for the lock, in seconds or as a timedelta: 0 to try once, or None for no limit.
-            label: How `locks` shows this caller. Defaults to ``host:pid``.
+            label: The text that identifies this caller in the result of `locks`. Defaults to ``host:pid``.
 
         Raises:
             ValueError: An argument is invalid.
@@ -347,7 +375,7 @@ class Locking(LockingBase):
         return Lock(self._channel, self._lock_terms(name, ttl, timeout, label))
 
     def locks(self, name: str | None = None) -> dict[str, LockInfo]:
-        """Return the holders and waiters of the locks that are held, by name. The read is linearizable.
+        """Return the holder and waiters of each held lock, by the lock's name. The read is linearizable.
 
         Args:
             name: The only lock to include, or None for all.
@@ -360,13 +388,14 @@ class Locking(LockingBase):
     def break_lock(self, name: str, *, force: bool = False) -> LockRequest | None:
         """Take a lock away from its holder, whose renewals are refused from now on.
 
-        The next waiter gets the lock once the holder has released it or its lease has expired, so there are never two
-        holders. That takes at most its ttl. This can raise the same errors as ``apply``.
+        The next waiter gets the lock once the holder has released it or the holder's lease has expired, so there are
+        never two holders. That takes at most the lock's ttl. This can raise the same errors as ``apply``.
 
         Args:
             name: The name of the lock.
             force: Pass the lock on now. **A holder that is still running then overlaps with the next one**, and only
-                fencing tokens protect your resources. Waiters with the holder's key lose their place in the queue.
+                fencing tokens protect your resources. Waiters that authenticate with the same key as the holder lose
+                their place in the queue.
 
         Returns:
             The holder, or None if the lock is free.

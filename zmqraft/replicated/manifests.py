@@ -1,7 +1,9 @@
-"""What the code of each member defines, which decides when to upgrade and who can run a call.
+"""Manifests, which describe the objects, commands and queries that the code of a member defines.
 
-Members announce a manifest, and the leader stores it. A leader that cannot run a call transfers leadership to a member
-that can, but only toward more capable or newer code, so that leadership never bounces between two versions.
+Each member announces its manifest to the leader, which stores it in the replicated state. The leader uses the manifests
+to decide when to upgrade the data, and which member can run a call. A leader that cannot run a call transfers
+leadership to a member that can. Leadership only moves toward more complete or newer code, so it never bounces between
+two versions.
 """
 
 from __future__ import annotations
@@ -29,31 +31,30 @@ from zmqraft.replicated.store.schema import (
     write_schema,
 )
 
-#: By member id: the cluster time at which any member first ran this code, and the manifest.
+#: The name of the space with one record per member id. A record starts with the cluster time, in microseconds, at which
+#: any member first announced the same manifest. The manifest follows.
 MEMBERS: Final = "#members"
 
+#: The size of the time in such a record, in bytes. The time is big-endian, so times can be compared as bytes.
 _TIME_SIZE: Final = 8
 
 
 class Interface(NamedTuple):
     """One top-level object in a manifest."""
 
-    #: The encoded `Code`.
+    #: The encoded `Code`: the object's version, and the names and types of its attributes and classes.
     code: bytes
     commands: list[str]
     queries: list[str]
 
 
 def encode(catalog: Catalog) -> bytes:
-    """Return the manifest of this code."""
-    interfaces = {
-        name: Interface(
-            definition.code,
-            sorted(method for method in catalog.commands if within(method, name)),
-            sorted(method for method in catalog.queries if within(method, name)),
-        )
-        for name, definition in sorted(catalog.definitions.items())
-    }
+    """Return the encoded manifest of the objects in a catalog."""
+    interfaces = {}
+    for name, definition in sorted(catalog.definitions.items()):
+        commands = sorted(method for method in catalog.commands if within(method, name))
+        queries = sorted(method for method in catalog.queries if within(method, name))
+        interfaces[name] = Interface(definition.code, commands, queries)
     return bytes(msgpack.packb(interfaces))
 
 
@@ -81,7 +82,7 @@ def stored(spaces: Mapping[str, Space], member_id: str) -> bytes | None:
 
 
 def code_of(spaces: Mapping[str, Space], member_id: str, name: str) -> Code | None:
-    """Return a member's code for an object, or None if it lacks the object or has not announced itself."""
+    """Return a member's code for an object, or None if the member has announced no manifest with that object."""
     manifest = stored(spaces, member_id)
     if manifest is None:
         return None
@@ -96,11 +97,12 @@ def codes_of(spaces: Mapping[str, Space], name: str) -> list[Code]:
 
 
 def update_schemas(writes: WriteSet, members: Collection[str]) -> None:
-    """Record the code of the members in the schemas, where the gate finds it."""
+    """Record the members' code in the `Schema` of each object, so that `check_code` compares other code with it."""
     for name in [key.decode() for key in writes.space(SCHEMAS).keys()]:  # noqa: SIM118
         schema = read_schema(writes.spaces, name)
         assert schema is not None
         codes = {member_id: code_of(writes.spaces, member_id, name) for member_id in sorted(members)}
+        # `updated` adds the members' current code to the stored schema. `running` has only the current code.
         updated = schema
         running = NO_SCHEMA
         is_settled = True
@@ -108,32 +110,36 @@ def update_schemas(writes: WriteSet, members: Collection[str]) -> None:
             if code is None or code.version != schema.version:
                 continue
             if any(conflicts(code, updated)):
-                # Refused code must not displace what its member ran before, or its second start would pass.
+                # This code is refused. The schema must remember the code that the member ran before. If that were
+                # forgotten, the conflict would disappear, and the refused code would pass on its second start.
                 is_settled = False
             else:
                 updated = with_code(updated, code)
                 running = with_code(running, code)
         deployed = updated.deployed
         if is_settled:
+            # For each class in the current code, forget the variants that no member runs anymore.
             deployed = deployed | running.deployed
         versions = {member_id: None if code is None else code.version for member_id, code in codes.items()}
+        # A failed upgrade is remembered only until the version of a member changes.
         failure = schema.failure if versions == schema.members else None
         write_schema(writes, name, updated._replace(deployed=deployed, members=versions, failure=failure))
 
 
 def record(writes: WriteSet, member_id: str, manifest: bytes, members: Collection[str], now_us: int) -> None:
-    """Store the manifest of a member, and delete those of former members."""
+    """Store the manifest of a member, and delete the manifests of former members."""
     since = now_us.to_bytes(_TIME_SIZE)
     for key, data in writes.space(MEMBERS).items():
         if data[_TIME_SIZE:] == manifest:
             since = min(since, data[:_TIME_SIZE])
         if key.decode() not in members:
-            writes.put(MEMBERS, key, None)
+            writes.put(MEMBERS, key, data=None)
     writes.put(MEMBERS, member_id.encode(), since + manifest)
 
 
 def successor(spaces: Mapping[str, Space], name: str, leader_id: str, reachable: Collection[str]) -> str | None:
     """Return the member that should take over because the leader cannot run the method ``name``, if any."""
+    # For each member: the methods that it can run, and the time at which its code was first announced.
     runnable: dict[str, set[str]] = {}
     since: dict[str, bytes] = {}
     for key, data in spaces.get(MEMBERS, EMPTY).items():
@@ -141,19 +147,24 @@ def successor(spaces: Mapping[str, Space], name: str, leader_id: str, reachable:
         if member_id == leader_id or member_id in reachable:
             runnable[member_id] = _runnable(spaces, data[_TIME_SIZE:])
             since[member_id] = data[:_TIME_SIZE]
-    # Leadership moves only toward more complete or newer code, so it cannot bounce.
-    best = [member_id for member_id, own in runnable.items() if not any(own < other for other in runnable.values())]
-    candidates = [
-        member_id
-        for member_id in best
-        if name in runnable[member_id]
-        and member_id != leader_id
-        and (leader_id not in best or since[member_id] > since[leader_id])
-    ]
+    # Leadership moves only toward more complete or newer code, so it cannot bounce. The best members are those with the
+    # most complete code: no other member can run all of their methods and more.
+    best = []
+    for member_id, methods in runnable.items():
+        if not any(methods < other_methods for other_methods in runnable.values()):
+            best.append(member_id)
+    candidates = []
+    for member_id in best:
+        if member_id == leader_id or name not in runnable[member_id]:
+            continue
+        # A leader that is among the best members only hands over to newer code.
+        if leader_id not in best or since[member_id] > since[leader_id]:
+            candidates.append(member_id)
     return max(candidates, key=since.__getitem__, default=None)
 
 
 def _runnable(spaces: Mapping[str, Space], manifest: bytes) -> set[str]:
+    """Return the methods in a manifest, except those of objects whose code does not fit the stored schema."""
     names: set[str] = set()
     for name, interface in decode(manifest).items():
         with suppress(SchemaError):

@@ -24,16 +24,17 @@ from zmqraft.replicated.store.schema import VersionMismatchError, decode_code
 
 #: The maximum number of calls in a batch.
 CALLS_MAX: Final = 256
-#: A batch of calls or results takes no more once it has this many bytes.
+#: The size in bytes at which a batch of calls or results is full.
 BATCH_SIZE: Final = 1024 * 1024
-#: A page of a table or of its changes takes no more once it has this many bytes.
+#: The size in bytes at which a page of a table's records or changes is full.
 PAGE_SIZE: Final = 256 * 1024
-#: The size limit of a query's arguments, in bytes. It bounds the CPU time that a reader can spend on decoding.
+#: The size limit of a query's arguments, in bytes. It bounds the CPU time that a read-only caller can make the leader
+#: spend on decoding.
 QUERY_SIZE_MAX: Final = 256 * 1024
-#: The size of the hash of an idempotency key. On the wire, the `Codec.fingerprint` of the call follows it.
+#: The size of the hash of an idempotency key. On the wire, the call's `Codec.fingerprint` follows the hash.
 KEY_SIZE: Final = 20
 SESSION_ID_SIZE: Final = 12
-#: The maximum seconds for which a `WatchTable` waits for changes, or a `Wait` for an item.
+#: The maximum seconds for which the leader delays its response to a long poll: a `WatchTable` or a `Wait` request.
 WATCH_WAIT: Final = 2.0
 #: The name of the command that deletes an object. Its arguments are the object's name in UTF-8.
 DROP: Final = "#drop"
@@ -42,19 +43,30 @@ RESET_TIME: Final = "#reset-time"
 
 _HEADER_SIZE_MAX: Final = 128 * 1024
 _TICKET_SIZE: Final = 16
+#: The size of an idempotency key on the wire: its hash, and the two digests of the call's fingerprint.
 _KEY_FIELD_SIZE: Final = KEY_SIZE + 2 * DIGEST_SIZE
+#: The limit of an announced wall clock, in microseconds since 1970. An announced time can become the cluster time, so
+#: it must fit into the datetime `Replicated.now`. This is the largest power of two that fits: it is in the year 6536.
+_WALL_US_LIMIT: Final = 2**57
 
 #: A call: the full name of the method, the idempotency key or None, the encoded arguments, and the caller's
-#: encoded `Code`. A NamedTuple would cost a Python call for each one.
+#: encoded `Code`, which describes its version and classes. This is a plain tuple, because creating a NamedTuple would
+#: cost a Python function call per invocation.
 Invocation: TypeAlias = tuple[str, bytes | None, bytes, bytes]
 #: A change of a table: the revision, the encoded key, and the record, or None if it was deleted.
 RecordChange: TypeAlias = tuple[int, bytes, bytes | None]
 
 
+def builtin_invocation(name: str, arguments: bytes) -> Invocation:
+    """Return a call of one of the library's own methods. Such a call has no idempotency key, and states no `Code`."""
+    return name, None, arguments, b""
+
+
 class Position(NamedTuple):
     """A place in the log of a cluster."""
 
-    #: The random id of the cluster's first transaction entry, or empty before that. A new cluster has another one.
+    #: The random id of the cluster's first transaction entry, or empty if there is none yet. It distinguishes the logs
+    #: of different clusters.
     origin: bytes = b""
     term: int = 0
     log_index: int = 0
@@ -62,7 +74,7 @@ class Position(NamedTuple):
     def covers(self, other: Position) -> bool:
         """Return whether the state here includes everything up to ``other``.
 
-        The term matters after ``zmqraft data recover``, which can reuse indexes.
+        The term is compared before the index, because ``zmqraft data recover`` can reuse indexes in a later term.
         """
         return self.origin == other.origin and self >= other
 
@@ -80,8 +92,9 @@ class Commands(NamedTuple):
     """Run the next batch of a session. The value is a list of results."""
 
     session_id: bytes
+    #: The sequence number of the batch within its session. A retry has the same number.
     number: int
-    #: The caller's id if it is a member, which then learns of the commit without delay.
+    #: The caller's id if the caller is a member. The leader then tells that member about the commit without delay.
     member_id: str | None
     calls: list[Invocation]
     #: Seconds for which the batch may wait in the leader's queue. After that, its calls are `SKIPPED`.
@@ -95,16 +108,17 @@ class Queries(NamedTuple):
     """
 
     calls: list[Invocation]
-    #: As for `Commands`.
+    #: See `Commands.wait_max`.
     wait_max: float = math.inf
 
 
-#: Only obtains the position. The value is one empty result. The leader's commit loop answers this by itself.
+#: The request that runs no query, and only obtains the `Response.position`. The value is one empty result. The leader's
+#: compiled event loop (``_speedups/commit_loop.pyx``) answers this request without running Python code.
 REFRESH: Final = Queries([])
 
 
 class Announce(NamedTuple):
-    """Report a member's wall clock, what its code defines, and the formats that it reads. There is no value."""
+    """Report a member's wall clock, its manifest (see `manifests`), and the formats it reads. There is no value."""
 
     member_id: str
     wall_us: int
@@ -118,6 +132,7 @@ class ReadState(NamedTuple):
 
     #: The index of the snapshot. Without a cursor, any snapshot from this index on will do.
     log_index: int
+    #: The space and key at which the previous response has ended, or None for the first request.
     cursor: tuple[str, bytes] | None
 
 
@@ -163,7 +178,8 @@ class WatchTable(NamedTuple):
     start: bytes
     stop: bytes | None
     revision: int
-    #: The position of the response that had ``revision``. It saves a search, and reveals a history that was replaced.
+    #: The `Response.position` that came with ``revision``, if known. It spares the leader a search of the log, and lets
+    #: the leader detect that the history was replaced, as by a recovery.
     position: Position | None = None
     #: Whether to wait if there are no changes yet.
     wait: bool = True
@@ -174,9 +190,10 @@ class WatchTable(NamedTuple):
 
 
 class Wait(NamedTuple):
-    """Wait briefly for an item in any of some queues. The value is ``(is_woken, ticket)``.
+    """Wait briefly until one of the named queues has an item. The value is ``(is_woken, ticket)``.
 
-    A woken caller runs its command again. Then it sends another request, without queues if it has finished waiting.
+    A woken caller runs its command again. If the command fails, the caller sends another `Wait`. When it has finished
+    waiting, it sends a last `Wait` without queues, so that the leader can wake the next caller.
     """
 
     queues: tuple[str, ...]
@@ -187,7 +204,10 @@ class Wait(NamedTuple):
 
 
 class Undecodable(NamedTuple):
-    """Stands for a request in the `CommandQueue` that was not understood. Only the executor can respond to it."""
+    """A placeholder for a request that could not be decoded. It is never sent.
+
+    Only the executor can respond to a request in the `CommandQueue`, so it gets this placeholder instead of an error.
+    """
 
     #: The result of `not_understood`.
     refusal: bytes
@@ -197,7 +217,7 @@ Operation: TypeAlias = (
     OpenSession | Commands | Queries | Announce | ReadState | ReadEntries | ReadTable | WatchTable | Wait | Undecodable
 )
 
-#: The names on the wire, which must not change with those of the classes.
+#: The names of the operations on the wire. They must stay the same if a class is renamed.
 _NAMES: Final[dict[type, str]] = {
     OpenSession: "OpenSession",
     Commands: "Commands",
@@ -217,14 +237,14 @@ def _pack(*fields: object) -> bytes:
 
 
 def header_start(operation: Operation) -> bytes:
-    """Return the bytes that identify the headers of one kind of operation: the format, the length and the name."""
+    """Return the prefix of all headers of one kind of operation: the format, the number of fields and the name."""
     _, (header, _) = encode_request(operation)
     name: bytes = msgpack.packb(_NAMES[type(operation)])
     return header[: header.index(name) + len(name)]
 
 
 def encode_request(operation: Operation) -> tuple[bytes, list[bytes]]:
-    """Return the message type, which determines the required role, and the frames."""
+    """Return the message type and the frames of a request. The type determines which role the caller's key needs."""
     name = _NAMES[type(operation)]
     match operation:
         case Commands() | Queries():
@@ -236,7 +256,7 @@ def encode_request(operation: Operation) -> tuple[bytes, list[bytes]]:
                 code_index = codes.setdefault(code, len(codes))
                 calls.append((method, key, len(arguments), code_index))
                 body.append(arguments)
-            batch = (calls, [*codes], operation.wait_max)
+            batch = (calls, list(codes), operation.wait_max)
             if isinstance(operation, Queries):
                 return OBJECT_QUERY, [_pack(name, *batch), b"".join(body)]
             header = _pack(name, operation.session_id, operation.number, operation.member_id, *batch)
@@ -262,7 +282,7 @@ def decode_request(message_type: bytes, frames: Sequence[bytes]) -> Operation:
         header, body = frames
         if len(header) > _HEADER_SIZE_MAX:
             raise ValueError("the header is too large")
-        # The fields that a later version appends to an announcement may include maps.
+        # No request contains a map. But a later version may append any fields to an announcement, so allow maps there.
         map_size_max = CALLS_MAX if message_type == OBJECT_ANNOUNCE else 0
         packed = header[len(formats.PREFIX) :]
         fields = unpack_untrusted(packed, use_list=False, max_array_len=CALLS_MAX, max_map_len=map_size_max)
@@ -272,7 +292,8 @@ def decode_request(message_type: bytes, frames: Sequence[bytes]) -> Operation:
         raise RemoteProtocolError(f"malformed request for replicated objects: {error}") from None
     # Batches are the hot path, so they are matched here instead of in `_decode_other`, which saves a function call.
     match fields:
-        # In Python 3.11, a pattern such as `int(number)` raises and catches an exception, which is slow.
+        # These patterns use `int() as number`, because in Python 3.11, `int(number)` is slow: it raises and catches an
+        # exception internally.
         case (
             "Commands",
             bytes() as session,
@@ -282,11 +303,11 @@ def decode_request(message_type: bytes, frames: Sequence[bytes]) -> Operation:
             codes,
             float() as wait,
         ) if message_type == OBJECT_CALL:
-            return Commands(session, number, member, _decode_calls(calls, codes, body, len(body)), wait)
+            return Commands(session, number, member, _decode_calls(calls, codes, body, size_max=len(body)), wait)
         case ("Queries", calls, codes, float() as wait) if (
             message_type == OBJECT_QUERY and len(body) <= BATCH_SIZE + QUERY_SIZE_MAX
         ):
-            return Queries(_decode_calls(calls, codes, body, QUERY_SIZE_MAX), wait)
+            return Queries(_decode_calls(calls, codes, body, size_max=QUERY_SIZE_MAX), wait)
     operation = _decode_other(message_type, fields, body)
     if operation is None:
         raise RemoteProtocolError(f"unknown or invalid request of type {message_type!r}: {errors.shown(fields)}")
@@ -301,14 +322,15 @@ def _decode_other(message_type: bytes, fields: Any, body: bytes) -> Operation | 
         case ("OpenSession",) if message_type == OBJECT_CALL:
             return OpenSession()
         case ("Announce", str(member_id), int(wall_us), int(lowest), int(highest), *_):
-            # 2**57 microseconds are about 4,500 years, so sums of such times still fit into 64 bits.
-            if message_type == OBJECT_ANNOUNCE and 0 <= wall_us < 2**57 and lowest <= formats.FORMAT <= highest:
+            is_valid_time = 0 <= wall_us < _WALL_US_LIMIT
+            reads_our_format = lowest <= formats.FORMAT <= highest
+            if message_type == OBJECT_ANNOUNCE and is_valid_time and reads_our_format:
                 return Announce(member_id, wall_us, _checked_manifest(body), lowest, highest)
     return None
 
 
 def _decode_read(fields: Any, body: bytes) -> Operation | None:
-    """Return a request that a reader may send, other than `Queries`, or None if it is unknown or invalid."""
+    """Return a read-only request other than `Queries`, or None if it is unknown or invalid."""
     match fields:
         case ("ReadState", int(index), None | (str(), bytes()) as cursor):
             return ReadState(index, cursor)
@@ -318,7 +340,8 @@ def _decode_read(fields: Any, body: bytes) -> Operation | None:
             return ReadTable(space, start, stop, _checked_code(body))
         case ("Wait", tuple() as queues, int() as waiter_id, bytes() as ticket) if len(ticket) <= _TICKET_SIZE:
             if all(type(each) is str for each in queues):
-                return Wait(tuple(dict.fromkeys(queues)), waiter_id, ticket)
+                distinct_queues = tuple(dict.fromkeys(queues))
+                return Wait(distinct_queues, waiter_id, ticket)
         case (
             "WatchTable",
             str(space),
@@ -332,8 +355,8 @@ def _decode_read(fields: Any, body: bytes) -> Operation | None:
             code = _checked_code(body)
             match seen:
                 case None if revision >= 0:
-                    return WatchTable(space, start, stop, revision, None, wait, is_stream, code)
-                case (bytes(origin), int(term), int(index)) if min(revision, index) >= 0:
+                    return WatchTable(space, start, stop, revision, wait=wait, is_stream=is_stream, code=code)
+                case (bytes(origin), int(term), int(index)) if revision >= 0 and index >= 0:
                     position = Position(origin, term, index)
                     return WatchTable(space, start, stop, revision, position, wait, is_stream, code)
     return None
@@ -352,7 +375,7 @@ def not_understood(error: Exception) -> bytes:
 
 
 def _checked_manifest(manifest: bytes) -> bytes:
-    # It is stored, so a malformed one would stop every later leader.
+    # The leader stores the manifest in the replicated state, so a malformed manifest would stop every later leader.
     try:
         manifests.decode(manifest)
     except ValueError as error:
@@ -371,24 +394,25 @@ def _checked_code(code: object) -> bytes:
 
 
 def _decode_calls(calls: object, codes: Any, body: bytes, size_max: int) -> list[Invocation]:
+    """Validate the calls of a batch. ``body`` has their concatenated arguments, at most ``size_max`` bytes per call."""
     if type(calls) is not tuple or type(codes) is not tuple:
         raise RemoteProtocolError(f"invalid calls: {errors.shown(calls)}")
     for code in codes:
         _checked_code(code)
     decoded = []
     end = 0
-    indexes = range(len(codes))
+    code_indexes = range(len(codes))
     for call in calls:
         # A match statement would take three times as long.
         if type(call) is not tuple or len(call) != 4:
             raise RemoteProtocolError(f"invalid call: {errors.shown(call)}")
-        name, key, size, index = call
-        has_valid_types = type(name) is str and type(size) is int and type(index) is int
-        if not (has_valid_types and 0 <= size <= size_max and index in indexes):
+        name, key, size, code_index = call
+        has_valid_types = type(name) is str and type(size) is int and type(code_index) is int
+        if not (has_valid_types and 0 <= size <= size_max and code_index in code_indexes):
             raise RemoteProtocolError(f"invalid call: {errors.shown(call)}")
         if key is not None and (type(key) is not bytes or len(key) != _KEY_FIELD_SIZE):
             raise RemoteProtocolError(f"an idempotency key must have {_KEY_FIELD_SIZE} bytes, not {errors.shown(key)}")
-        decoded.append((name, key, body[end : end + size], codes[index]))
+        decoded.append((name, key, body[end : end + size], codes[code_index]))
         end += size
     if end != len(body):
         raise RemoteProtocolError(f"the calls have {end} bytes of arguments, but the body has {len(body)}")
@@ -404,19 +428,21 @@ class Status(enum.IntEnum):
     OK = 0
     #: This peer is not the leader, and has not run the request. The value is the leader's id, or None.
     NOT_LEADER = 1
-    #: This peer lost leadership while handling the request, which may still be committed. The value is as above.
+    #: This peer lost leadership while handling the request, which may still be committed. The value is the new
+    #: leader's id, or None.
     LEADERSHIP_LOST = 2
     #: The session has expired or belongs to another caller, so this attempt was not run.
     SESSION_EXPIRED = 3
     #: This attempt was not run. The value is a `refusal`.
     REFUSED = 4
-    #: The request was not run, for the reason in the value. Submit its calls again after a delay. Never for `Commands`.
+    #: The request was not run, and the value is the reason. The caller should submit the calls again after a delay.
+    #: A `Commands` request never gets this status.
     POSTPONED = 5
-    #: Like OK, but more responses follow. Only for a `WatchTable` that asks for a stream.
+    #: Like OK, but more responses follow. Only a `WatchTable` that asks for a stream gets this status.
     PARTIAL = 6
 
 
-#: By value. This lookup is much faster than ``Status(value)``.
+#: Maps each number to its status. This lookup is much faster than ``Status(value)``.
 _STATUSES: Final = {status.value: status for status in Status}
 
 
@@ -431,13 +457,16 @@ class Response(NamedTuple):
     position: Position = Position()
 
     def encode(self) -> bytes:
-        """Return the only frame."""
+        """Return the encoded response, which is a single frame."""
         return _pack(self.status, self.value, *self.position)
 
 
 def encode_without_index(status: Status, value: Any, origin: bytes, term: int) -> bytes:
-    """Return an encoded `Response` without its last field, the log index, which a queue appends once it is known."""
-    # MessagePack encodes the placeholder 0 as a single byte.
+    """Return an encoded `Response` without its last field, the log index.
+
+    The queue that holds the request appends the index once that is known.
+    """
+    # Pack 0 as the index, so that the array has the right length. Then cut off the single byte that encodes this 0.
     return _pack(status, value, origin, term, 0)[:-1]
 
 
@@ -446,6 +475,7 @@ def decode_response(frames: Sequence[bytes]) -> Response:
     try:
         (frame,) = frames
         if not frame.startswith(formats.PREFIX):
+            # Raises a more specific error if the response has the number of an unsupported format.
             formats.check(frame, "the response of the cluster")
             raise ValueError("it has no format number")
         fields = msgpack.unpackb(memoryview(frame)[len(formats.PREFIX) :], use_list=False)
@@ -454,7 +484,7 @@ def decode_response(frames: Sequence[bytes]) -> Response:
                 return Response(_STATUSES[status], value, Position(origin, term, index))
         raise ValueError(errors.shown(fields))
     except NotSupportedError as error:
-        # A peer responds in another format only if it cannot read that of the request, so it has not run it.
+        # A peer responds in another format only if it cannot read the request's format. So the request was not run.
         return Response(Status.REFUSED, refusal(error))
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise RemoteProtocolError(f"malformed response for replicated objects: {error}") from None
@@ -470,15 +500,15 @@ RETURNED: Final = b"\0"
 RAISED: Final = b"\1"
 #: The call has failed with one of the library's errors. Its name and message follow.
 REFUSED: Final = b"\2"
-#: The call has returned, but the encoded value may omit fields that the caller's classes define. So the defaults of
-#: those fields come with it: ``[defaults, encoded value]`` follows.
+#: The call has returned, but the encoded value may omit fields that the caller's classes define. So the result
+#: also has the defaults of those fields: ``[defaults, encoded value]`` follows.
 RETURNED_WITH_DEFAULTS: Final = b"\3"
 #: The call was not run, for the reason that follows in UTF-8. Submit it again after a delay.
 POSTPONED: Final = b"\4"
 #: The call was not run, because the batch was waiting or running for too long. Submit it again at once.
 SKIPPED: Final = b"\5"
 
-#: The names on the wire, which must not change with those of the classes.
+#: The names of the errors on the wire. They must stay the same if a class is renamed.
 _ERROR_NAMES: Final[dict[type[errors.ZmqRaftError], str]] = {
     errors.AccessDeniedError: "AccessDeniedError",
     errors.CommandError: "CommandError",
@@ -496,7 +526,9 @@ _ERROR_NAMES: Final[dict[type[errors.ZmqRaftError], str]] = {
 
 def refusal(error: errors.ZmqRaftError) -> bytes:
     """Encode an error as a result that needs no codec."""
-    name = next((_ERROR_NAMES[cls] for cls in type(error).__mro__ if cls in _ERROR_NAMES), "CommandError")
+    # Send the name of the most specific base class that the protocol knows.
+    known_names = (_ERROR_NAMES[cls] for cls in type(error).__mro__ if cls in _ERROR_NAMES)
+    name = next(known_names, "CommandError")
     return REFUSED + bytes(msgpack.packb((name, str(error)), unicode_errors="replace"))
 
 
@@ -506,12 +538,14 @@ def decode_refusal(result: bytes) -> errors.ZmqRaftError:
         name, message = msgpack.unpackb(result[1:])
     except (ValueError, TypeError, LookupError) as error:
         raise RemoteProtocolError(f"malformed result of a call: {error}") from None
-    error_class = next((cls for cls, known in _ERROR_NAMES.items() if known == name), errors.CommandError)
-    return error_class(message)
+    for error_class, known_name in _ERROR_NAMES.items():
+        if known_name == name:
+            return error_class(message)
+    return errors.CommandError(message)
 
 
 def returned(data: bytes, defaults: Defaults | None) -> bytes:
-    """Return the result for an encoded value."""
+    """Return the result of a call that has returned the encoded value ``data``."""
     if defaults:
         packed: bytes = msgpack.packb((defaults, data))
         return RETURNED_WITH_DEFAULTS + packed
@@ -519,7 +553,7 @@ def returned(data: bytes, defaults: Defaults | None) -> bytes:
 
 
 def split_returned(result: bytes) -> tuple[bytes, Defaults]:
-    """Return the arguments of `returned`. Raises RemoteProtocolError if the result is malformed."""
+    """Split a result into the encoded value and the defaults. Raises RemoteProtocolError if it is malformed."""
     if result.startswith(RETURNED):
         return result[1:], {}
     try:

@@ -1,4 +1,8 @@
-"""The blocking `Peer` and `Observer`, and the base classes that they share with their asyncio versions."""
+"""The blocking `Peer` and `Observer`, and the base classes that they share with their asyncio versions.
+
+These classes are the public interface. Each instance has a `Node`, which keeps a replica of the state current, and a
+`ReplicaChannel`, which sends the application's calls and lets the application's objects show that replica.
+"""
 
 from __future__ import annotations
 
@@ -12,9 +16,9 @@ from datetime import timedelta
 from inspect import iscoroutinefunction
 from pathlib import Path
 from threading import TIMEOUT_MAX
-from typing import Any, ClassVar, Literal, NoReturn, ParamSpec, Self, TypeVar, cast, overload
+from typing import Any, ClassVar, Final, Literal, NoReturn, ParamSpec, Self, TypeVar, cast, overload
 
-from zmqraft.client.arguments import ClientOptions, as_seconds, deadline_after, parse_urls
+from zmqraft.client.arguments import ClientOptions, parse_urls
 from zmqraft.client.io.io_thread import SIGNAL_CHECK_INTERVAL_S
 from zmqraft.client.io.waiting import run
 from zmqraft.errors import RequestTimeoutError, shown
@@ -26,10 +30,11 @@ from zmqraft.replicated.caller.calls import (
     check_not_in_command,
     client_arguments,
     client_options,
+    timeout_seconds,
 )
 from zmqraft.replicated.caller.direct import CallThread
 from zmqraft.replicated.locks import Locking
-from zmqraft.replicated.messages import DROP
+from zmqraft.replicated.messages import DROP, builtin_invocation
 from zmqraft.replicated.node.hosting import NodeHealth, RealNodePlatform, catalog_of, member_node
 from zmqraft.replicated.node.local import local_config
 from zmqraft.replicated.node.node import Node, NodeConfig
@@ -61,10 +66,15 @@ _P = ParamSpec("_P")
 _R = TypeVar("_R")
 _Peer = TypeVar("_Peer", bound="PeerBase")
 
+#: A query with an empty name runs no code. Like any call, it completes once the local replica has caught up with the
+#: leader's response, which is all that `Peer.refresh` needs.
+_REFRESH_CALL: Final = builtin_invocation(name="", arguments=b"")
+
 
 class PeerBase(CallerBase):
     """Base class of the blocking and asyncio `Peer`."""
 
+    #: Whether the objects show new state only when the event loop runs, so that they never change between two awaits.
     _is_stepwise: ClassVar[bool] = False
     _channel: ReplicaChannel
 
@@ -91,7 +101,9 @@ class PeerBase(CallerBase):
         settings = peer_settings(me, peers, data_dir, secret=secret, keys=keys, bind=bind, pub=pub, plain=plain)
         if www is not None:
             settings = replace(settings, webmonitor=WebMonitorSettings().with_url(www))
-        self._attach(member_node(settings, catalog_of(objects, types), limits, serves_monitor=True), wait, timeout)
+        catalog = catalog_of(objects, types)
+        node = member_node(settings, catalog, limits, serves_monitor=True)
+        self._attach(node, wait, timeout)
 
     @classmethod
     def from_config(
@@ -128,7 +140,8 @@ class PeerBase(CallerBase):
         Raises:
             ConfigurationError: The file is unreadable or invalid, or needs a package that is not installed.
         """
-        settings = load_settings(path, namespace=namespace, **with_env_defaults(id=id, bind=bind, pub=pub, www=www))
+        overrides = with_env_defaults(id=id, bind=bind, pub=pub, www=www)
+        settings = load_settings(path, namespace=namespace, **overrides)
         return cls._from_settings(settings, catalog_of(objects, types), wait, timeout)
 
     @classmethod
@@ -179,16 +192,19 @@ class PeerBase(CallerBase):
 
         Raises:
             ConfigurationError: The directory is unusable, is in use in another container, or holds the data of a real
-                cluster, or ``ZMQRAFT_ID``, ``ZMQRAFT_PEERS`` or ``ZMQRAFT_CONFIG`` configures one.
+                cluster. Also raised if ``ZMQRAFT_ID``, ``ZMQRAFT_PEERS`` or ``ZMQRAFT_CONFIG`` is set, because those
+                variables configure a real cluster.
         """
         catalog = catalog_of(objects, types)
-        return cls._from_settings(local_config(data_dir, load_settings, create=True), catalog, True, timeout)
+        settings = local_config(data_dir, load_settings, create=True)
+        return cls._from_settings(settings, catalog, wait=True, timeout=timeout)
 
     @classmethod
     def _from_settings(
         cls, settings: Settings, catalog: Catalog, wait: bool, timeout: float | timedelta | None
     ) -> Self:
-        return peer_for(cls, member_node(settings, catalog, None, serves_monitor=True), wait, timeout)
+        node = member_node(settings, catalog, limits=None, serves_monitor=True)
+        return peer_for(cls, node, wait, timeout)
 
     @property
     def _options(self) -> ClientOptions:
@@ -198,10 +214,12 @@ class PeerBase(CallerBase):
         return NodeHealth(self._node)
 
     def _attach(self, node: Node, wait: bool, timeout: float | timedelta | None) -> None:
+        """Initialize this peer with its node. Every way of creating a peer or an observer ends here."""
         CallerBase.__init__(self, timeout)
         self._node = node
         self._wait = wait
-        # By method and the id of its object, which the view keeps alive.
+        # The cache of `_callee`. A key is the `id()` of an object and one of its methods. Python cannot reuse such an
+        # id, because the channel's `View` keeps the object alive.
         self._commands: dict[tuple[int, Method], Callee] = {}
         self._channel = ReplicaChannel(node, is_stepwise=self._is_stepwise, timeout=self._timeout)
 
@@ -222,11 +240,11 @@ class PeerBase(CallerBase):
     def on(self, event: str, callback: Callable[..., object]) -> None:
         """Register a callback, which may read the objects, but must not block.
 
-        Register it before starting the peer, so that it misses no event:
+        Register the callback before starting the peer, so that it misses no event:
 
-        - ``"leader"`` passes the id of the new leader (None while there is none) and the reason for the change. It
-          occurs only in the voting peer, not in an `Observer` or in standby worker processes. Events from before the
-          peer has caught up are delivered once it has.
+        - ``"leader"`` passes the id of the new leader (None while there is none) and the reason for the change. This
+          event occurs only in the voting peer, not in an `Observer` or in standby worker processes. While the peer is
+          catching up after its start, these events are queued. They are delivered once the objects can be read.
         - ``"failure"`` passes a `~zmqraft.errors.PeerFailedError` when the peer has stopped by itself, as after a disk
           error. End the process then, so that its supervisor restarts it.
 
@@ -247,8 +265,8 @@ class PeerBase(CallerBase):
     def reading(self) -> contextlib.AbstractContextManager[None]:
         """Return a context manager in which all reads of this thread see the same revision.
 
-        It takes no lock, and delays no command. A method with `query` does this by itself, and coroutines have the same
-        guarantee between two awaits.
+        The block takes no lock, and delays no command. A method that is decorated with `query` always sees a single
+        revision, so it needs no such block. Neither does a coroutine between two awaits.
         """
         self._channel.check_process()
         return self._channel.view.reading()
@@ -272,8 +290,8 @@ class PeerBase(CallerBase):
                 print(change.key, "is free" if change.is_deleted else change.value)
 
         Args:
-            table: A table of one of this peer's objects. The peer need not have started yet. While it is starting,
-                reading the attribute waits like any other read.
+            table: A table of one of this peer's objects. The peer need not have started yet. While the peer is
+                starting, an expression such as ``office.seats`` waits like any other read of an object.
             prefix: Watch only the keys with this prefix, as in `Table.prefix`.
             start: Instead, watch only the keys from this one on, as in `Table.range`.
             stop: Watch only the keys before this one.
@@ -284,7 +302,8 @@ class PeerBase(CallerBase):
             An iterator for ``for``, or with asyncio, for ``async for``.
 
         Raises:
-            TypeError: It is not such a table, or a bound is unsupported or cannot be compared with its keys.
+            TypeError: ``table`` is not a table of this peer's objects. Or ``prefix``, ``start`` or ``stop`` has an
+                unsupported type, or cannot be compared with the table's keys.
             ValueError: Another argument is invalid.
         """
         if not isinstance(cast(object, table), Table):
@@ -297,6 +316,8 @@ class PeerBase(CallerBase):
             raise TypeError("this Table was not read from one of the objects that were passed to this peer")
         items = items_of(table)
         keys = key_bounds(prefix, start, stop)
+        # Check the bounds against the keys that the table has now. An `Unreadable` stands for the items of a table that
+        # cannot be read yet, so skip the check there. The watch also checks each key that arrives.
         if not isinstance(cast(object, items), Unreadable):
             checked_range(items, keys)
         definition = view.definition(items.path)
@@ -304,6 +325,7 @@ class PeerBase(CallerBase):
         return open_watch(self._channel, selection, revision, timeout)
 
     def _view_of(self, target: object) -> View:
+        """Return the `View` through which one of this peer's objects reads the state."""
         if isinstance(target, Replicated):
             view = source_of(target)
             if view in self._channel.views:
@@ -317,7 +339,8 @@ class PeerBase(CallerBase):
         key = (id(command.target), command.method)
         callee = self._commands.get(key)
         if callee is None:
-            definition = self._view_of(command.target).definition(path_of(command.target))
+            view = self._view_of(command.target)
+            definition = view.definition(path_of(command.target))
             callee = Callee(command.name, command.method, definition.codec, definition.code)
             self._commands[key] = callee
         return callee
@@ -328,11 +351,11 @@ class PeerBase(CallerBase):
         await self._channel.run_builtin(DROP, name.encode(), self._timeout)
 
     async def _refresh(self) -> None:
-        await self._channel.request(QUERY, ("", None, b"", b""), self._timeout)
+        await self._channel.request(QUERY, _REFRESH_CALL, self._timeout)
 
 
 def peer_for(cls: type[_Peer], node: Node, wait: bool, timeout: float | timedelta | None) -> _Peer:
-    """Create a peer or an observer for a node that its constructor cannot build."""
+    """Create a peer or an observer for an existing node. This bypasses the constructor, which builds its own node."""
     peer = cls.__new__(cls)
     peer._attach(node, wait, timeout)
     return peer
@@ -345,8 +368,8 @@ class RevisionIterator:
         self._channel = peer._channel
         self._view = peer._view_of(target)
         self._path = path_of(target)
-        self._timeout = deadline_after(as_seconds(timeout), 0.0)
-        self._seen = -1
+        self._timeout = timeout_seconds(timeout)
+        self._last_revision: int | None = None
 
     def __aiter__(self) -> Self:
         return self
@@ -356,7 +379,9 @@ class RevisionIterator:
         channel.check()
         signal = channel.driver.new_signal()
         deadline = channel.driver.now() + self._timeout
-        channel.watchers[signal.set] = None
+        # The channel calls its watchers after each change. `watchers` is a dict that serves as an ordered set.
+        wake_up = signal.set
+        channel.watchers[wake_up] = None
         try:
             while True:
                 channel.check()
@@ -365,11 +390,11 @@ class RevisionIterator:
                     if channel.has_caught_up:
                         definition = self._view.definition(self._path)
                         store = self._view.current()
-                        # This raises an exception if a read would.
+                        # Like any read, this call raises an error if the code does not fit the stored data.
                         definition.versioning(store.spaces)
                         revision = store.changed_at(self._path)
-                        if revision != self._seen:
-                            self._seen = revision
+                        if revision != self._last_revision:
+                            self._last_revision = revision
                             return revision
                 except UpgradePendingError as error:
                     problem = f" ({error})"
@@ -379,7 +404,7 @@ class RevisionIterator:
                     )
                 await signal.wait(deadline)
         finally:
-            del channel.watchers[signal.set]
+            del channel.watchers[wake_up]
 
 
 class ObserverBase(PeerBase):
@@ -400,7 +425,9 @@ class ObserverBase(PeerBase):
         check_peers(peers)
         urls = {str(peer_id): url for peer_id, url in parse_urls(peers, options)}
         config = NodeConfig("observer", urls, options.secret_bytes)
-        self._attach(Node(config, catalog_of(objects, types), RealNodePlatform(options)), wait, timeout)
+        catalog = catalog_of(objects, types)
+        node = Node(config, catalog, RealNodePlatform(options))
+        self._attach(node, wait, timeout)
 
     @classmethod
     def from_config(  # type: ignore[override]
@@ -434,7 +461,13 @@ class ObserverBase(PeerBase):
         wait: bool = True,
         timeout: float | timedelta | None = TIMEOUT,
     ) -> Self:
-        """Create an observer from the variables of `zmqraft.Client.from_env`, and the arguments of the constructor."""
+        """Create an observer from environment variables.
+
+        The variables are the same as for `zmqraft.Client.from_env`. The arguments are the same as for the constructor.
+
+        Returns:
+            An observer that has not been started.
+        """
         return cls(**client_arguments(env_for_clients()), objects=objects, types=types, wait=wait, timeout=timeout)
 
     @classmethod
@@ -447,7 +480,7 @@ class Peer(PeerBase, Locking):
     """A cluster member that replicates Python objects.
 
     Start one peer per machine, each with the same ``peers`` and objects of the same classes. Modify the objects with
-    `apply`, and read their attributes directly. The cluster is available while a majority of its peers are::
+    `apply`, and read their attributes directly. The cluster is available while most of its peers are up::
 
         PEERS = {"a": "10.0.0.1:8047", "b": "10.0.0.2:8047", "c": "10.0.0.3:8047"}
 
@@ -465,7 +498,7 @@ class Peer(PeerBase, Locking):
         peers: The initial members, as a mapping from id to ``host:port``. With ``keys``, each address ends with that
             peer's public key: ``host:port?key=...``.
         objects: The objects to replicate: one, an iterable, or a mapping from name to object. The default name is the
-            class name. From now on, they are read-only views of the replicated state.
+            class name. The objects become read-only views of the replicated state.
         data_dir: The parent of the data directory. The peer stores its data in the subdirectory named ``me``.
         secret: A string that all members and clients share. It separates clusters, but provides no security. Required
             unless ``keys`` is given.
@@ -493,11 +526,14 @@ class Peer(PeerBase, Locking):
 
         Call this where a ``with`` block does not fit, as in a Flask or Django application. The peer runs until `close`
         is called or the process exits. In processes that are forked after this call, calls and reads raise
-        `~zmqraft.errors.ClosedError`. It does not wait for an upgrade that needs the new code on other members.
+        `~zmqraft.errors.ClosedError`.
+
+        If this code has a higher ``version`` than the stored data, the data is upgraded once the other members run the
+        new code, too. This method does not wait for that upgrade.
 
         Args:
-            timeout: The longest wait for the cluster, in seconds or as a timedelta, or None for no limit. If it is
-                given, this waits even with ``wait=False``.
+            timeout: The longest wait for the cluster, in seconds or as a timedelta, or None for no limit. If a timeout
+                is given, this method waits even with ``wait=False``.
 
         Raises:
             RequestTimeoutError: The peer was not ready in time, and is now closed. The message says why.
@@ -507,19 +543,24 @@ class Peer(PeerBase, Locking):
             SchemaError: The code is incompatible with the deployed code, and has the same ``version``.
             ClosedError: The peer was already started or closed.
         """
-        seconds = deadline_after(as_seconds(timeout), 0.0)
+        seconds = timeout_seconds(timeout)
         self._channel.check_process()
         self._node.claim_start()
         atexit.register(self.close)
         try:
             self._channel.open(CallThread(self._channel.session, self._options))
             self._node.start()
-            if timeout is not None and not futures.wait([self._node.started], min(seconds, TIMEOUT_MAX)).done:
-                raise self._channel.start_timeout_error(seconds)
-            if self._wait or timeout is not None:
-                while not futures.wait([self._node.started], SIGNAL_CHECK_INTERVAL_S).done:
+            started = self._node.started
+            if timeout is not None:
+                done, _ = futures.wait([started], timeout=min(seconds, TIMEOUT_MAX))
+                if not done:
+                    raise self._channel.start_timeout_error(seconds)
+                started.result()
+            elif self._wait:
+                # Wait in short steps, so that signal handlers can run.
+                while not futures.wait([started], timeout=SIGNAL_CHECK_INTERVAL_S).done:
                     pass
-                self._node.started.result()
+                started.result()
         except BaseException:
             self.close()
             raise
@@ -570,7 +611,7 @@ class Peer(PeerBase, Locking):
             name: The name of the object. By default, that is its class name.
 
         Raises:
-            CommandError: A member still has the object, or it is not stored.
+            CommandError: The code of a member still has the object, or no such object is stored.
             AccessDeniedError: This is an observer whose key lacks the role ``admin``.
         """
         run(self._drop(name))
@@ -594,13 +635,20 @@ class Peer(PeerBase, Locking):
             timeout: The longest wait for each change, in seconds or as a timedelta, or None for no limit.
 
         Returns:
-            An iterator that yields the revision of the last write to the object, once the object can be read and then
-            after each change. So ``next(peer.changes(target))`` waits for a pending upgrade. It raises
+            An iterator over the revision of the last write to the object. It yields once as soon as the object can be
+            read, and then after each change. An object cannot be read while its data awaits an upgrade to this code's
+            ``version``, so ``next(peer.changes(target))`` waits for that upgrade. The iterator raises
             `~zmqraft.errors.SchemaError` if a read would, `~zmqraft.errors.ClosedError` when the peer closes, and
-            `~zmqraft.errors.RequestTimeoutError` after the timeout. After a timeout, it can be iterated further.
+            `~zmqraft.errors.RequestTimeoutError` after the timeout. After a timeout, the iteration can continue.
         """
         changes = RevisionIterator(self, target, timeout)
-        return iter(lambda: run(changes.__anext__()), None)
+
+        def next_revision() -> int:
+            return run(changes.__anext__())
+
+        # This form of `iter` calls the function until it returns None, which never happens. Unlike a generator, the
+        # iterator remains usable after an exception.
+        return iter(next_revision, None)
 
 
 class Observer(ObserverBase, Peer):

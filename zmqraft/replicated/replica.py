@@ -1,4 +1,4 @@
-"""One copy of the committed state, which follows the log and verifies every entry."""
+"""`Replica`, one process's copy of the committed state. It applies the entries of the log, and verifies each one."""
 
 from __future__ import annotations
 
@@ -17,14 +17,17 @@ logger = get_logger(__name__)
 
 
 class State(NamedTuple):
-    """The store after the entry at a position."""
+    """A version of the store, and the position of the last log entry that it includes."""
 
     position: Position = Position()
     store: Store = Store({})
 
 
 class Replica:
-    """Applies committed entries. Thread-safe, because several threads take part in a repair.
+    """A copy of the committed state, to which log entries are applied in order.
+
+    If an entry does not match the state, the replica *fails*: it keeps its last verified state until its owner repairs
+    it with a copy of the leader's state. The methods are thread-safe, because several threads take part in a repair.
 
     ``on_change`` is called after ``state`` or ``failure`` has changed, in the thread that changed it.
     """
@@ -32,7 +35,7 @@ class Replica:
     def __init__(self, name: str, on_change: Callable[[], None]) -> None:
         #: The latest verified state.
         self.state = State()
-        #: Why no entry can be applied until the state is replaced, or None.
+        #: The reason why the replica has failed, or None. No entry is applied until `replace` clears the failure.
         self.failure: str | None = None
         self.failure_count = 0
         self._name = name
@@ -42,14 +45,20 @@ class Replica:
     def apply(self, batch: EntryBatch, known: Mapping[tuple[int, int], Store] = {}) -> None:
         """Apply the new entries of a batch. Do nothing after a failure, or if earlier entries are missing.
 
-        ``known`` holds the stores that the local executor has already computed, by term and index.
+        On the leader, the executor has already computed the store after each of its entries. ``known`` maps
+        the term and index of an entry to that store, so that the entry need not be applied again.
 
         Raises:
             NotSupportedError: An entry has another format. The state is unchanged, and the owner must stop.
         """
         with self._lock:
-            (_, term, index), store = self.state
-            if self.failure is not None or not batch.first_index <= index + 1 <= batch.last_index:
+            position, store = self.state
+            term = position.term
+            index = position.log_index
+            if self.failure is not None:
+                return
+            has_next_entry = batch.first_index <= index + 1 <= batch.last_index
+            if not has_next_entry:
                 return
             try:
                 for offset in range(index + 1 - batch.first_index, len(batch)):
@@ -68,7 +77,7 @@ class Replica:
         self._on_change()
 
     def replace(self, state: State, *, force: bool) -> None:
-        """Install a snapshot. Without ``force``, ignore one that is older than the current state."""
+        """Install a snapshot and clear any failure. Without ``force``, ignore a snapshot that is older than `state`."""
         with self._lock:
             if not force and state.position.log_index < self.state.position.log_index:
                 return

@@ -1,7 +1,9 @@
-"""`Watch`, the stream of a table's contents and changes, for every kind of caller.
+"""`Watch`, which yields the current contents of a `Table` and then its changes, for peers, observers and clients.
 
-A watch is a cursor in the caller's process. The cluster keeps nothing for it between two requests, so any leader can
-continue it. A request streams changes for a short time and up to a page, which is all that a slow reader costs.
+All state of a watch is in the caller's process. The cluster keeps nothing between two requests, so any leader can
+continue the watch. A watch reads the contents with `ReadTable` requests, and then long-polls with `WatchTable`
+requests. A long poll may be a *stream*, which has several responses. Even a stream ends after a short time or one page
+of changes, so a slow reader never has more than a page buffered.
 """
 
 from __future__ import annotations
@@ -15,13 +17,12 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
 
-from zmqraft.client.arguments import as_seconds, deadline_after
 from zmqraft.client.io.driver import Signal
 from zmqraft.client.io.waiting import run
 from zmqraft.errors import ClosedError, CommandError, DecodeError, HistoryLostError, RequestTimeoutError, shown
 from zmqraft.replicated import messages
 from zmqraft.replicated.caller.call_queue import Call
-from zmqraft.replicated.caller.calls import Channel
+from zmqraft.replicated.caller.calls import Channel, timeout_seconds
 from zmqraft.replicated.messages import WATCH_WAIT, Operation, Position, ReadTable, RecordChange, Response, Status
 from zmqraft.replicated.store.codec import Codec
 from zmqraft.replicated.store.keys import KeyRange, decode_key, key_range, prefix_range
@@ -31,31 +32,34 @@ _K = TypeVar("_K")
 _V = TypeVar("_V")
 _W = TypeVar("_W")
 
-#: Seconds after which a request that waits is sent again. The session does not retransmit it if a response is lost.
+#: Seconds after which the watch sends a long poll again. The session does not retransmit a long poll whose response
+#: was lost.
 _WAIT_TIMEOUT: Final = 2 * WATCH_WAIT
-#: The number of responses that a watch requests one by one, before it asks for streams. The leader cannot tell that a
-#: stream was abandoned, so short-lived watches would multiply its load.
+#: A watch asks for streams only after this many single responses. The leader keeps serving a stream whose watch was
+#: abandoned, so if every short-lived watch asked for a stream, that would multiply the leader's load.
 _STREAM_AFTER: Final = 8
-#: Seconds after which any other request is replaced, so that one whose watch was abandoned does not stay forever.
+#: The timeout of the requests that are not long polls, in seconds. It removes the requests of abandoned watches from
+#: the session. A watch that is still in use sends its request again.
 _REQUEST_TIMEOUT: Final = 10.0
 #: Seconds between requests for a table that the leader has not stored yet.
 _RETRY_DELAY: Final = 0.1
-#: Where the responses to both `ReadTable` and `WatchTable` have the default values of fields.
+#: The index of ``defaults`` in the `Response.value`. It is the same for `ReadTable` and `WatchTable`.
 _DEFAULTS_INDEX: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
 class Change(Generic[_K, _V]):
-    """An item of a table's current contents, or a later change of one.
+    """An item of a table's current contents, or a later change to an item.
 
     Attributes:
         key: The key.
         value: The new value, or None if the key was deleted.
-        revision: Where to resume after this change: all changes up to this revision have now been delivered. It is 0
-            until the last item of the current contents, and an earlier revision until the last change of a
-            transaction. So a watch that resumes from it may repeat changes, but never skips one.
-        mod_revision: The revision of the transaction that made the change. For the current contents, this is the
-            revision at which they were read, unless the table records that of each key, as `KeyValue` does.
+        revision: The revision from which to resume after this change. All changes up to it have now been delivered.
+            While the current contents are delivered, it is 0, except on the last item. If a transaction has several
+            changes, only the last one has the transaction's revision, and the others have an earlier one. So a resumed
+            watch may repeat changes, but never skips one.
+        mod_revision: The revision of the transaction that made the change. For an item of the current contents, this is
+            the revision at which the item was read. `KeyValue` reports the revision of the key's last write instead.
         is_deleted: Whether the key was deleted.
     """
 
@@ -67,14 +71,16 @@ class Change(Generic[_K, _V]):
 
 
 class Selection(NamedTuple):
-    """Some keys of a table."""
+    """The table and the range of keys that a watch follows."""
 
+    #: The path of the table, such as ``BoxOffice.seats``.
     space: str
     codec: Codec
     keys: KeyRange
-    #: Whether the table is known to exist in this code, so that a leader without it just has older code.
+    #: Whether this process's code is known to define the table. If so, a leader that lacks the table only has older
+    #: code, and the watch waits instead of failing.
     is_declared: bool
-    #: The watcher's encoded `Code`.
+    #: The encoded `Code`, which describes the version and classes of this process to the leader.
     code: bytes = b""
 
 
@@ -98,10 +104,14 @@ class _Reply:
 
 
 class _SharedPoll:
-    """The `Sink` of a request. Until its first response, other watches can find it in ``shared``."""
+    """Receives the responses to a request, as the `Sink` of its call, and passes each one on in a `_Reply`.
+
+    Until the first response arrives, the first `_Reply` is in ``shared[key]``. Another watch that needs the same
+    request finds the reply there, and waits for it instead of sending a request of its own.
+    """
 
     def __init__(self, operation: Operation, shared: dict[object, _Reply], key: object) -> None:
-        #: What to send after a failover. A stream continues from its latest response.
+        #: The request to send if the leader changes. For a stream, it is updated to continue after the latest response.
         self.operation = operation
         self.reply = _Reply()
         self._shared = shared
@@ -114,6 +124,8 @@ class _SharedPoll:
         reply = self.reply
         operation = self.operation
         if isinstance(operation, messages.WatchTable):
+            # The first field is the revision after which the changes begin. It must equal `operation.revision`, or else
+            # there is a gap.
             match response.value:
                 case (operation.revision, int(revision), _, _):
                     if response.status is Status.PARTIAL:
@@ -137,10 +149,13 @@ class _SharedPoll:
 
 
 class _ChangeFeed:
-    """Fetches the changes of a selection. An interrupted `read` loses nothing, because its request stays in flight.
+    """Fetches the contents and the changes for one watch.
 
-    The contents come in pages, each from the latest revision. Before a page is delivered, the keys of the earlier pages
-    are brought up to its revision. So the contents end at one revision, although no leader keeps an old one for them.
+    An interrupted `read` loses nothing, because its request stays in flight for the next `read`.
+
+    The contents come in pages. The leader keeps no old revisions, so it reads each page at its latest revision. Before
+    the feed delivers a page, it delivers the changes that the keys of the earlier pages have had up to that revision.
+    So after the last page, the caller has seen the whole selection as of a single revision.
     """
 
     def __init__(self, channel: Channel, selection: Selection, revision: int, timeout: float) -> None:
@@ -153,21 +168,26 @@ class _ChangeFeed:
         self._omitted: set[bytes] = set()
         self._selection = selection
         self._timeout = timeout
-        # The keys before ``_rest`` have been fetched up to ``_revision``. None stands for all keys.
+        # The keys before `_rest` have been fetched up to this revision, and this position in the log.
         self._revision = revision
         self._position: Position | None = None
+        # The key at which the next page of the contents starts, or None once the contents are complete.
         self._rest: bytes | None = selection.keys.start
         self._is_resuming = revision > 0
-        # The next page of the contents, until the earlier pages have caught up with it.
+        # A fetched page that is held back until the keys of the earlier pages have caught up with its revision.
         self._page: Response | None = None
+        # The changes that were fetched, but not delivered yet.
         self._changes: deque[RecordChange] = deque()
+        # By class name: the default values of the fields that a record may lack.
         self._defaults: dict[str, Mapping[str, bytes]] = {}
+        # The next response to the request in flight, if there is such a request.
         self._reply: _Reply | None = None
         self._response_count = 0
         self._is_reading = False
         self._process_id = os.getpid()
 
     async def read(self, *, is_blocking: bool) -> Change[Any, Any]:
+        """Return the next change, and wait for it if necessary. ``is_blocking`` is false for ``async for``."""
         channel = self._channel
         space, codec, keys, _, _ = self._selection
         channel.check()
@@ -191,10 +211,11 @@ class _ChangeFeed:
         finally:
             self._is_reading = False
         mod_revision, key, record = self._changes[0]
-        for each in keys.incomparable:
-            if each.start <= key < each.stop:
-                raise each.error(space, key)
-        # A change that cannot be decoded stays in place, because it must not be skipped.
+        # These ranges hold the keys that Python could not compare with the bounds of the watch, because of their type.
+        for incomparable in keys.incomparable:
+            if incomparable.start <= key < incomparable.stop:
+                raise incomparable.error(space, key)
+        # Decode the change before removing it from the queue, so that a change that cannot be decoded is never skipped.
         decode = partial(codec.decode, defaults=self._defaults)
         value = None if record is None else decode_at(decode, record, space, key)
         self._changes.popleft()
@@ -204,25 +225,28 @@ class _ChangeFeed:
             is_mid_transaction = next_revision == mod_revision
         if self._rest is None and not is_mid_transaction:
             self.resume_revision = mod_revision
-        return Change(decode_key(key), value, self.resume_revision, mod_revision, record is None)
+        return Change(decode_key(key), value, self.resume_revision, mod_revision, is_deleted=record is None)
 
     async def _fetch(self, deadline: float) -> None:
-        """Take the next step, which may add nothing to `_changes`."""
+        """Make one request, or queue the page that was held back. This may add nothing to `_changes`."""
         page = self._page
         if self._rest is None:
             await self._fetch_changes(deadline)
         elif page is None:
             await self._fetch_page(self._rest, deadline)
         elif self._position not in (None, page.position):
+            # There are earlier pages, and they are not at the position of this page yet.
             await self._catch_up_with(page, self._rest, deadline)
         else:
             self._add_page(page)
 
     async def _fetch_changes(self, deadline: float) -> None:
         """Wait for changes of any key, once the contents are complete."""
-        space, _, (start, stop, _), _, code = self._selection
+        space, _, keys, _, code = self._selection
         is_stream = self._response_count >= _STREAM_AFTER
-        watch = messages.WatchTable(space, start, stop, self._revision, self._position, is_stream=is_stream, code=code)
+        watch = messages.WatchTable(
+            space, keys.start, keys.stop, self._revision, self._position, is_stream=is_stream, code=code
+        )
         response = await self._send(watch, deadline)
         _, self._revision, changes, _ = response.value
         self._position = response.position
@@ -231,12 +255,12 @@ class _ChangeFeed:
 
     async def _catch_up_with(self, page: Response, stop: bytes, deadline: float) -> None:
         """Fetch the changes of the keys before ``stop``, up to the revision of the next page."""
-        space, _, (start, _, _), _, code = self._selection
-        watch = messages.WatchTable(space, start, stop, self._revision, self._position, wait=False, code=code)
+        space, _, keys, _, code = self._selection
+        watch = messages.WatchTable(space, keys.start, stop, self._revision, self._position, wait=False, code=code)
         response = await self._send(watch, deadline)
         _, self._revision, changes, _ = response.value
         page_revision, *_ = page.value
-        # The later changes are fetched again, together with those of the page.
+        # Drop the changes after the page's revision. A later request fetches them again, for the page's keys as well.
         self._add_changes((revision, key, record) for revision, key, record in changes if revision <= page_revision)
         self._position = min(response.position, page.position)
 
@@ -249,11 +273,14 @@ class _ChangeFeed:
 
     def _has_expired(self, record: bytes, time_us: int) -> bool:
         if self.is_live is not None:
-            with contextlib.suppress(DecodeError):  # `read` raises it once the earlier items are delivered.
-                return not self.is_live(self._selection.codec.decode(record, defaults=self._defaults), time_us)
+            # Keep a record that cannot be decoded. `read` raises the error after it has delivered the earlier items.
+            with contextlib.suppress(DecodeError):
+                value = self._selection.codec.decode(record, defaults=self._defaults)
+                return not self.is_live(value, time_us)
         return False
 
     def _add_changes(self, changes: Iterable[RecordChange]) -> None:
+        """Queue changes for delivery, except for the deletions of keys that the caller has never seen."""
         if not self._omitted:
             self._changes.extend(changes)
             return
@@ -263,23 +290,32 @@ class _ChangeFeed:
             self._omitted.discard(key)
 
     async def _fetch_page(self, start: bytes, deadline: float) -> None:
-        space, _, (first, stop, _), is_declared, code = self._selection
-        # A watch that resumes needs no contents, but must not wait forever for a table that does not exist.
-        page_stop = start if self._is_resuming else stop
+        space, _, keys, is_declared, code = self._selection
+        # A resumed watch needs no contents. It still reads an empty range, so that it does not wait forever for changes
+        # of a table that does not exist.
+        page_stop = start if self._is_resuming else keys.stop
         page = await self._send(ReadTable(space, start, page_stop, code), deadline)
         if page.value is None:
-            if start != first:
+            # The leader has no such table.
+            is_first_page = start == keys.start
+            if not is_first_page:
                 raise HistoryLostError(f"cannot continue to watch {space}: the table was dropped")
             if not is_declared:
                 raise CommandError(f"cannot watch {space}: the cluster has no such Table; check the names")
-            await self._channel.driver.new_signal().wait(min(self._channel.driver.now() + _RETRY_DELAY, deadline))
+            # Sleep, by waiting for a signal that nobody sets.
+            driver = self._channel.driver
+            await driver.new_signal().wait(min(driver.now() + _RETRY_DELAY, deadline))
         elif self._is_resuming:
             self._rest = None
         else:
             self._page = page
 
     async def _send(self, operation: Operation, deadline: float) -> Response:
-        """Return the response to the request in flight, which is for ``operation``, or else to a new one."""
+        """Return the next response to ``operation``. Send the request again whenever it times out.
+
+        A request may already be in flight, as a stream or after an interrupted `read`. Then this waits for that request
+        instead of sending a new one.
+        """
         channel = self._channel
         while True:
             if self._reply is None:
@@ -290,7 +326,8 @@ class _ChangeFeed:
                 reply.signals.append(signal)
                 while reply.outcome is None:
                     was_set = await signal.wait(deadline)
-                    if not was_set and channel.driver.now() >= deadline and reply.outcome is None:
+                    has_timed_out = not was_set and channel.driver.now() >= deadline
+                    if has_timed_out and reply.outcome is None:
                         raise self._timeout_error()
             self._reply = reply.successor
             if isinstance(reply.outcome, Response):
@@ -306,19 +343,23 @@ class _ChangeFeed:
         return RequestTimeoutError(message if reason is None else f"{message} ({reason})")
 
     def _start(self, operation: Operation) -> _Reply:
+        """Send a request, or join an identical request of another watch. Return the pending reply."""
         channel = self._channel
         timeout = _REQUEST_TIMEOUT
+        # By default, use a new dict, in which no other watch can find the request.
         shared: dict[object, Any] = {}
         if isinstance(operation, messages.WatchTable) and operation.wait:
             timeout = _WAIT_TIMEOUT
-            # Only the changes after a position are the same for every watcher. A page must be read after its watch has
-            # begun, so it cannot be shared.
+            # Watches only share requests for the changes after a position, which are the same for all of them. A page
+            # cannot be shared, because it must be read after its watch has begun.
             if operation.position is not None:
                 shared = channel.watch_replies
         key = (self._process_id, operation)
         request = _SharedPoll(operation, shared, key)
         reply: _Reply = shared.setdefault(key, request.reply)
-        if reply is request.reply:
+        is_new = reply is request.reply
+        if is_new:
+            # The session calls the function for each attempt, so a retried stream continues where it has stopped.
             call = Call.of(lambda: request.operation, channel.driver.now() + timeout)
             call.sink = request
             try:
@@ -326,7 +367,8 @@ class _ChangeFeed:
             except ClosedError as error:
                 request.set_exception(error)
             except BaseException:
-                request.set_exception(RequestTimeoutError("the request was not sent"))  # the others send it again
+                # Other watches may have joined this request. A timeout makes them send it again.
+                request.set_exception(RequestTimeoutError("the request was not sent"))
                 raise
         return reply
 
@@ -342,7 +384,8 @@ class Watch(Generic[_K, _V]):
     - `~zmqraft.errors.RequestTimeoutError`: No change has arrived within the timeout.
     - `~zmqraft.errors.HistoryLostError`: The watch cannot continue without skipping changes.
     - `~zmqraft.errors.CommandError`: The cluster has no such table, or a value cannot be decoded.
-    - `~zmqraft.errors.SchemaError`: This code is older than the data or incompatible, or its upgrade has failed.
+    - `~zmqraft.errors.SchemaError`: This code is older than the data or incompatible with it, or the upgrade of the
+      data to this code has failed.
     - `TypeError`: A key has arrived that Python could not compare with the bounds.
     - `~zmqraft.errors.ClosedError`: The peer or client is closed.
     """
@@ -353,14 +396,14 @@ class Watch(Generic[_K, _V]):
 
     @property
     def revision(self) -> int:
-        """Where to resume after the changes so far, or 0 until the current contents are complete.
+        """The revision from which to resume after the changes so far, or 0 until the current contents are complete.
 
-        Unlike `Change.revision`, it also advances while only other keys change.
+        Unlike `Change.revision`, this also advances when keys outside of the watched range change.
         """
         return self._cursor.resume_revision
 
     def map(self, function: Callable[[Change[_K, _V]], Change[_K, _W]]) -> Watch[_K, _W]:
-        """Return a watch to use instead of this one, which passes each change through a function.
+        """Return a watch that passes each change through a function. Use that watch instead of this one.
 
         Args:
             function: Returns the change to yield. An object can use it to hide how it stores its values.
@@ -386,10 +429,13 @@ def open_watch(
     """Return a watch, which has not sent anything yet. Raises ValueError if an argument is invalid."""
     if type(revision) is not int or not 0 <= revision < 2**63:
         raise ValueError(f"revision must be that of a change, or 0 for the current contents, not {shown(revision)}")
-    seconds = deadline_after(as_seconds(timeout), 0.0)
-    return Watch(_ChangeFeed(channel, selection, revision, seconds), lambda change: change)
+    feed = _ChangeFeed(channel, selection, revision, timeout_seconds(timeout))
+    return Watch(feed, convert=lambda change: change)
 
 
 def filter_contents(watch: Watch[Any, Any], is_live: Callable[[Any, int], bool]) -> None:
-    """Make a new watch omit those of the current contents for which ``is_live(value, time_us)`` is false."""
+    """Make a new watch omit expired items from the current contents.
+
+    An item has expired if ``is_live(value, time_us)`` is false, where ``time_us`` is the time at which it was read.
+    """
     watch._cursor.is_live = is_live

@@ -1,1 +1,1 @@
-"""What a caller does: it batches calls, sends them to the leader, and retries."""
+"""The caller's side of commands and queries: batching them, sending them to the leader, and retrying them."""

@@ -1,4 +1,4 @@
-"""A pending call, and the queue that decides when it is sent and in which batch. Sans-I/O."""
+"""`Call`, a pending request to the leader, and `CallQueue`, which groups calls into batches. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from typing import Any, Final, Protocol
 from zmqraft.errors import OutcomeUnknownError, RequestTimeoutError
 from zmqraft.replicated.messages import BATCH_SIZE, CALLS_MAX, Operation
 
-#: The `RequestTimeoutError.problem` of a call that the leader has completed.
+#: The `RequestTimeoutError.problem` of a call that the leader has completed, but the local replica has not applied.
 REPLICA_LAG: Final = "the local replica did not catch up in time"
 
 
 class Sink(Protocol):
-    """Receives the outcome of a call, like a future. It is done early if the caller has given up."""
+    """Receives the outcome of a call, like a future. `done` also returns True once the caller has given up."""
 
     def done(self) -> bool: ...
     def set_result(self, result: Any, /) -> None: ...
@@ -24,22 +24,22 @@ class Sink(Protocol):
 
 
 class CallKind(enum.IntEnum):
-    """How a call is sent. A plain enum would be slow as a dict key."""
+    """How a call is sent. This is an IntEnum, because a plain enum would be slow as a dict key."""
 
     COMMAND = enum.auto()
     QUERY = enum.auto()
-    #: Alone, as the `Operation` that `Call.operation` returns at each attempt. The result is the `Response`. The sink
-    #: of a stream gets each response, for as long as it is not done.
+    #: Any other request, such as a watch. It is not batched: each attempt sends the `Operation` that `Call.operation`
+    #: returns. The result is the whole `Response`. If there are several responses, the sink gets each until it is done.
     OPERATION = enum.auto()
 
 
-#: For code that runs once per call, because Python 3.11 is slow to look up the members of an enum.
+#: Aliases for the code that runs once per call, because Python 3.11 is slow to look up the members of an enum.
 COMMAND = CallKind.COMMAND
 QUERY = CallKind.QUERY
 
 
 class Call:
-    """A pending call. The result of a command or query is encoded, as for `messages.decode_result`."""
+    """A pending call. The sink of a command or query gets an encoded result; see `messages.decode_result`."""
 
     __slots__ = (
         "arguments",
@@ -56,9 +56,11 @@ class Call:
         "sink",
     )
 
+    #: Whoever submits the call must set this first.
     sink: Sink
+    #: Returns the request to send. Only set for `CallKind.OPERATION`.
     operation: Callable[[], Operation]
-    #: When a postponed call is queued again.
+    #: The time at which the call is queued again. Only set once the call was postponed, which means: not run for now.
     retry_at: float
 
     def __init__(
@@ -69,20 +71,20 @@ class Call:
         self.arguments = arguments
         #: The hashed idempotency key.
         self.key = key
-        #: The caller's encoded `Code`.
+        #: The encoded `Code`, which describes the caller's version and classes to the leader.
         self.code = code
         self.deadline = deadline
-        #: Whether the call only completes once local reads include it; see `CallSession.applied`.
+        #: Whether the call only completes once the local replica has applied it; see `CallSession.applied`.
         self.awaits_replica = True
-        #: Whether the call overtakes those that wait to be sent.
+        #: Whether the call goes to the front of its queue.
         self.is_urgent = False
         #: Why the call was postponed, if it was.
         self.reason: str | None = None
 
     @classmethod
     def of(cls, operation: Callable[[], Operation], deadline: float = math.inf) -> Call:
-        """Return a call that is sent alone."""
-        call = cls(CallKind.OPERATION, "the request", b"", None, deadline)
+        """Return a call of the kind `CallKind.OPERATION`."""
+        call = cls(CallKind.OPERATION, name="the request", arguments=b"", key=None, deadline=deadline)
         call.operation = operation
         return call
 
@@ -97,13 +99,19 @@ class Call:
         return OutcomeUnknownError(f"{self.name} may or may not take effect: {cause}; {hint}")
 
     def time_out(self, waiting: str | None, problem: str | None) -> None:
-        """Fail the call at its deadline. If it may have taken effect, ``waiting`` says what it is waiting for."""
+        """Fail the call, because its deadline has passed.
+
+        Args:
+            waiting: What the call was still waiting for, or None if it has certainly not run.
+            problem: What the session knows about the cause, such as a connection error, or None.
+        """
         problem = self.reason or problem
         detail = "" if problem is None else f" ({problem})"
         error: RequestTimeoutError
         if self.kind is not COMMAND:
             cause = waiting or "no response from a leader"
-            error = RequestTimeoutError(f"{self.name or 'refresh()'} timed out: {cause}{detail}")
+            name = self.name or "refresh()"  # A refresh is a query without a name.
+            error = RequestTimeoutError(f"{name} timed out: {cause}{detail}")
         elif waiting is None:
             error = RequestTimeoutError(f"{self.name} timed out before it was run, so nothing was changed{detail}")
         else:
@@ -125,16 +133,20 @@ class CallQueue:
         self.batch_length = 0
 
     def take(self, now: float) -> tuple[list[Call], list[Call]]:
-        """Remove the next batch, which may be empty. Also return the calls that are too late for it.
+        """Remove calls from the queue. Return the next batch, which may be empty, and the calls that are too late.
 
-        Under overload, every call reaches the front just before its deadline. If those were sent, all of them would
-        time out in flight, with an unknown outcome.
+        Under overload, every call reaches the front just before its deadline. If such calls were sent, all of them
+        would time out in flight, with an unknown outcome. So while more than one batch is queued, a call is too late
+        if it has at most two round trips left.
         """
         batch: list[Call] = []
         queue = self.calls
         late = []
         size = 0
-        cutoff = now + 2 * self.round_trip if len(queue) > CALLS_MAX else -math.inf
+        # A call is too late if its deadline is not after the cutoff.
+        cutoff = -math.inf
+        if len(queue) > CALLS_MAX:
+            cutoff = now + 2 * self.round_trip
         while queue:
             call = queue.popleft()
             if call.sink.done():
@@ -142,7 +154,8 @@ class CallQueue:
             if call.deadline <= cutoff and not call.is_urgent:
                 late.append(call)
                 if len(queue) <= CALLS_MAX:
-                    # The last calls are always sent, so that their batch can correct a round trip that is outdated.
+                    # Always send the last batch, so that `round_trip` is measured again. An outdated value could
+                    # otherwise keep every call from being sent.
                     cutoff = -math.inf
                 continue
             size += len(call.arguments)
@@ -156,7 +169,7 @@ class CallQueue:
         return batch, late
 
     def requeue(self, calls: Iterable[Call]) -> None:
-        """Return calls that were not run to the front, but behind the urgent ones."""
+        """Put calls that were not run back at the front of the queue, but behind any urgent calls."""
         urgent = []
         while self.calls and self.calls[0].is_urgent:
             urgent.append(self.calls.popleft())

@@ -2,9 +2,10 @@
 
 A `Channel` sends calls to the cluster. The application holds a `CallerBase`, which adds call options to a channel.
 Locks, watches and job workers use the channel directly, so the methods that they need stay out of the public API.
+Below the channel, a `CallSession` batches and retries the calls, and a *driver* does the I/O for that session.
 
-Code that waits is written once, as coroutines. Those of the blocking classes never suspend; see
-`zmqraft.client.io.waiting`.
+The blocking and asyncio classes share all code that waits, which is written as coroutines. With a blocking driver,
+these coroutines block the thread instead of suspending; see `zmqraft.client.io.waiting`.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ from zmqraft.replicated.messages import (
     WATCH_WAIT,
     Invocation,
     Wait,
+    builtin_invocation,
     decode_refusal,
     decode_result,
 )
@@ -59,9 +61,15 @@ def client_options(secret: bytes | str | None, keys: str | Path | None) -> Clien
 def client_arguments(
     loaded: tuple[Iterable[PeerAddress], bytes, str | None], keys: str | Path | None = None
 ) -> dict[str, Any]:
-    """Turn the result of `load_for_clients` into arguments of `Client` and `Observer`. ``keys`` overrides it."""
+    """Turn the result of `load_for_clients` into arguments of `Client` and `Observer`. ``keys`` takes priority."""
     peers, secret, default_keys = loaded
     return {"peers": {peer.id: peer.url for peer in peers}, "secret": secret, "keys": keys or default_keys}
+
+
+def timeout_seconds(timeout: float | timedelta | None) -> float:
+    """Return a timeout in seconds, or infinity for None. Raises ConfigurationError unless the timeout is positive."""
+    # A deadline that is counted from time 0 equals the timeout.
+    return deadline_after(as_seconds(timeout), now=0.0)
 
 
 def value_types(types: object) -> list[type]:
@@ -74,7 +82,7 @@ def value_types(types: object) -> list[type]:
 
 
 def hash_key(idempotency_key: str) -> bytes:
-    """Return an idempotency key as it is sent. Raises TypeError if it is not a string."""
+    """Return the hash that is sent in place of an idempotency key. Raises TypeError if the key is not a string."""
     if not isinstance(idempotency_key, str):
         raise TypeError(f"idempotency_key must be a string, not {shown(idempotency_key)}")
     return hashlib.blake2b(idempotency_key.encode(errors="surrogatepass"), digest_size=KEY_SIZE).digest()
@@ -83,6 +91,7 @@ def hash_key(idempotency_key: str) -> bytes:
 def check_wait(wait: object) -> float:
     """Return the argument ``wait`` in seconds. Raises ConfigurationError."""
     wait = as_seconds(wait)
+    # Unlike `wait < 0`, `not wait >= 0` also rejects NaN.
     if isinstance(wait, bool) or not isinstance(wait, (int, float)) or not wait >= 0:
         raise ConfigurationError(f"wait must be a number of seconds from 0 to math.inf, not {shown(wait)}")
     return wait
@@ -95,7 +104,7 @@ class Callee(NamedTuple):
     name: str
     method: Method
     codec: Codec
-    #: The caller's encoded `Code`.
+    #: The encoded `Code`, which describes the caller's version and classes to the leader.
     code: bytes
 
     def invocation(self, args: tuple[Any, ...], kwargs: dict[str, Any], key: bytes | None, size_max: int) -> Invocation:
@@ -110,19 +119,20 @@ class Callee(NamedTuple):
         if len(data) > size_max:
             raise ValueError(f"the arguments of {name} have {len(data)} bytes, but the limit is {size_max}")
         if key:
+            # The fingerprint lets the leader detect that the same key is used for a different call.
             key += codec.fingerprint(name, data, method.defaults)
         return name, key, data, code
 
 
 def check_not_in_command() -> None:
-    """Raise RuntimeError in a command or a remote query."""
+    """Raise RuntimeError if this thread is running a command, or a query on behalf of a remote caller."""
     # `running.source` is set only while a command or a remote query runs.
     if running.source is not None:
         raise RuntimeError("a command cannot use a peer or client; call another command like an ordinary method")
 
 
 class ChannelDriver(SessionDriver, Protocol):
-    """A driver for which the application can wait: a `CallThread`, or for asyncio, a `CallDriver`."""
+    """A `SessionDriver` that also lets the application wait for results: `CallThread`, or `CallDriver` for asyncio."""
 
     #: Whether waiting blocks the thread, instead of suspending a coroutine.
     is_blocking: bool
@@ -135,11 +145,14 @@ class ChannelDriver(SessionDriver, Protocol):
 
 
 class Channel:
-    """Sends calls to the cluster. The copies that `CallerBase.options` makes share one. Times are in seconds."""
+    """Sends calls to the cluster. All times are in seconds.
+
+    A peer or client has one channel, which it shares with the copies that `CallerBase.options` returns.
+    """
 
     #: Set when the client is created, or the peer is started.
     driver: ChannelDriver
-    #: The source of the ids of leases and waiters.
+    #: Generates the ids of leases and waiters. SystemRandom has no state, so forked workers do not repeat them.
     random: Random = SystemRandom()
 
     def __init__(self, session: CallSession) -> None:
@@ -159,7 +172,7 @@ class Channel:
         self.driver.check()
 
     def check_statement(self, keyword: str, *, is_blocking: bool) -> None:
-        """Raise TypeError if a ``for`` or ``with`` statement lacks a needed ``async``, or has a wrong one."""
+        """Raise TypeError unless a ``for`` or ``with`` statement is ``async`` exactly if the driver uses asyncio."""
         # ``is_blocking`` describes the statement. On a mismatch, the peer or client is of the opposite kind.
         if is_blocking != self.driver.is_blocking:
             kind = "an asyncio" if is_blocking else "a blocking"
@@ -173,14 +186,14 @@ class Channel:
         return self.driver.send(Call(kind, name, arguments, key, self.driver.now() + timeout, code))
 
     async def run_builtin(self, name: str, argument: bytes, timeout: float) -> None:
-        """Run a command of the executor itself, such as `DROP`."""
-        result = await self.request(COMMAND, (name, None, argument, b""), timeout)
+        """Run a command that belongs to the library instead of an object, such as `DROP`."""
+        result = await self.request(COMMAND, builtin_invocation(name, argument), timeout)
         if not result.startswith(RETURNED):
             raise decode_refusal(result)
 
     async def query(self, callee: Callee, args: tuple[Any, ...], kwargs: dict[str, Any], timeout: float) -> Any:
         """Run a query, and return its result."""
-        invocation = callee.invocation(args, kwargs, None, QUERY_SIZE_MAX)
+        invocation = callee.invocation(args, kwargs, key=None, size_max=QUERY_SIZE_MAX)
         return decode_result(callee.codec, await self.request(QUERY, invocation, timeout))
 
     async def apply(
@@ -192,11 +205,12 @@ class Channel:
         *,
         key: bytes | None = None,
         wait: float = 0.0,
-        is_stopped: Callable[[], bool] = bool,
+        is_stopped: Callable[[], bool] = lambda: False,
     ) -> Any:
         """Run a command with the options of `CallerBase.options`.
 
-        ``is_stopped`` ends the wait between two polls. Its default, ``bool``, always returns False.
+        While the command waits for an item of a `Queue`, ``is_stopped`` is called after each long poll. If it returns
+        True, the wait ends early.
         """
         invocation = callee.invocation(args, kwargs, key, SIZE_MAX)
         if wait:
@@ -206,7 +220,11 @@ class Channel:
     async def _apply_waiting(
         self, codec: Codec, invocation: Invocation, timeout: float, wait: float, is_stopped: Callable[[], bool]
     ) -> Any:
-        """Run a command, and again whenever the leader has an item for it. See `zmqraft.replicated.leader.waiters`."""
+        """Run a command. While it fails because a `Queue` is empty, wait for an item and run the command again.
+
+        The caller waits with long polls, and the leader wakes one caller per item. Each response has a *ticket*, which
+        keeps the caller's place in line. See `zmqraft.replicated.leader.waiters`.
+        """
         self.check()
         driver = self.driver
         waiter_id = self.random.getrandbits(63)
@@ -221,7 +239,7 @@ class Channel:
         try:
             while True:
                 try:
-                    # With the full timeout, so that the end of the wait never causes an unknown outcome.
+                    # Each run gets the full timeout. Cutting it short at `deadline` could leave its outcome unknown.
                     return decode_result(codec, await self.request(COMMAND, invocation, timeout))
                 except IndexError as error:
                     empty = error
@@ -232,18 +250,20 @@ class Channel:
                 while not is_woken:
                     if not queues or driver.now() >= deadline:
                         raise empty
-                    # This also waits until the local replica shows the item. A caller whose replica has stalled
-                    # therefore does not take the item, and another caller can.
+                    # Like any call, the poll only completes once the local replica has caught up with its response. So
+                    # a caller whose replica has stalled does not take the item, and another caller can.
                     call = poll(queues, min(deadline, driver.now() + 2 * WATCH_WAIT))
                     has_polled = True
                     with contextlib.suppress(RequestTimeoutError):
-                        is_woken, ticket = (await driver.send(call)).value
+                        response = await driver.send(call)
+                        is_woken, ticket = response.value
                     if is_stopped():
                         raise empty
         finally:
             if has_polled:
-                # Otherwise, the next caller would only be woken after a timeout.
-                leave = poll((), driver.now() + WATCH_WAIT)
+                # A poll without queues tells the leader that this caller has stopped waiting. The leader can then wake
+                # the next caller at once, instead of after a timeout.
+                leave = poll(queues=(), until=driver.now() + WATCH_WAIT)
                 # The session needs a sink for every call, although nobody waits for this result.
                 leave.sink = Future()
                 driver.post(partial(self.session.submit, leave))
@@ -255,8 +275,8 @@ class CallerBase(ABC):
     _channel: Channel
 
     def __init__(self, timeout: float | timedelta | None) -> None:
-        # A deadline counted from 0 is the timeout itself, validated, and with infinity for None.
-        self._timeout = deadline_after(as_seconds(timeout), 0.0)
+        self._timeout = timeout_seconds(timeout)
+        # The hashed idempotency key.
         self._key: bytes | None = None
         self._wait_seconds = 0.0
 
@@ -275,10 +295,11 @@ class CallerBase(ABC):
             timeout: The time limit of each call, in seconds or as a timedelta.
             idempotency_key: Any string that identifies a call. Repeating a successful call with the same key returns
                 the first result, from any process, for `ObjectLimits.idempotency_ttl`. Using the key for another call
-                raises `~zmqraft.errors.IdempotencyKeyError`. Callers with an admin key have a namespace of their own.
+                raises `~zmqraft.errors.IdempotencyKeyError`. The idempotency keys of admins are separate from those
+                of other callers.
             wait: If a command fails because it pops an empty `Queue`, wait up to this timedelta or number of seconds
-                for an item, and run it again. After that, its IndexError is raised. ``timeout`` applies to each run
-                separately.
+                for an item, and run the command again. If no item arrives, the command's IndexError is raised.
+                ``timeout`` applies to each run separately.
 
         Raises:
             TypeError: The idempotency key is not a string.
@@ -286,7 +307,7 @@ class CallerBase(ABC):
         """
         other = copy.copy(self)
         if timeout is not None:
-            other._timeout = deadline_after(as_seconds(timeout), 0.0)
+            other._timeout = timeout_seconds(timeout)
         if idempotency_key is not None:
             other._key = hash_key(idempotency_key)
         if wait is not None:

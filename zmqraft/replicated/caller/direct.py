@@ -1,14 +1,16 @@
 """The direct path, on which sequential commands and queries bypass the `CallSession` and its thread.
 
 The session's queues, timers and thread handoffs cost more than all the rest of a call, and a caller that waits for each
-result gains nothing from batching. So the session lends such a caller a client session and, unless the leader is this
-process, a connection that it has verified. The rules:
+result gains nothing from batching. So such a caller sends its calls itself. It borrows two things from the
+`CallSession`: a *client session* (`SessionState`), whose id and numbers let the cluster recognize a retry, and a
+verified connection to the leader. If the leader runs in this process, no connection is needed. The rules are:
 
-1. The path carries one small call at a time, and only handles its result. After any other response, or none within
-   `DIRECT_TIMEOUT`, the path closes and the session adopts the batch. A retry has the same session id and number, so
-   a command runs at most once. A query may run twice, so one that has timed out avoids the path for a while.
-2. The session never waits for the path, and a caller on the path touches none of its requests. So a signal handler
-   that interrupts the caller can raise, block, or use the client, without harm to other calls or to leases.
+1. The path carries one small call at a time, and only handles a response that has the call's result. After any other
+   response, or none within `DIRECT_TIMEOUT`, the path closes and the `CallSession` takes over the call. Its retry has
+   the same session id and number, so a command runs at most once. A query may run twice, so a query that has timed out
+   on the path avoids the path for a while.
+2. The `CallSession` never waits for the path, and a caller on the path never touches the session's requests. So a
+   signal handler that interrupts the caller can raise, block, or use the client, without harming other calls or leases.
 """
 
 from __future__ import annotations
@@ -49,35 +51,43 @@ from zmqraft.replicated.messages import (
 DIRECT_TIMEOUT: Final = 0.1
 #: The path opens after this many sequential calls in a row.
 _STREAK_LENGTH: Final = 8
-#: The maximum seconds between two calls of such a streak. That keeps slow calls from being sent twice, and occasional
-#: callers from holding a second connection.
+#: The maximum seconds between two calls of such a streak. Slow calls must not open the path, because they would time
+#: out there and be sent twice. Nor should occasional calls, because an open path holds a second connection.
 _STREAK_INTERVAL: Final = DIRECT_TIMEOUT / 2
 #: Seconds without a call after which the path closes.
 _IDLE_TIMEOUT: Final = 10.0
 #: Seconds for which a query that has timed out on the path goes through the session.
 _SLOW_QUERY_TTL: Final = 60.0
-#: The maximum size of a call's arguments, in bytes.
+#: The maximum size of the arguments of a call on the path, in bytes.
 _SIZE_MAX: Final = 16 * 1024
 #: Stands for the response to an attempt that has certainly not run.
 NOT_RUN: Final = Response(Status.NOT_LEADER)
 
 
 class DirectPath(ABC):
-    """What the blocking and the asyncio path share. Whoever uses the connection must hold the claim."""
+    """Base class of the blocking and the asyncio direct path.
 
+    The *claim* is a non-blocking lock on the path; see `_claim`. Only its holder may use the connection.
+    """
+
+    #: The request that was last sent on the path.
     _batch: Commands | Queries
 
     def __init__(self, driver: Driver, session: CallSession) -> None:
         self.is_open = False
         self._driver = driver
         self._session = session
-        # A lock that names its holder. After KeyboardInterrupt, a caller could not tell whether it has a plain one.
+        # The holder of the claim is stored under the only key, None, because `dict.setdefault` is an atomic
+        # test-and-set. A `threading.Lock` would not do: after a KeyboardInterrupt, a caller could not tell whether it
+        # had acquired the lock.
         self._claims: dict[None, object] = {}
+        # The borrowed client session. Only commands need one.
         self._state: SessionState | None = None
-        # An open path has one of these.
+        # An open path has either a connection, or a function that submits requests to the leader in this process.
         self._connection: ZmqSocketBase | None = None
         self._submit: Callable[[Commands | Queries, Callable[[bytes], None]], None] | None = None
-        # The session's link and routing when the path was opened.
+        # The session's connection generation and `Routing` when the path was opened. If either has changed, there may
+        # be another leader.
         self._link = 0
         self._routing: Routing | None = None
         self._message_number = 0
@@ -85,36 +95,42 @@ class DirectPath(ABC):
         self._streak = 0
         self._called_at = -math.inf
         self._idle_timer: Task | None = None
-        # By name: when each query has last timed out.
+        # Maps the name of a query to the time at which it last timed out on the path.
         self._timed_out_at: dict[str, float] = {}
 
     @abstractmethod
     def watch(self, socket: zmq.Socket[bytes], monitor_fd: int, /) -> None:
-        """See `Watcher`."""
+        """Start polling the socket of the path's connection; see `Watcher`."""
 
     @abstractmethod
     def unwatch(self, socket: zmq.Socket[bytes], monitor_fd: int, /) -> None:
-        """See `Watcher`."""
+        """Stop polling the socket of the path's connection; see `Watcher`."""
 
     def close(self, _error: Exception | None = None) -> None:
         """Close the path, at once or when the call on it ends. Thread-safe and idempotent."""
         self.is_open = False
-        self._release(object())
+        # A new object holds no claim, so this only frees the resources, and only if no call is using them.
+        self._release(holder=object())
 
     def _admit(self, call: Call, now: float) -> bool:
-        """Claim the path for a call if it is suitable, or else count the call toward opening the path."""
-        is_eligible = call.kind is COMMAND or (
-            call.kind is QUERY and now > self._timed_out_at.get(call.name, -math.inf) + _SLOW_QUERY_TTL
-        )
-        if not is_eligible or len(call.arguments) > _SIZE_MAX or call.deadline < now + DIRECT_TIMEOUT:
+        """Return whether a call can use the path. If so, the call now holds the claim.
+
+        While the path is closed, a suitable call counts toward the streak that opens the path.
+        """
+        is_eligible = call.kind is COMMAND
+        if call.kind is QUERY:
+            timed_out_at = self._timed_out_at.get(call.name, -math.inf)
+            is_eligible = now > timed_out_at + _SLOW_QUERY_TTL
+        has_too_little_time = call.deadline < now + DIRECT_TIMEOUT
+        if not is_eligible or has_too_little_time or len(call.arguments) > _SIZE_MAX:
             return False
         if not self._session.is_sequential(call.kind):
             self._streak = 0
             return False
-        called_at = self._called_at
+        previous_call_at = self._called_at
         self._called_at = now
         if not self.is_open:
-            if now < called_at + _STREAK_INTERVAL:
+            if now < previous_call_at + _STREAK_INTERVAL:
                 self._streak += 1
             else:
                 self._streak = 1
@@ -124,7 +140,8 @@ class DirectPath(ABC):
             return False
         if not self._claim(call):
             return False
-        # A path that queries have opened may have no client session. The next one will.
+        # A command needs a client session, which a path that was opened by queries may lack. Then the path closes. When
+        # a streak of commands opens it again, there is a client session to borrow.
         if self._is_usable() and (self._state is not None or call.kind is QUERY):
             return True
         self.is_open = False
@@ -133,11 +150,12 @@ class DirectPath(ABC):
 
     def _is_usable(self) -> bool:
         """Return whether the path is still open, and the session has seen no sign of another leader."""
-        # A slow `_release` can free the path after it was opened again.
+        # Checking `is_open` is not enough: a delayed `_release` can free the resources after the path was opened again.
         is_ready = self.is_open and (self._connection is not None or self._submit is not None)
         return is_ready and self._session.link == self._link and self._session.routing is self._routing
 
     def _claim(self, holder: object) -> bool:
+        """Try to take the claim without waiting, and return whether ``holder`` has it now."""
         return self._claims.setdefault(None, holder) is holder
 
     def _release(self, holder: object) -> None:
@@ -149,6 +167,7 @@ class DirectPath(ABC):
             del self._claims[None]
 
     def _free(self) -> None:
+        """Give back the client session, and close the connection. The caller must hold the claim."""
         state = self._state
         self._state = None
         self._submit = None
@@ -162,33 +181,36 @@ class DirectPath(ABC):
 
     def _open(self, _now: float) -> None:
         session = self._session
-        if self.is_open or session.closed or not self._claim(self):
+        if self.is_open or session.closed:
+            return
+        if not self._claim(self):
             return
         self._free()
         self._routing = session.routing
         self._state = session.lend_session()
         self._submit = None if self._routing is None else self._routing.submit
-        # Late replies to the session's requests may still arrive, so continue its sequence of ids.
+        # The path takes over the session's connection, on which late replies to the session's requests may still
+        # arrive. Continue the session's sequence of message ids, so that no such reply matches a call on the path.
         self._message_number = decode_uint(session.new_id())
         if self._submit is None:
             self._connection = self._driver.take_dealer(self)
         if self._submit is not None or self._connection is not None:
             self._link = session.link
             self.is_open = True
-            session.on_close[self.close] = None
+            session.on_close[self.close] = None  # The dict serves as an ordered set of callbacks.
             if self._idle_timer is None or self._idle_timer.done():
                 self._idle_timer = session.spawn(self._close_when_idle())
         self._release(self)
 
     def _close_when_idle(self) -> Routine[None]:
         while (idle_at := self._called_at + _IDLE_TIMEOUT) > self._driver.now():
-            yield idle_at
+            yield idle_at  # Sleep until then.
         self.close()
 
     # --- for the holder of the claim ----------------------------------------------------------------------------------
 
     def _send(self, call: Call, now: float, on_local_response: Callable[[bytes], None]) -> bool:
-        """Send a call, and return whether that has worked."""
+        """Send a call, and return whether it was sent. A leader in this process responds through the callback."""
         if call.kind is QUERY:
             self._batch = queries_for([call], now)
         else:
@@ -198,6 +220,7 @@ class DirectPath(ABC):
             self._submit(self._batch, on_local_response)
             return True
         assert self._connection is not None
+        # The numbers run from 1 to the maximum, and then wrap around.
         self._message_number = self._message_number % CLIENT_MESSAGE_ID_MAX + 1
         self._message_id = encode_uint(self._message_number)
         message_type, frames = encode_request(self._batch)
@@ -220,21 +243,26 @@ class DirectPath(ABC):
         return response
 
     def _hand_over(self, call: Call, response: Response | None) -> Command:
-        """Close the path, and return the command with which the session continues a call that has no result."""
+        """Close the path after a call has got no result on it.
+
+        Return a function that the driver must run in its thread, so that the session continues the call.
+        """
         state = None
         self.is_open = False
         if call.kind is COMMAND:
             state = self._state
             self._state = None
         elif response is None and call.name:
+            # A query has timed out. A refresh, which has no name, runs no code, so it can keep using the path.
             self._timed_out_at[call.name] = self._driver.now()
         return partial(self._session.adopt, call, state, self._batch, response)
 
 
 def result_of(response: Response | None) -> bytes | None:
-    """Return the result of a call that was sent alone, or None unless it has run."""
+    """Return the result from the response to a batch of one call, or None if the response has no final result."""
     if response is not None and response.status is Status.OK:
         match response.value:
+            # `POSTPONED` and `SKIPPED` have the highest first bytes, so any lower result is final.
             case (bytes() as result,) if result < POSTPONED:
                 return result
     return None
@@ -243,11 +271,15 @@ def result_of(response: Response | None) -> bytes | None:
 class BlockingPath(DirectPath):
     """The direct path of a blocking caller, which does the I/O in its own thread.
 
-    Its coroutines block instead of suspending. Only those of the simulator's subclass suspend.
+    The coroutines of this class block instead of suspending. They are coroutines so that the simulator's subclass can
+    suspend in them.
     """
 
     async def run(self, call: Call) -> bytes | Command:
-        """Return the result of a call, or else the command that passes it on to the session."""
+        """Try to make a call on the path, and return its encoded result.
+
+        If the path cannot complete the call, return a function that the driver must run to pass it on to the session.
+        """
         try:
             now = self._driver.now()
             if not self._admit(call, now):
@@ -258,12 +290,14 @@ class BlockingPath(DirectPath):
             if response is None or result is None:
                 outcome = self._hand_over(call, response)
             elif self._session.applied is None or await self._await_replica(self._session.applied, response.position):
+                # Either this process has no replica, or the replica has applied the call in time.
                 outcome = result
             else:
+                # The session waits for the lagging replica, until the call's deadline.
                 outcome = partial(self._session.complete, call, response.position, result)
             self._release(call)
         except BaseException:
-            # A message may be half sent, or its response still due.
+            # Close the path, because a message may be half sent, or its response may still arrive.
             self.is_open = False
             self._release(call)
             raise
@@ -278,6 +312,7 @@ class BlockingPath(DirectPath):
         """Do nothing, because each connection gets a new poller."""
 
     async def _exchange(self, call: Call, now: float) -> Response | None:
+        """Send a call, and return its response, or None if no valid response arrives in time."""
         frames: SimpleQueue[bytes] = SimpleQueue()
         if not self._send(call, now, frames.put):
             return NOT_RUN
@@ -296,7 +331,7 @@ class BlockingPath(DirectPath):
             return True
         changes: SimpleQueue[None] = SimpleQueue()
         deadline = time.monotonic() + DIRECT_TIMEOUT
-        # Register before checking again, because the replica may have changed since.
+        # Register the callback before the loop checks the position again, so that no change of the replica is missed.
         self._session.wake_caller = partial(changes.put, None)
         try:
             while not applied().covers(position):
@@ -309,7 +344,7 @@ class BlockingPath(DirectPath):
 
 
 class _BlockingSink:
-    """The `Sink` of a blocking call."""
+    """The `Sink` of a blocking call. The caller waits by acquiring ``lock``, which is held until the call is done."""
 
     __slots__ = ("driver", "error", "is_done", "lock", "result")
 
@@ -358,6 +393,7 @@ class CallThread(IoThread):
         try:
             waiter.lock.acquire()
         finally:
+            # If a signal handler has interrupted the wait, this tells the session that the caller has given up.
             waiter.is_done = True
             self.on_resume(waiter)
         if waiter.error is not None:

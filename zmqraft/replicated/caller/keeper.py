@@ -1,10 +1,12 @@
 """Acquires, renews and releases one lease, with or without a lock. Sans-I/O.
 
-The requests are routines of the `CallSession`, so they continue while the application is busy or being cancelled. The
-application only waits for signals.
+The requests are made by *routines*: generators that the `CallSession` runs in its own thread. A routine yields a call
+to get its result, or yields a time to sleep until then. So the requests continue while the application is busy or being
+cancelled. The application only waits for a `Signal` from the routines.
 
-The cluster counts a lease from when it *runs* a renewal, on a clock that is never faster than real time. The holder
-of a lock counts from when it *sent* that renewal, and gives up early. So the holder always knows first.
+The holder of a lock always learns of its loss before the cluster passes the lock on. The cluster counts the ttl from
+when it *runs* a renewal, on a clock that is never faster than real time. The holder counts from when it *sent* that
+renewal, and gives up before the ttl is over.
 """
 
 from __future__ import annotations
@@ -40,34 +42,37 @@ logger = get_logger(__name__)
 
 #: The next renewal is sent at this fraction of the ttl, counted from when the last successful one was sent.
 _RENEW_AT: Final = 0.25
-#: Until this fraction, a waiter may enter the lock. Later, it must renew first.
+#: A waiter that gets the lock may use it at once until this fraction of the ttl has passed. Later, it must renew first.
 _ENTER_UNTIL: Final = 0.5
-#: At this fraction, a holder gives up. The rest is for it to stop, and for clocks that run at different rates.
+#: At this fraction of the ttl, a holder considers its lock lost. The remaining time lets the holder stop its work, and
+#: allows for clocks that run at different rates.
 _GIVE_UP_AT: Final = 0.8
-#: The maximum seconds between the renewals of a lock, because they also report a break. A watch for each holder would
-#: use up the pending reads of its key.
+#: The maximum seconds between the renewals of a lock. A renewal is also how a holder learns that an admin has broken
+#: its lock. Holders do not watch for that, because many watches would use up the caller's quota of pending reads.
 _LOCK_RENEWAL_INTERVAL_MAX: Final = 2.5
 #: Seconds before a failed request is retried.
 _RETRY_DELAY: Final = 0.05
-#: Seconds between looks at the clock while waiting for a loss. Timers do not count the time of a suspend.
+#: Seconds between two checks of the clock in `LeaseKeeper.wait_lost`. One long sleep could end too late, because timers
+#: do not advance while the machine is suspended.
 _CLOCK_CHECK_INTERVAL: Final = 0.1
-#: Seconds for which a release may delay a cancellation or a timeout. It then continues in the background.
+#: Seconds to wait for the release after a cancellation, a timeout or a loss. The release then continues in the
+#: background.
 _ABORT_WAIT: Final = 0.5
 
 
 @functools.cache
 def locks_codec() -> Codec:
-    """Return the codec for calls of `Locks`."""
+    """Return the codec for calls of `Locks`, the built-in replicated object that manages all leases and locks."""
     return codec_for([Locks], ())
 
 
 class Terms(NamedTuple):
-    """What to acquire. Times are in seconds."""
+    """The parameters of a lease or a lock. Times are in seconds."""
 
     ttl: float
     #: The time limit of each call.
     call_timeout: float
-    #: The lock, or None for a plain lease.
+    #: The name of the lock, or None for a plain lease.
     name: str | None = None
     label: str = ""
     #: How long to wait for the lock. With 0, there is only one attempt.
@@ -75,20 +80,23 @@ class Terms(NamedTuple):
 
 
 async def acquire(channel: Channel, terms: Terms, holder: Callable[[], object]) -> LeaseKeeper:
-    """Return the keeper of a lease that is held. After any exception, the attempt is withdrawn.
+    """Acquire a lease, and return its keeper. If this raises an exception, it releases whatever it has requested.
 
-    ``holder`` is a weak reference. Once it is dead, the lease is released instead of renewed.
+    ``holder`` is a weak reference to the user of the lease. Once it returns None, the lease is released, not renewed.
     """
     channel.check()
-    # A single attempt outlasts its call, so that it normally ends with the error of that call, which says more.
-    timeout = terms.timeout or (terms.call_timeout + _ABORT_WAIT)
+    timeout = terms.timeout
+    if timeout == 0:
+        # There is only one attempt. Wait a little longer than its call can take, so that a failure is normally reported
+        # with the error of that call, which is more specific than a timeout here.
+        timeout = terms.call_timeout + _ABORT_WAIT
     deadline = channel.driver.now() + timeout
     while True:
         keeper = LeaseKeeper(channel, terms, holder)
         try:
             await keeper.enter(deadline)
         except LeaseLostError:
-            # The lease has ended before it was used, so nothing is lost but the place in the queue.
+            # The lease has ended before it was used. Try again with a new lease, at the end of the lock's queue.
             keeper.stop()
         except BaseException as error:
             await keeper.release(error)
@@ -109,11 +117,13 @@ class LeaseKeeper:
         self._driver = channel.driver
         self._process_id = os.getpid()
         self._holder = holder
+        # The signals of the callers that are in `_wait`. The dict serves as an ordered set.
         self._signals: dict[Signal, None] = {}
         # Why the lease cannot be used. It is never reset, so that a late renewal cannot revive a lock.
         self._error: BaseException | None = None
+        # The error of the last failed request, for error messages. A successful renewal clears it.
         self._last_failure: ZmqRaftError | None = None
-        # When the last successful renewal was sent, by `SessionDriver.boot_time`.
+        # When the last successful renewal was sent. The clock is `SessionDriver.boot_time`, which includes suspends.
         self._renewed_at = -math.inf
         # The revision at which that renewal ran.
         self._revision = 0
@@ -122,13 +132,16 @@ class LeaseKeeper:
         # Whether the cluster may have granted the lease, so that it needs a release.
         self._may_exist = False
         self._is_acquired = False
+        # Whether the session's thread has handled `stop`.
         self._is_stopped = False
+        # Whether the release has ended, successfully or not.
         self._is_released = False
+        # The routines that renew the lease, and the routine that watches the lock's queue.
         self._tasks: list[Task] = []
 
     @property
     def expires_in(self) -> float:
-        """The seconds for which the cluster will at least keep the lease, unless it is released."""
+        """The minimum number of seconds until the cluster expires the lease."""
         return self._renewed_at + self.terms.ttl - self._driver.boot_time()
 
     @property
@@ -151,12 +164,14 @@ class LeaseKeeper:
 
     async def enter(self, deadline: float) -> None:
         """Acquire the lease. Raises LeaseLostError if it ends before that."""
-        # In this order, a concurrent `CallSession.close` cannot be missed.
+        # Register the callback before checking `closed`, so that a concurrent `CallSession.close` cannot be missed.
+        # `on_close` is a dict that serves as an ordered set.
         self._session.on_close[self._on_close] = None
         if self._session.closed:
             self._on_close(self._session.close_error)
         self._driver.post(self._start)
-        if not await self._wait(lambda: self._is_acquired or self._error is not None, deadline):
+        has_outcome = await self._wait(lambda: self._is_acquired or self._error is not None, deadline)
+        if not has_outcome:
             if self._is_queued:
                 raise LockTimeoutError(f"{self._subject} is still held by someone else after {self.terms.timeout:g} s")
             cause = self._last_failure or "no response from a leader"
@@ -175,8 +190,9 @@ class LeaseKeeper:
             seconds = math.inf
             if self.terms.name is not None:
                 seconds = min(self._hold_seconds(), _CLOCK_CHECK_INTERVAL)
-            # Rounding must not make the wait empty.
-            await self._wait(lambda: self._error is not None, min(now + seconds + 1e-6, deadline))
+            # Add a microsecond, because `now + seconds` may round to `now`, and this loop would then spin.
+            check_at = now + seconds + 1e-6
+            await self._wait(lambda: self._error is not None, min(check_at, deadline))
         return True
 
     def stop(self) -> None:
@@ -185,26 +201,29 @@ class LeaseKeeper:
         self._driver.post(self._stop)
 
     async def release(self, error: BaseException | None = None) -> None:
-        """Like `stop`, but wait for the release. A failure is not raised, since the lease then expires.
+        """Like `stop`, but wait for the release. A failed release raises nothing, because the lease expires anyway.
 
         ``error`` is the exception that the caller is handling, if any.
         """
         if self._is_inherited:
             return
-        is_orderly = self._is_acquired and self._error is None and isinstance(error, Exception | None)
+        # An exception such as KeyboardInterrupt or CancelledError should not be delayed for long.
+        is_interrupted = not isinstance(error, Exception | None)
+        is_orderly = self._is_acquired and self._error is None and not is_interrupted
         self.stop()
+        # A coroutine that is being closed must not suspend again.
         if not isinstance(error, GeneratorExit):
             seconds = min(self.terms.call_timeout, self.terms.ttl) if is_orderly else _ABORT_WAIT
             await self._wait(lambda: self._is_released, self._driver.now() + seconds)
 
     @property
     def _is_inherited(self) -> bool:
-        """Whether this is a forked child, in which no thread would report a loss."""
+        """Whether this process is a forked child. The child has no thread that renews the lease or reports its loss."""
         return os.getpid() != self._process_id
 
     @property
     def _is_queued(self) -> bool:
-        """Whether the request waits for another holder of the lock."""
+        """Whether this lease is waiting in the lock's queue, because someone else holds the lock."""
         return self.request is not None and not self.request.is_held
 
     @property
@@ -212,11 +231,13 @@ class LeaseKeeper:
         return f"lease {self.id}" if self.terms.name is None else f"the lock {self.terms.name!r}"
 
     def _hold_seconds(self) -> float:
+        """Return the seconds until the holder must give up its lock, or infinity if no lock was acquired."""
         if self.terms.name is None or not self._is_acquired:
             return math.inf
         return self.expires_in - (1 - _GIVE_UP_AT) * self.terms.ttl
 
     async def _wait(self, condition: Callable[[], bool], deadline: float) -> bool:
+        """Wait until the condition is true or the deadline has passed, and return whether the condition is true."""
         signal = self._driver.new_signal()
         self._signals[signal] = None
         try:
@@ -231,6 +252,7 @@ class LeaseKeeper:
             signal.set()
 
     def _fail(self, error: BaseException) -> None:
+        """Mark the lease as unusable. Only the first error is kept."""
         self._error = self._error or error
         self._notify()
 
@@ -253,20 +275,26 @@ class LeaseKeeper:
         self._is_stopped = True
         for task in self._tasks:
             task.cancel()
-        # A release that overtook the request for the lease would leave that in place.
+        # While the request for the lease is in flight, a release could overtake it, and the lease would then remain.
+        # In that case, `_open` calls this method again once the request has ended.
         if not self._is_opening:
             self._session.spawn(self._release(), is_urgent=True)
 
     def _call(self, method: str, timeout: float, **arguments: Any) -> Routine[Any]:
+        """Run a command of `Locks` for this lease, and return its result."""
         codec = locks_codec()
         deadline = self._driver.now() + timeout
         data = codec.encode({"lease": self.id, **arguments})
-        call = Call(CallKind.COMMAND, f"{LOCKS}.{method}", data, None, deadline)
-        # Local reads must include the handoff. After that, a lagging replica must not make the renewals late.
+        call = Call(CallKind.COMMAND, f"{LOCKS}.{method}", data, key=None, deadline=deadline)
+        # A new holder must be able to read what the previous holder wrote. So any call that can report the handoff of
+        # the lock waits for the local replica. A holder's renewals do not wait, because a lagging replica must not make
+        # them late.
         call.awaits_replica = method != "renew" or self._is_queued
-        return decode_result(codec, (yield call))
+        result = yield call
+        return decode_result(codec, result)
 
     def _open(self) -> Routine[None]:
+        """Request the lease. Then start renewing it and, if someone else holds the lock, watching the queue."""
         while self._error is None:
             try:
                 yield from self._request_lease()
@@ -282,11 +310,16 @@ class LeaseKeeper:
                 self._fail(error)
         self._is_opening = False
         if self._is_stopped:
-            self._stop(0.0)
+            self._stop(_now=0.0)
         elif self._error is None:
-            self._tasks.append(self._session.spawn(self._renew(is_queued=self._is_queued), is_urgent=True))
+            self._spawn(self._renew(is_queued=self._is_queued), is_urgent=True)
             if self._is_queued:
-                self._tasks.append(self._session.spawn(self._await_turn()))
+                self._spawn(self._await_turn(), is_urgent=False)
+
+    def _spawn(self, routine: Routine[None], *, is_urgent: bool) -> None:
+        """Start a routine that `_stop` cancels."""
+        task = self._session.spawn(routine, is_urgent=is_urgent)
+        self._tasks.append(task)
 
     def _request_lease(self) -> Routine[None]:
         ttl, call_timeout, name, label, timeout = self.terms
@@ -298,12 +331,14 @@ class LeaseKeeper:
         else:
             arguments = {"ttl": ttl, "name": name, "label": label, "wait": timeout > 0}
             revision, request = yield from self._call("acquire", call_timeout, **arguments)
-            if not revision:
+            if revision == 0:
+                # The lock is taken and this caller does not wait. The command has returned the holder's request.
                 raise LockTimeoutError(f"{self._subject} is held by {request.label}")
         self._may_exist = True
         self._on_renewed(sent_at, revision, request)
 
     def _on_renewed(self, sent_at: float, revision: int, request: LockRequest | None) -> None:
+        # Two routines may be renewing around a handoff, so ignore a renewal that is older than the last one recorded.
         if self.loss() is None and sent_at >= self._renewed_at:
             self._renewed_at = sent_at
             self._revision = revision
@@ -311,27 +346,36 @@ class LeaseKeeper:
             self._on_request(request)
 
     def _on_request(self, request: LockRequest | None) -> None:
-        if self._is_queued and request is not None and request.is_held:
-            # The holder gets its own routine, because the waiter's last renewal may be stuck behind a lagging replica.
-            self._tasks.append(self._session.spawn(self._renew(is_queued=False), is_urgent=True))
-        # The response to a renewal can be older than a change that the watch has reported.
+        """Handle the state of the request for the lock, as reported by the cluster. It is None for a plain lease."""
+        is_handoff = self._is_queued and request is not None and request.is_held
+        if is_handoff:
+            # Start a new routine for the renewals, because the old one may be stuck waiting for a lagging replica.
+            self._spawn(self._renew(is_queued=False), is_urgent=True)
+        # Never replace a request that holds the lock. The response to a renewal can be older than the handoff that the
+        # watch has already reported.
         if self.request is None or not self.request.is_held:
             self.request = request
         if request is not None and request.is_broken:
             self._fail(LeaseLostError("an admin has broken the lock"))
         is_fresh = self.expires_in >= (1 - _ENTER_UNTIL) * self.terms.ttl
-        if not self._is_acquired and (self.request is None or (self.request.is_held and is_fresh)):
+        is_usable = self.request is None or (self.request.is_held and is_fresh)
+        if is_usable and not self._is_acquired:
             self._is_acquired = True
             self._notify()
 
     def _renew(self, *, is_queued: bool) -> Routine[None]:
-        """Renew the lease, either while it waits for the lock, or while it is held."""
+        """Renew the lease periodically.
+
+        With ``is_queued``, this routine serves a waiter, and ends once the waiter has the lock. Otherwise, it serves a
+        holder or a plain lease.
+        """
         driver = self._driver
         ttl = self.terms.ttl
         interval = _RENEW_AT * ttl
         if self.terms.name is not None:
             interval = min(interval, _LOCK_RENEWAL_INTERVAL_MAX)
         while True:
+            # Sleep until `interval` seconds after the last successful renewal was sent.
             yield driver.now() + max(self.expires_in - (ttl - interval), 0)
             if self.is_abandoned and not self._is_stopped:
                 logger.warning(
@@ -353,14 +397,19 @@ class LeaseKeeper:
                 yield driver.now() + _RETRY_DELAY
 
     def _await_turn(self) -> Routine[None]:
-        """Watch the request. Renewals report it too, so this only has to be fast, and can leave errors to them."""
+        """Watch this lease's item in `Locks.requests`, to learn at once when the lock is handed to it.
+
+        Each renewal also reports that item, so the watch only makes the handoff faster. After an error, this routine
+        triggers a renewal, which finds out whether the lease is lost.
+        """
         key = encode_key(self.id)
+        next_key = key + b"\0"  # The range from `key` to `next_key` contains only `key`.
         codec = locks_codec()
-        renewer = self._tasks[0]
+        renewer = self._tasks[0]  # `_open` starts the renewals first.
         revision = self._revision
         position = None
         while self._error is None and self._is_queued:
-            watch = partial(WatchTable, f"{LOCKS}.requests", key, key + b"\0", revision, position)
+            watch = partial(WatchTable, f"{LOCKS}.requests", key, next_key, revision, position)
             try:
                 response = yield Call.of(watch, self._driver.now() + 2 * WATCH_WAIT)
             except RequestTimeoutError:
@@ -379,6 +428,7 @@ class LeaseKeeper:
             if record is not None:
                 self._on_request(codec.decode(record))
             if not self._is_acquired:
+                # The item was deleted, or the lease is too old to use the lock. A renewal settles either case.
                 renewer.wake()
 
     def _release(self) -> Routine[None]:

@@ -1,16 +1,18 @@
 """The caller's side of every request for replicated objects, whether from a `Peer`, an `Observer` or a `Client`.
 
-`CallSession` is sans-I/O. Its base class finds the leader and retransmits. Within its one deadline, a `Call` is:
+`CallSession` is sans-I/O: a *driver* runs it in some thread, and does its I/O. The base class, `ClientSession`, finds
+the leader and retransmits requests. A `Call` has a single deadline, within which it passes through these states:
 
-1. *queued*, until the next tick puts the calls of its kind into a batch;
-2. *in flight* in an RPC, which is retried unchanged until a leader responds. A call that the leader has not run returns
-   to step 1, after a delay if it was *postponed*;
-3. *unapplied*, if this process has a replica, until that includes the call, so that the caller reads its own write.
+1. *Queued*: the call waits until the next tick puts it into a batch with other calls of its kind.
+2. *In flight*: the batch is retried unchanged until a leader responds. If the leader has not run the call, the call is
+   queued again. If the leader has *postponed* the call, that happens after a delay.
+3. *Unapplied*: the call has its result, but waits until the local replica has applied its effects, so that the caller
+   reads its own write. A process without a replica skips this state.
 
 A batch of commands carries the id and the next number of a *client session* (`SessionState`), by which the cluster
-recognizes a retry. One `CallSession` opens several of those, to have several batches in flight.
+recognizes a retry. A client session has at most one batch in flight, so a `CallSession` opens several of them.
 
-Background work, such as renewing a lease, runs in the same thread, as the generator of a `Task`.
+Background work, such as renewing a lease, also runs in the session's thread; see `Routine` and `Task`.
 """
 
 from __future__ import annotations
@@ -52,24 +54,27 @@ _T = TypeVar("_T")
 #: An operation, or a function that returns one for each attempt.
 _Message: TypeAlias = Operation | Callable[[], Operation]
 
-#: The number of batches of one kind in flight. Each batch of commands needs a session of its own.
+#: The maximum number of batches of one kind in flight. Each batch of commands needs a client session of its own.
 _BATCHES_MAX: Final = 4
-#: Seconds after which an idle session is not used again. It may have expired, which would make a retry ambiguous.
+#: Seconds after which an idle client session is discarded. The cluster may have expired such a session, and if a retry
+#: found it expired, the outcome of the batch would be unknown.
 _SESSION_IDLE_MAX: Final = 300.0
 #: Seconds before a postponed call is submitted again.
 _RETRY_DELAY: Final = 0.1
-#: Minimum seconds between two sweeps for expired deadlines.
+#: The minimum seconds between two sweeps. A *sweep* removes the calls that are overdue or cancelled.
 _SWEEP_INTERVAL: Final = 0.005
 #: A sweep visits every pending call. To bound that cost, the interval is also at least this many seconds per call.
 _SWEEP_INTERVAL_PER_CALL: Final = 10e-6
-#: Cancelled calls are also swept whenever the queues have doubled, from this length on.
+#: To free cancelled calls, a sweep also runs when the queues have doubled since the last one, and exceed this length.
 _SWEEP_COUNT_MIN: Final = 4096
 #: Seconds for which a request waits for its response before it is retried.
 _RPC_TIMEOUT: Final = 0.5
-#: Seconds without a batch in flight after which the latency of the last one no longer extends the timeouts.
+#: The RPC timeout is extended by the measured latency of batches. A measurement is forgotten after this many seconds,
+#: unless a batch is in flight.
 _LATENCY_TTL: Final = 2.0
-#: The maximum latency to allow for, as a fraction of the timeout of an urgent call. A renewal that waits for a frozen
-#: leader then looks for the next one after three times this fraction, well before its holder gives up.
+#: For an urgent call, the latency that extends the RPC timeout is limited to this fraction of the call's remaining
+#: time. If the leader freezes, the renewal of a lock then looks for a new leader after three times this fraction, which
+#: is well before the holder gives up the lock.
 _URGENT_LATENCY_RATIO: Final = 1 / 8
 #: The ``grace_delay_s`` of `ClientSession`.
 _GRACE_DELAY: Final = 0.1
@@ -77,13 +82,13 @@ _GRACE_DELAY: Final = 0.1
 _MEMBERS_INTERVAL: Final = 10.0
 
 
-#: Background work in the session's thread. It yields a call and receives its outcome, or yields the time until which it
-#: sleeps, unless `Task.wake` is called earlier.
+#: A generator that does background work in the session's thread. If it yields a `Call`, it is resumed with the call's
+#: result or exception. If it yields a time, it sleeps until then, or until `Task.wake` is called.
 Routine: TypeAlias = Generator[Call | float, Any, _T]
 
 
 class Routing(NamedTuple):
-    """Where a member's process must send its requests."""
+    """What the member in this process knows about the cluster, which tells the session where to send its requests."""
 
     leader_id: str | None
     #: Why the leader has changed.
@@ -93,7 +98,8 @@ class Routing(NamedTuple):
     cluster_id: str | None
     #: Whether this peer is in the configuration.
     is_voter: bool
-    #: Submits a request without a socket, if this peer is the leader. The callback gets the response in any thread.
+    #: If this peer is the leader, a function that submits a request without a socket, and otherwise None. Its second
+    #: argument is a callback, which may get the encoded response in any thread.
     submit: Callable[[Operation, Callable[[bytes], None]], None] | None
 
 
@@ -122,7 +128,7 @@ class Task:
         return self._is_done
 
     def cancel(self) -> None:
-        """End the routine where it waits."""
+        """Stop the routine. It is not resumed again."""
         self._is_done = True
         self._session.sleeping.pop(self, None)
 
@@ -175,6 +181,7 @@ class SessionState:
     """An open client session (Raft thesis, §6.3), which has at most one batch in flight."""
 
     id: bytes
+    #: The sequence number of the latest batch.
     number: int
     used_at: float
 
@@ -199,20 +206,25 @@ class _Rpc(Request):
     def __init__(
         self, session: CallSession, operation: _Message, calls: list[Call], queue: CallQueue, now: float
     ) -> None:
+        # The frames are a placeholder until `prepare` builds them for each attempt.
         super().__init__([b""], sink=self)
         self._session = session
         self._operation = operation
         self.calls = calls
         self.queue = queue
-        #: When it was first sent.
+        #: When the request was first sent.
         self.started_at = now
-        #: When it was first sent over the current connection, so that the latency excludes a failover.
+        #: When the request was first sent over the current connection. Latency is measured from this time, so that it
+        #: does not include a failover.
         self.link_sent_at = now
+        # The connection generation to which `link_sent_at` refers; see `ClientSession.link`.
         self._link = session.link
+        #: The client session that this request occupies, if it is a batch of commands.
         self.session_state: SessionState | None = None
         #: The number of transmissions that a leader may have run.
         self.attempts = 0
-        #: Whether the latest attempt has bypassed the session's connection, as to a leader in this process.
+        #: Whether the latest attempt has bypassed the session's connection: it went to a leader in this process, or
+        #: was sent on the `DirectPath`.
         self.is_local = False
 
     def operation(self) -> Operation:
@@ -257,21 +269,25 @@ class CallSession(ClientSession):
         )
         #: Runs a function in the session's thread, from any thread. Required for `set_routing`.
         self.post: Callable[[Callable[[float], object]], None]
-        #: If set, a call only completes once this returns a position that covers it, so that local reads include it.
+        #: Returns the position of the local replica, or is None if there is no replica. A call only completes once that
+        #: position covers the call's response, so that local reads include the call's effects.
         self.applied: Callable[[], Position] | None = None
-        #: If set, no call is sent until `release`. It returns the reason, for the calls that time out meanwhile.
+        #: While this function is set, no call is sent; see `release`. The function returns the reason, which goes into
+        #: the errors of the calls that time out meanwhile.
         self.held_by: Callable[[], str] | None = None
-        #: Why a call was last postponed, until one completes.
+        #: The reason why a call was last postponed. It is cleared when any call completes.
         self.postponement: str | None = None
         #: When each sleeping task wakes up.
         self.sleeping: dict[Task, float] = {}
-        #: Called with an error by `close`, after which tasks are not resumed, and when the cluster is replaced.
+        #: An ordered set of callbacks, which get an error when the session closes or the cluster is replaced. Tasks are
+        #: not resumed after `close`, so this is how their owners learn of it.
         self.on_close: dict[Callable[[Exception], None], None] = {}
-        #: The ids and URLs of the members, as last learned. Replaced when they change, so any thread may read it.
+        #: The ids and URLs of the members, as last learned. The tuple is immutable, so any thread may read it.
         self.members: tuple[tuple[str, str], ...] = ()
         #: The local member's view of the cluster, if there is one. Any thread may read it.
         self.routing: Routing | None = None
-        #: Set while a caller on the direct path waits for the local replica. Call it in any thread after a change.
+        #: Set while a caller on the `DirectPath` waits for the local replica. Whichever thread changes the replica must
+        #: then call this function.
         self.wake_caller: Callable[[], None] | None = None
         # Completed calls and their results, which wait for the local replica to reach a position.
         self._unapplied: deque[tuple[Position, Sequence[Call], Sequence[Any]]] = deque()
@@ -279,23 +295,26 @@ class CallSession(ClientSession):
         self._member_id = member_id
         self._queues = {kind: CallQueue() for kind in CallKind}
         self._postponed: deque[Call] = deque()
+        # The requests in flight. The dict serves as an ordered set.
         self._rpcs: dict[_Rpc, None] = {}
         # The client sessions without a batch in flight.
         self._idle_sessions: list[SessionState] = []
         # The pending request for another client session.
         self._opening: _Rpc | None = None
+        # Whether the next tick should try to send queued calls.
         self._has_work = False
-        # When the latency that the timeouts allow for was measured.
+        # When the latency of a batch was last measured; see `_LATENCY_TTL`.
         self._measured_at = -math.inf
+        # The next sweep runs at this time, or when the number of queued commands and queries exceeds this count.
         self._sweep_at = math.inf
         self._sweep_count = _SWEEP_COUNT_MIN
-        #: The error of the calls after `close`.
+        #: The error with which calls fail after `close`.
         self.close_error: Exception = ClosedError("the client is closed")
 
     # --- inputs -------------------------------------------------------------------------------------------------------
 
     def submit(self, call: Call, _now: float = 0.0) -> None:
-        """Queue a call for the next `tick`."""
+        """Queue a call for the next `tick`. ``_now`` is unused, but a driver passes it to what it runs."""
         if self.closed:
             call.fail(self.close_error)
             return
@@ -330,19 +349,24 @@ class CallSession(ClientSession):
         is_first = self.routing is None
         self.routing = routing
         if is_first:
-            self.set_seeds([(peer_id, url) for peer_id, url in self._seeds if peer_id != self._member_id], now)
+            # A member never connects to itself.
+            other_seeds = [(peer_id, url) for peer_id, url in self._seeds if peer_id != self._member_id]
+            self.set_seeds(other_seeds, now)
         self.cluster_id = routing.cluster_id
         if routing.submit is None:
             self.follow(routing.leader_id, [*routing.urls.items()], now)
             return
-        for rpc in [rpc for rpc in self._rpcs if not rpc.is_local]:
+        # This process is the leader. Take the requests off the connection, and submit them locally.
+        remote_rpcs = [rpc for rpc in self._rpcs if not rpc.is_local]
+        for rpc in remote_rpcs:
             self.remove(rpc)
             self._send(rpc, now)
 
     def on_applied(self) -> None:
-        """Complete the calls that local reads now include."""
+        """Complete the calls whose effects the local replica has now applied."""
         if self._unapplied and self.applied is not None:
             applied = self.applied()
+            # Update `_unapplied` before completing any call, because a sink may call back into the session.
             waiting = self._unapplied
             self._unapplied = deque((at, calls, results) for at, calls, results in waiting if not applied.covers(at))
             for position, calls, results in waiting:
@@ -351,7 +375,8 @@ class CallSession(ClientSession):
 
     def tick(self, now: float) -> None:
         queues = self._queues
-        if now >= self._sweep_at or len(queues[COMMAND].calls) + len(queues[QUERY].calls) > self._sweep_count:
+        queued_count = len(queues[COMMAND].calls) + len(queues[QUERY].calls)
+        if now >= self._sweep_at or queued_count > self._sweep_count:
             self._sweep(now)
         while self._postponed and self._postponed[0].retry_at <= now:
             self.submit(self._postponed.popleft())
@@ -380,10 +405,10 @@ class CallSession(ClientSession):
     def close(self, error: Exception | None = None) -> None:
         if self.closed:
             return
-        # In this order, because another thread reads the error as soon as it sees the flag.
+        # Set the error before `closed`, because another thread reads the error as soon as it sees `closed`.
         self.close_error = error or self.close_error
         self.closed = True
-        pending = self._remove_overdue(math.inf)
+        pending = self._remove_overdue(now=math.inf)  # At infinity, every call is overdue.
         self._has_work = False
         self.sleeping = {}
         super().close(error)
@@ -398,20 +423,26 @@ class CallSession(ClientSession):
         members = tuple(peers)
         if members and members != self.members:
             self.members = members
-        # A peer never dials itself.
-        super().learn([(each, url) for each, url in peers if self.routing is None or each != self._member_id])
+        # A member never connects to itself. Without a routing, this process is not the member, so it may connect to it.
+        is_member = self.routing is not None
+        super().learn([(peer_id, url) for peer_id, url in peers if not is_member or peer_id != self._member_id])
 
     def is_other_cluster(self, info: ClusterInfo) -> bool:
-        """Return whether to ignore a peer. If its cluster has replaced the known one, switch to that instead.
+        """Return whether to ignore a peer, because it belongs to another cluster.
 
-        Nothing carries over: the new leader knows neither the sessions nor the positions of watches.
+        If the peer's cluster has replaced the known cluster, as after a restore, switch to the new cluster instead.
+        Client sessions, watches and leases then end, because the new leader does not know them.
         """
+        # A member gets its cluster id from its routing, so only other processes can switch.
         is_new = self.routing is None and self.cluster_id not in (None, info.cluster_id)
-        # Until its first commit, a peer could belong to any cluster, so neither its role nor its members count.
+        # A peer has no cluster id until its first commit. It could belong to any cluster, so ignore what it reports.
         if is_new and info.cluster_id is None:
             return True
-        # A stray peer proves nothing. But once a majority of the members have moved on, the old cluster cannot commit.
-        if is_new and info.leader_id is not None and 2 * len({*self.members} & {*info.peers}) > len(self.members):
+        # A single peer of another cluster does not prove a replacement. But if that cluster has a leader and contains a
+        # majority of the known members, the old cluster can no longer commit.
+        moved_members = set(self.members) & set(info.peers)
+        has_majority_moved = 2 * len(moved_members) > len(self.members)
+        if is_new and info.leader_id is not None and has_majority_moved:
             logger.warning("the cluster was replaced by %s; sessions, watches and leases end", info.cluster_id)
             self.cluster_id = info.cluster_id
             self._idle_sessions.clear()
@@ -434,12 +465,15 @@ class CallSession(ClientSession):
                 state = self._idle_sessions.pop()
                 batch = self.next_batch(state, calls, now)
                 self._send(self._new_rpc(batch, calls, now, state), now)
-        if commands.calls and commands.batch_count < _BATCHES_MAX and self._opening is None:
-            self._opening = self._new_rpc(OpenSession(), [], now)
+        # If another batch of commands could be sent now, it only lacks a client session.
+        needs_session = commands.calls and commands.batch_count < _BATCHES_MAX
+        if needs_session and self._opening is None:
+            self._opening = self._new_rpc(OpenSession(), calls=[], now=now)
             self._send(self._opening, now)
         while queries.calls and queries.batch_count < _BATCHES_MAX:
             if calls := self._take(queries, now):
-                self._send(self._new_rpc(queries_for(calls, now), calls, now), now)
+                rpc = self._new_rpc(queries_for(calls, now), calls, now)
+                self._send(rpc, now)
         while singles.calls:
             call = singles.calls.popleft()
             if not call.sink.done():
@@ -449,16 +483,19 @@ class CallSession(ClientSession):
         """Return the next batch of a client session. Any thread may call this for a session that it has borrowed."""
         state.number += 1
         member_id = None if self.routing is None else self._member_id
-        return Commands(state.id, state.number, member_id, *_batch(calls, now))
+        invocations, wait_max = _batch(calls, now)
+        return Commands(state.id, state.number, member_id, invocations, wait_max)
 
     def _take(self, queue: CallQueue, now: float) -> list[Call]:
+        """Remove and return the next batch. Postpone the calls that have too little time left to be sent."""
         calls, late = queue.take(now)
         for call in late:
             self._postpone(call, "this process has too many calls in flight", now)
         return calls
 
     def _postpone(self, call: Call, reason: str, now: float) -> None:
-        call.reason = self.postponement = reason
+        call.reason = reason
+        self.postponement = reason
         call.retry_at = now + _RETRY_DELAY
         self._postponed.append(call)
 
@@ -474,21 +511,29 @@ class CallSession(ClientSession):
     def _limit_latency(self, calls: list[Call], now: float) -> None:
         """Shorten the RPC timeout again after a slow batch has extended it, so that these calls fail over quickly."""
         queues = self._queues
-        if now > self._measured_at + _LATENCY_TTL and not (queues[COMMAND].batch_count or queues[QUERY].batch_count):
+        batch_count = queues[COMMAND].batch_count + queues[QUERY].batch_count
+        if batch_count == 0 and now > self._measured_at + _LATENCY_TTL:
             self.detector.limit_latency(0.0)
         elif calls and calls[0].is_urgent:
-            self.detector.limit_latency(max(calls[0].deadline - now, 0.0) * _URGENT_LATENCY_RATIO)
+            seconds_left = max(calls[0].deadline - now, 0.0)
+            self.detector.limit_latency(seconds_left * _URGENT_LATENCY_RATIO)
 
     def _send(self, rpc: _Rpc, now: float) -> None:
         routing = self.routing
         rpc.is_local = routing is not None and routing.submit is not None
         if routing is not None and routing.submit is not None:
             rpc.attempts += 1
-            routing.submit(rpc.operation(), lambda frame: self.post(partial(self._on_local_response, rpc, frame)))
+
+            def on_frame(frame: bytes) -> None:
+                # The leader may respond in any thread, so pass the response to the session's thread.
+                self.post(partial(self._on_local_response, rpc, frame))
+
+            routing.submit(rpc.operation(), on_frame)
             return
         was_idle = self.url is None
         self.start(rpc, now)
         if was_idle and routing is not None:
+            # The session had no connection. Go straight to the leader that the local member knows.
             self.follow(routing.leader_id, [*routing.urls.items()], now)
 
     # --- the direct path ----------------------------------------------------------------------------------------------
@@ -505,20 +550,23 @@ class CallSession(ClientSession):
         return self._idle_sessions.pop() if self._idle_sessions else None
 
     def return_session(self, state: SessionState, _now: float) -> None:
-        """Take back the result of `lend_session`."""
+        """Take back a client session that `lend_session` has lent."""
         self._idle_sessions.insert(0, state)
 
     def adopt(
         self, call: Call, state: SessionState | None, batch: Commands | Queries, response: Response | None, now: float
     ) -> None:
-        """Continue a call that was sent once on the direct path, and has got ``response`` instead of a result."""
+        """Take over a call that was sent once on the direct path, as ``batch``, and has no result yet.
+
+        ``response`` is the response to that attempt, or None if none has arrived.
+        """
         if self.closed:
             call.fail(self.close_error)
             return
         self._sweep_at = min(self._sweep_at, call.deadline)
         rpc = self._new_rpc(batch, [call], now, state)
-        # Like a local response, this one says nothing about the session's own connection.
         rpc.attempts = 1
+        # The attempt did not use the session's connection, so its response must not count for or against it.
         rpc.is_local = True
         if response is not None:
             try:
@@ -543,9 +591,10 @@ class CallSession(ClientSession):
             self.on_response(rpc, decode_response([frame]), now)
 
     def on_response(self, rpc: _Rpc, response: Response, now: float) -> None:
-        """Handle the response to a message. Raises RemoteProtocolError if it is malformed."""
+        """Handle the response to a request. Raises RemoteProtocolError if the response is malformed."""
         status, value, position = response
-        if status is Status.OK and rpc.calls and rpc.calls[0].kind is not CallKind.OPERATION:
+        is_batch = rpc.calls and rpc.calls[0].kind is not CallKind.OPERATION
+        if status is Status.OK and is_batch:
             self._on_results(rpc, value, position, now)
         elif status in (Status.NOT_LEADER, Status.LEADERSHIP_LOST):
             self._retry_with_leader(rpc, response, now)
@@ -568,7 +617,7 @@ class CallSession(ClientSession):
             self._complete(position, rpc.calls, [response])
 
     def _retry_with_leader(self, rpc: _Rpc, response: Response, now: float) -> None:
-        # A peer that has lost its leadership may have run the attempt, unlike one that was not the leader.
+        # After NOT_LEADER, the attempt has certainly not run, so it does not count. After LEADERSHIP_LOST, it may have.
         if response.status is Status.NOT_LEADER:
             rpc.attempts -= 1
         if rpc.is_local:
@@ -586,6 +635,7 @@ class CallSession(ClientSession):
     def _on_session_expired(self, rpc: _Rpc) -> None:
         if rpc.session_state is None:
             raise RemoteProtocolError("a request without a session cannot find it expired")
+        # Drop the client session, so that `_retire` does not make it available again.
         rpc.session_state = None
         if rpc.attempts > 1:
             # An earlier attempt may have run, and a new session would not recognize the retry.
@@ -597,13 +647,16 @@ class CallSession(ClientSession):
     def _on_session_opened(self, rpc: _Rpc, session_id: object, now: float) -> None:
         if not isinstance(session_id, bytes):
             raise RemoteProtocolError("the response does not have a session id")
-        rpc.session_state = SessionState(session_id, 0, now)
+        # `_retire` adds the new client session to the idle ones.
+        rpc.session_state = SessionState(session_id, number=0, used_at=now)
         self._retire(rpc)
 
     def _on_results(self, rpc: _Rpc, results: Sequence[bytes], position: Position, now: float) -> None:
         if rpc.operation() is REFRESH and isinstance(results, tuple):
+            # A refresh has a single result, which all of its calls share.
             results *= len(rpc.calls)
-        if not isinstance(results, tuple) or len(results) != len(rpc.calls) or {*map(type, results)} != {bytes}:
+        has_one_per_call = isinstance(results, tuple) and len(results) == len(rpc.calls)
+        if not has_one_per_call or set(map(type, results)) != {bytes}:
             raise RemoteProtocolError("the response does not have one result per call")
         if rpc.session_state is not None:
             rpc.session_state.used_at = now
@@ -619,7 +672,7 @@ class CallSession(ClientSession):
         self._complete(position, calls, results)
 
     def _resubmit(self, rpc: _Rpc, results: Sequence[bytes], now: float) -> tuple[list[Call], list[bytes]]:
-        """Queue the calls that were not run again. Return the others, and their results."""
+        """Requeue or postpone the calls that the leader has not run. Return the other calls, and their results."""
         finished = []
         outcomes = []
         skipped = []
@@ -639,43 +692,49 @@ class CallSession(ClientSession):
         self._has_work = True
 
     def _complete(self, position: Position, calls: Sequence[Call], results: Sequence[Any]) -> None:
+        """Give calls their results, as soon as the local replica, if any, has reached ``position``."""
         outcomes = zip(calls, results, strict=True)
         self.postponement = None
         if self.applied is None or (not self._unapplied and self.applied().covers(position)):
             _resolve(outcomes)
         else:
-            # Register before checking, because the replica's thread only reports to a session that is waiting.
+            # Append the calls before checking the position again. The replica's thread only reports a change while
+            # `is_waiting` is true, so in the other order, a change could be missed.
             self._unapplied.append((position, calls, results))
-            # Streams can queue thousands of responses behind a lagging replica, so do not scan them for each one.
+            # `on_applied` scans all unapplied responses, and watches can queue thousands behind a lagging replica. So
+            # only call it if it can complete these calls.
             if self.applied().covers(position):
                 self.on_applied()
             else:
                 _resolve((call, result) for call, result in outcomes if not call.awaits_replica)
 
     def on_refusal(self, rpc: _Rpc, error: BaseException) -> None:
-        """Fail the calls of a message whose latest attempt was not run."""
+        """Fail the calls of a request whose latest attempt was not run."""
         if rpc not in self._rpcs:
             return
         was_sent = rpc is not self._opening
         for call in self._withdraw(rpc):
-            if call.kind is COMMAND and was_sent and rpc.attempts > 1:
+            may_have_run = was_sent and rpc.attempts > 1
+            if call.kind is COMMAND and may_have_run:
                 call.fail(call.outcome_unknown(f"an earlier attempt got no response ({error})"))
             else:
                 call.fail(error)
 
     def _withdraw(self, rpc: _Rpc) -> list[Call]:
-        """Retire a message, and return the calls that were waiting for it."""
+        """Retire a request, and return the calls that were waiting for it."""
         calls = rpc.calls
         if rpc is self._opening:
+            # All queued commands were waiting for the new client session.
             calls = [*self._queues[COMMAND].calls]
             self._queues[COMMAND].calls = deque()
         self._retire(rpc)
         return calls
 
     def _retire(self, rpc: _Rpc) -> None:
+        """Forget a request that has ended, and make its client session available for the next batch."""
         self.remove(rpc)
         del self._rpcs[rpc]
-        # As its own sink, the request would keep its calls in memory until the next garbage collection.
+        # The request is its own sink. Break that cycle, or the calls stay in memory until the next garbage collection.
         del rpc.sink
         rpc.queue.batch_count -= 1
         if rpc is self._opening:
@@ -689,8 +748,8 @@ class CallSession(ClientSession):
     # --- deadlines ----------------------------------------------------------------------------------------------------
 
     def _sweep(self, now: float) -> None:
-        """Fail the overdue calls. With equal timeouts, this runs about once per timeout."""
-        # Remove them all first, because the sinks may submit new ones.
+        """Fail the overdue calls. If all calls have the same timeout and succeed, this runs about once per timeout."""
+        # Remove all overdue calls before failing any, because their sinks may submit new calls.
         overdue = self._remove_overdue(now)
         is_local_leader = self.routing is not None and self.routing.submit is not None
         problem = None
@@ -700,12 +759,18 @@ class CallSession(ClientSession):
             call.time_out(waiting, problem if self.held_by is None else self.held_by())
 
     def _remove_overdue(self, now: float) -> list[tuple[Call, str | None]]:
-        """Remove the overdue and cancelled calls. Return the former, each with its argument for `Call.time_out`."""
+        """Remove the overdue and cancelled calls, and schedule the next sweep.
+
+        Return each overdue call with what it was waiting for, which is the argument ``waiting`` of `Call.time_out`.
+        """
         overdue: list[tuple[Call, str | None]] = []
         deadlines: list[float] = []
 
         def live(calls: Collection[Call], waiting: str | None = None) -> list[Call]:
-            """Return the calls to keep, and note the others. ``waiting`` is None if they have certainly not run."""
+            """Return the calls to keep, and add their deadlines to ``deadlines``. Add the overdue calls to ``overdue``.
+
+            ``waiting`` is None if the calls have certainly not run.
+            """
             kept = [call for call in calls if call.deadline > now and not call.sink.done()]
             if len(kept) < len(calls):
                 overdue.extend([(call, waiting) for call in calls if call.deadline <= now and not call.sink.done()])
@@ -716,30 +781,41 @@ class CallSession(ClientSession):
             queue.calls = deque(live(queue.calls))
         self._postponed = deque(live(self._postponed))
         for rpc in [*self._rpcs]:
-            calls = live(rpc.calls, "the leader did not respond in time" if rpc.attempts else None)
+            waiting = "the leader did not respond in time" if rpc.attempts else None
+            calls = live(rpc.calls, waiting)
+            # The request for a client session has no calls of its own. It is needed while any command is queued.
             is_needed = self._queues[COMMAND].calls if rpc is self._opening else calls
-            # If the overdue calls are reported as not run, they must not be sent with the others.
-            if not is_needed or (not rpc.attempts and len(calls) < len(rpc.calls)):
+            # If no attempt can have run, the overdue calls are reported as not run, so their batch must never be sent.
+            # The other calls of the batch go back into the queue.
+            must_not_be_sent = not rpc.attempts and len(calls) < len(rpc.calls)
+            if not is_needed or must_not_be_sent:
                 self.cancel(rpc)
                 self._retire(rpc)
                 self._requeue(rpc, calls)
-        self._unapplied = deque((at, each, results) for at, each, results in self._unapplied if live(each, REPLICA_LAG))
+        unapplied: deque[tuple[Position, Sequence[Call], Sequence[Any]]] = deque()
+        for position, completed_calls, results in self._unapplied:
+            if live(completed_calls, REPLICA_LAG):
+                unapplied.append((position, completed_calls, results))
+        self._unapplied = unapplied
         interval = max(_SWEEP_INTERVAL, len(deadlines) * _SWEEP_INTERVAL_PER_CALL)
-        self._sweep_at = max(min(deadlines, default=math.inf), now + interval)
+        next_deadline = min(deadlines, default=math.inf)
+        self._sweep_at = max(next_deadline, now + interval)
         self._sweep_count = max(2 * len(deadlines), _SWEEP_COUNT_MIN)
         return overdue
 
 
 def queries_for(calls: list[Call], now: float) -> Queries:
-    """Return the request for a batch of queries. Any number of refreshes share one `REFRESH`."""
+    """Return the request for a batch of queries. A batch that has only refreshes becomes a single `REFRESH`."""
+    # A refresh is a query without a name. The list is faster than a generator.
     if any([call.name for call in calls]):  # noqa: C419
         return Queries(*_batch(calls, now))
     return REFRESH
 
 
 def _batch(calls: list[Call], now: float) -> tuple[list[Invocation], float]:
-    """Return the last two fields of `Commands` and `Queries`."""
-    # An overloaded leader must run only what can still succeed, so half of the time is left for the commit and reply.
+    """Return the fields ``calls`` and ``wait_max`` of a `Commands` or `Queries` request."""
+    # An overloaded leader should only run calls that can still succeed. So the batch may spend half of its remaining
+    # time in the leader's queue, which leaves the other half for the commit and the reply.
     wait_max = (calls[0].deadline - now) / 2
     return [(call.name, call.key, call.arguments, call.code) for call in calls], wait_max
 
