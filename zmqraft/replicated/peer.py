@@ -480,7 +480,8 @@ class Peer(PeerBase, Locking):
     """A cluster member that replicates Python objects.
 
     Start one peer per machine, each with the same ``peers`` and objects of the same classes. Modify the objects with
-    `apply`, and read their attributes directly. The cluster is available while most of its peers are up::
+    `apply`, and read their attributes directly. The cluster is available while a majority of its peers
+    are running::
 
         PEERS = {"a": "10.0.0.1:8047", "b": "10.0.0.2:8047", "c": "10.0.0.3:8047"}
 

@@ -1,1 +1,1 @@
-"""What only the leader does: it runs commands and timers, and serves reads and watches."""
+"""The leader's side of replicated objects: running commands and timers, and serving reads and watches."""

@@ -1,6 +1,6 @@
 """Runs commands, timers and migrations one at a time on the leader, and turns their writes into log entries.
 
-The executor works in *rounds*. Each one has these steps:
+The executor works in *rounds*. Each round produces at most one log entry, in these steps:
 
 1. Run the next step of each migration, which adapts the data to the leader's code.
 2. Run the batches of commands that callers have sent.
@@ -9,13 +9,14 @@ The executor works in *rounds*. Each one has these steps:
 
 The `Round` collects the writes. The `Migrator` does step 1, and the `TimerRunner` handles leases and timers.
 
-The executor does not wait for the commit, so its state is *speculative*: ahead of the log. Even an error or a
-result without writes may rest on that state, so every response waits. If the log refuses a proposal, the leader
-discards the executor.
+The executor does not wait for a commit before it starts the next round, so its state is *speculative*: it is ahead of
+the committed log. Even an error or a result without writes may depend on that state, so every response waits for the
+commit. If the log refuses a proposal, the leader discards the executor, and starts a new one.
 
-While the disk or the quota is full, a transaction runs as usual, but is discarded if it needs more space. So
-applications need not mark their deletes. Migrations run, too, because an object's deletes wait for them. Only an
-upgrade that is too large for the remaining disk space is put off.
+While the disk is nearly full or the state exceeds its quota, a transaction runs as usual, but is discarded if it needs
+more space. So commands that delete data keep working, and applications need not mark them. Migrations also keep
+running, because the commands of an object, including its deletes, wait for the object's migration. Only an upgrade that
+is too large for the remaining disk space is put off.
 
 There are three clocks. Names that end in ``_at`` are monotonic seconds, ``time_us`` is the cluster time of timers, and
 ``uptime_us`` is the time of leases; see `zmqraft.replicated.leader.clock`.
@@ -80,33 +81,37 @@ logger = get_logger(__name__)
 _ENTRY_SIZE: Final = 256 * 1024
 #: An entry takes no more batches once its round has run for this many seconds.
 _ENTRY_SECONDS: Final = 0.005
-#: Seconds after which the rest of a batch must let others go first.
+#: Seconds for which one batch may run. Its remaining calls are then skipped, so that other callers get their turn.
 _SLICE_SECONDS: Final = 0.05
-#: The number of idempotency keys or sessions that expire in one round.
+#: The maximum number of idempotency keys or sessions that expire in one round.
 _CHUNK: Final = 256
 #: The executor pauses while its uncommitted entries exceed this many bytes.
 _UNCOMMITTED_SIZE_MAX: Final = 16 * 1024 * 1024
 #: Each entry counts as at least this many bytes, which also limits the number of uncommitted entries.
 _ENTRY_SIZE_MIN: Final = 64 * 1024
-#: Seconds between entries while there are leases, at the start of a term. A new leader can only resume from a committed
-#: uptime, so with a long interval, frequent elections would keep leases alive.
+#: While leases exist, the executor periodically writes a *tick*: an entry that only records the uptime. This is the
+#: interval between ticks at the start of a term, in seconds. A new leader resumes from the last committed uptime, so if
+#: the interval were long, frequent elections could stop the uptime, and leases would never expire.
 _TICK_MIN: Final = 0.05
-#: That interval grows with the age of the term, up to this many seconds.
+#: The interval between ticks grows with the age of the term, up to this many seconds.
 _TICK_MAX: Final = 1.0
 #: An idle cluster records its time weekly, so that a restart does not look like a leap of the clock.
 _IDLE_MAX_US: Final = 7 * 86_400_000_000
 #: Seconds between sweeps for expired sessions and idempotency keys.
 _SWEEP_INTERVAL: Final = 60.0
-#: Seconds between rounds after a refusal for lack of disk space. Each takes an entry, and callers may retry at once.
+#: Seconds for which the executor pauses after it has refused a call for lack of disk space. Even a refusal takes a log
+#: entry, so callers that retry at once would otherwise use up the remaining space.
 _SHORTAGE_PAUSE: Final = 0.02
-#: The fraction of the quota up to which commands with `Trait.ADDS_WORK` may make the state grow. It is below that of
-#: other commands, so that new work cannot stop the work that was already accepted.
+#: The fraction of the quota up to which commands with `Trait.ADDS_WORK` may make the state grow. Such commands accept
+#: work for later, like a new job. Their limit is lower, so that there is room to finish the work already accepted.
 _NEW_WORK_USAGE_MAX: Final = 0.9
+#: The same fraction for all other commands.
 _COMMAND_USAGE_MAX: Final = 1.0
 #: The spaces that determine when a timer or a lease is due.
 _SCHEDULES: Final = (timers.SCHEDULE, timers.ENDED, timers.RETRYING, timers.EXPIRY)
-#: Fields of an `Invocation`. Consecutive calls form a `Series` if they differ only in their arguments.
+#: Returns the name, idempotency key and code of an `Invocation`. Consecutive calls form a `Series` if these are equal.
 _all_but_arguments = itemgetter(0, 1, 3)
+#: Returns the encoded arguments of an `Invocation`.
 _arguments = itemgetter(2)
 
 
@@ -118,11 +123,13 @@ class PendingRequest:
     caller: Caller
     #: The routing id and message id, or None for a request from this process.
     route: tuple[bytes, bytes] | None
+    #: Sends the encoded response.
     reply: Callable[[bytes], None]
+    #: The bytes that count toward the limit for pending reads.
     size: int
     #: The monotonic time after which a batch is skipped instead of run, or a long poll ends.
     expires_at: float = math.inf
-    #: Its number in the `CommandQueue`.
+    #: The request's number in the `CommandQueue`.
     number: int | None = None
 
 
@@ -131,23 +138,24 @@ class Proposal(NamedTuple):
 
     #: The entry, in several fragments if it is too large for the log.
     payloads: list[bytes]
-    #: The state after it.
+    #: The state after the entry.
     store: Store
     #: Each request, with the status and the value of its `Response`.
     responses: list[tuple[PendingRequest, Status, Any]]
-    #: The member that should take over, because it can run a call that this code cannot.
+    #: The member that should take over the leadership, because it can run a call that this leader's code cannot.
     successor: str | None
-    #: The executor that has made it, and the bytes that count toward its limit of uncommitted entries.
+    #: The executor that has made this proposal.
     executor: Executor
+    #: The bytes that count toward the executor's limit of uncommitted entries.
     cost: int
 
 
 class ExecutorHost(NamedTuple):
-    """What an `Executor` needs from its owner. It calls these functions in its worker's thread."""
+    """The functions that an `Executor` needs from its owner. The executor calls them in its own thread."""
 
     #: Appends an entry to the log.
     propose: Callable[[Proposal], None]
-    #: Moves the new requests into the given inbox, and returns whether that has any.
+    #: Moves the new requests into the given inbox, and returns whether the inbox has any requests.
     refill: Callable[[deque[PendingRequest]], bool]
     #: Returns why the cluster is low on disk space, or None.
     shortage: Callable[[], str | None]
@@ -158,8 +166,8 @@ class ExecutorHost(NamedTuple):
 class Executor:
     """The only writer of the state. It starts from ``store``, the state after the last entry in the leader's log.
 
-    Run `steps` on a `Worker`. Another thread may append to ``inbox`` and assign ``members`` and ``committed_cost``, and
-    must then wake the worker.
+    The main loop is the generator `steps`, which must run on a `Worker`. Another thread may append to ``inbox``, and
+    assign ``members`` and ``committed_cost``. That thread must then wake the worker.
     """
 
     def __init__(
@@ -196,11 +204,12 @@ class Executor:
         self._tick_at = -math.inf
         # When the pause after a refusal for lack of disk space ends.
         self._resume_at = -math.inf
-        # When the maintenance is due, by each clock.
+        # The maintenance is due as soon as any of the three clocks reaches its value here.
         self._due_at = -math.inf
         self._due_time_us = -math.inf
         self._due_uptime_us = -math.inf
-        # The `_SCHEDULES` after the last maintenance. It is also due once a command has changed one of them.
+        # The spaces in `_SCHEDULES`, as they were after the last maintenance. If a command changes one of them, the
+        # due times above may be outdated, so the maintenance is due as well.
         self._schedules: list[Space | None] = []
 
     @property
@@ -219,13 +228,14 @@ class Executor:
 
     @property
     def has_backlog(self) -> bool:
-        """Whether the last round has left due timers or expired leases."""
+        """Whether timers or lease expirations are due, because they did not fit into the last round."""
         return self._due_time_us <= self._round.time_us or self._due_uptime_us <= self._round.uptime_us
 
     @property
     def idle_until_us(self) -> float:
         """The cluster time until which no timer, migration or requested sweep is due. Any thread may read it."""
-        if self._migrator.running or -math.inf in (self._due_at, self._sweep_at):
+        is_maintenance_requested = self._due_at == -math.inf or self._sweep_at == -math.inf
+        if self._migrator.running or is_maintenance_requested:
             return -math.inf
         return self._due_time_us
 
@@ -235,20 +245,23 @@ class Executor:
         self._due_at = -math.inf
 
     def steps(self) -> Steps[None]:
-        """Run forever. Raises SchemaError before code that does not fit the data has written anything."""
+        """Run rounds forever. If the code does not fit the data, raise SchemaError before writing anything."""
         services = self._services
         services.verify(self._round.store)
         self._clock.resume(self._round.store)
+        # A new leader may not know the cluster time until other members have reported their clocks.
         while not self._round.read_clock(now := services.now()):
             yield now + _TICK_MIN
-        # After a restore, skip the revisions that the old cluster may have used, since they serve as fencing tokens.
+        # After a restore, skip the revisions that the old cluster may have used. Revisions serve as fencing tokens, so
+        # they must never be issued twice.
         jump = gaps.jump(self._round.store, self._term, self._round.time_us + self._clock.pending_leap_us)
         if jump is not None:
             self._round.add_writes(jump, name=gaps.JUMP)
         self._migrator.announce(services.peer_id, services.manifest)
         while True:
             now = services.now()
-            # Set first, so that the other thread either sees the flag or has already reported its commit.
+            # The thread that updates `committed_cost` only wakes the executor if `is_paused` is set. So set the flag
+            # before reading `committed_cost`, or a wakeup could be missed.
             self.is_paused = True
             if self._proposed_cost - self.committed_cost > _UNCOMMITTED_SIZE_MAX:
                 yield math.inf
@@ -267,14 +280,16 @@ class Executor:
         """Run one round, which proposes at most one entry."""
         current = self._round
         migrator = self._migrator
-        if migrator.running or migrator.planned_members != current.members or now >= migrator.replan_at:
+        needs_plan = migrator.planned_members != current.members or now >= migrator.replan_at
+        if migrator.running or needs_plan:
             current.read_clock(now)
             yield from self._migrate()
 
         self._host.refill(self.inbox)
         while self.inbox or self._host.refill(self.inbox):
             request = self.inbox.popleft()
-            # The request may be newer than the last reading, and a lease must not start before it was requested.
+            # Read the clock for each request. With an older reading, a lease could start before it was requested, and
+            # so expire earlier than its holder assumes.
             started_at = self._services.now()
             current.read_clock(started_at)
             status, value = yield from self._handle(request, started_at)
@@ -297,10 +312,12 @@ class Executor:
 
         needs_tick = now >= self._tick_at and current.space(timers.LEASES).length
         is_stale = current.time_us >= current.store.time_us + _IDLE_MAX_US
-        if current.records or self._responses or current.successor is not None or needs_tick or is_stale:
+        has_output = current.records or self._responses or current.successor is not None
+        if has_output or needs_tick or is_stale:
             self._propose()
-            self._tick_at = now + min(max(now - self._clock.started_at, _TICK_MIN), _TICK_MAX)
-        # Only now, because callers are waiting for the proposal.
+            term_age = now - self._clock.started_at
+            self._tick_at = now + min(max(term_age, _TICK_MIN), _TICK_MAX)
+        # This comes after the proposal, so that it does not delay the callers.
         if needs_maintenance:
             self._schedule_maintenance()
 
@@ -324,10 +341,13 @@ class Executor:
         limits = self._services.limits
         is_recorded = self._round.space(LEAP).length > 0
         if leap_us and not is_recorded:
-            writes.put(LEAP, b"", (self._round.time_us + leap_us).to_bytes(8))
+            wall_us = self._round.time_us + leap_us
+            writes.put(LEAP, key=b"", data=wall_us.to_bytes(8))
         elif is_recorded and not leap_us:
-            writes.put(LEAP, b"", None)
-        if sessions.expire(writes, self._round.time_us, limits, _CHUNK):
+            writes.put(LEAP, key=b"", data=None)
+        is_done = sessions.expire(writes, self._round.time_us, limits, _CHUNK)
+        # If more has expired than one round handles, the sweep stays due.
+        if is_done:
             self._sweep_at = now + min(_SWEEP_INTERVAL, limits.idempotency_ttl)
         self._round.add_writes(writes)
 
@@ -339,11 +359,14 @@ class Executor:
         self._due_uptime_us = timers.next_expiry_us(self._round.space(timers.EXPIRY))
 
     def _idle_until(self, now: float) -> float:
-        deadline = min(self._due_at, self._migrator.replan_at, now + (self._due_time_us - self._round.time_us) / 1e6)
+        """Return the monotonic time at which the next round is due, unless a request arrives earlier."""
+        timer_at = now + (self._due_time_us - self._round.time_us) / 1e6
+        deadline = min(self._due_at, self._migrator.replan_at, timer_at)
         if self._due_uptime_us < math.inf:
+            # There are leases. Read the clock often enough that the uptime does not mistake idle time for a stall.
             expires_at = now + (self._due_uptime_us - self._round.uptime_us) / 1e6
             deadline = min(deadline, expires_at, self._tick_at, now + UPTIME_STEP_MAX / 2)
-        # The clocks count whole microseconds, so a shorter wait might not advance them.
+        # Add 10 microseconds. The clocks count whole microseconds, so a very short wait might not advance them.
         return deadline + 1e-5
 
     def _propose(self) -> None:
@@ -356,7 +379,7 @@ class Executor:
         self._responses = []
         self._proposed_cost += cost
         self._host.propose(proposal)
-        # Only now, because callers are waiting for the proposal.
+        # This comes after the proposal, so that it does not delay the callers.
         self._round.state_size = state_size(store.spaces)
 
     # --- requests -----------------------------------------------------------------------------------------------------
@@ -367,18 +390,21 @@ class Executor:
         owner = request.caller.key
         if isinstance(operation, Announce):
             self._migrator.announce(operation.member_id, operation.manifest)
-            # The member reports ready after the response, and its application may then expect the upgraded data.
+            # Migrate before responding. After the response, the member reports that it is ready, and its application
+            # may then expect the upgraded data.
             yield from self._migrate()
             return Status.OK, None
         if isinstance(operation, Undecodable):
             return Status.REFUSED, operation.refusal
-        if not isinstance(operation, Commands):  # OpenSession
+        if not isinstance(operation, Commands):  # The only other request is OpenSession.
             return Status.OK, self._open_session(owner)
         stored_owner, number, results = sessions.read_session(self._round.spaces, operation.session_id)
-        # A lower number is a delayed copy of a batch whose response nobody awaits.
+        # The owner is None if the session has expired. A batch with a lower number than the stored one is a delayed
+        # duplicate, whose response nobody awaits.
         if stored_owner != owner or operation.number < number:
             return Status.SESSION_EXPIRED, None
-        if operation.number == number:  # a retry
+        if operation.number == number:
+            # This is a retry of the latest batch, so it gets the stored results.
             return Status.OK, results
         if now > request.expires_at:
             results = [SKIPPED] * len(operation.calls)
@@ -393,12 +419,17 @@ class Executor:
     def _open_session(self, owner: str) -> bytes:
         session_id = self._services.random.randbytes(SESSION_ID_SIZE)
         writes = WriteSet(self._round.spaces)
-        sessions.write_session(writes, session_id, (owner, 0, None), self._round.time_us, self._services.limits)
+        session = (owner, 0, None)  # No batch has run yet: the number is 0, and there are no results.
+        sessions.write_session(writes, session_id, session, self._round.time_us, self._services.limits)
         self._round.add_writes(writes)
         return session_id
 
     def _run_batch(self, batch: list[Invocation], caller: Caller, deadline: float) -> Steps[list[bytes]]:
-        """Return a result for each call. Those beyond the deadline or the size limit are `SKIPPED`, and sent again."""
+        """Run the calls of a batch, and return a result for each.
+
+        At least one call runs. Once the deadline or the size limit is reached, the remaining calls get the result
+        `SKIPPED`, and the caller sends them again.
+        """
         results: list[bytes] = []
         services = self._services
         size_before = self._round.size
@@ -414,15 +445,20 @@ class Executor:
                 if isinstance(admitted, bytes):
                     new_results = [admitted]
                 else:
-                    # Near the quota, the growth of each call is checked. Further calls with the same key are retries.
+                    # Run only one call if the state is near its quota, so that the growth of each call is checked. Also
+                    # run only one if it has an idempotency key, because the others have the same key, and are retries.
                     is_single = admitted.context.usage >= _NEW_WORK_USAGE_MAX or key is not None
                     target = services.catalog.commands[name]
                     series = Series(name, target, calls[:1] if is_single else calls)
                     steps = services.invoker.transact_series(series, admitted, deadline, room)
                     # The transaction has the state after the series. It is None if no call has succeeded.
                     new_results, record, transaction = yield from steps
-                    usage_max = _NEW_WORK_USAGE_MAX if target.adds_work or admitted.adds_work else _COMMAND_USAGE_MAX
-                    if transaction and is_single and (error := self._round.space_error(name, transaction, usage_max)):
+                    error = None
+                    if transaction and is_single:
+                        adds_work = target.adds_work or admitted.adds_work
+                        usage_max = _NEW_WORK_USAGE_MAX if adds_work else _COMMAND_USAGE_MAX
+                        error = self._round.space_error(name, transaction, usage_max)
+                    if error is not None:
                         new_results = [refusal(error)]
                         if not isinstance(error, QuotaExceededError):
                             self._resume_at = services.now() + _SHORTAGE_PAUSE
@@ -438,7 +474,11 @@ class Executor:
     def _admit(
         self, name: str, key: bytes | None, arguments: bytes, caller: Caller, code: bytes
     ) -> Transaction | bytes:
-        """Return the transaction for a call, or its result if no command must run. ``code`` describes the caller."""
+        """Begin the transaction in which a call can run, or else return the call's encoded result.
+
+        A call gets its result here if it repeats an idempotency key, is a built-in command, or cannot run now. ``code``
+        is the caller's encoded `Code`, which describes its version and classes.
+        """
         if key is not None:
             try:
                 result = sessions.recall(self._round.spaces, key, name, code, self._services.limits)
@@ -449,17 +489,19 @@ class Executor:
         if name == DROP:
             return self._drop(arguments.decode(errors="replace"), caller)
         if name == RESET_TIME:
-            return self._reset_time(int.from_bytes(arguments[:8]), caller)
+            caller_seconds = int.from_bytes(arguments[:8])
+            return self._reset_time(caller_seconds, caller)
         target = self._services.catalog.commands.get(name)
-        # A command that is not gated accepts callers of any version.
-        stated = code if target is None or target.is_gated else None
+        # The caller's code must fit the stored schema. A command that is not *gated* skips that check, and so accepts
+        # callers of any version.
+        code_to_check = code if target is None or target.is_gated else None
         if target is not None and name in self._migrator.runnable:
             try:
-                versioning = target.definition.versioning(self._round.spaces, stated)
+                versioning = target.definition.versioning(self._round.spaces, code_to_check)
                 return self._round.begin(target.definition, caller, versioning)
             except SchemaError:
-                pass
-        return self._migrator.reject_or_hand_over(name, target, stated)
+                pass  # The code does not fit. The rejection below checks it again, and reports the error.
+        return self._migrator.reject_or_hand_over(name, target, code_to_check)
 
     def _remember(self, key: bytes, name: str, result: bytes) -> None:
         writes = WriteSet(self._round.spaces)
@@ -471,12 +513,16 @@ class Executor:
             return refusal(AccessDeniedError(f"the key {caller.name} needs the role admin to drop an object"))
         if self._round.space(SCHEMAS).get(name.encode()) is None:
             return refusal(CommandError(f"there is no stored object {shown(name)}"))
-        users = [each for each in self._round.members if manifests.code_of(self._round.spaces, each, name) is not None]
+        users = [
+            member_id
+            for member_id in self._round.members
+            if manifests.code_of(self._round.spaces, member_id, name) is not None
+        ]
         if users:
             return refusal(CommandError(f"{name} cannot be dropped: the code of {', '.join(users)} still has it"))
         writes = WriteSet(self._round.spaces, self._round.revision + 1)
         writes.drop(name)
-        writes.put(SCHEMAS, name.encode(), None)
+        writes.put(SCHEMAS, name.encode(), data=None)
         timers.remove_timers_of(writes, name)
         self._round.add_writes(writes, caller.name, DROP)
         return RETURNED
@@ -496,6 +542,7 @@ class Executor:
         step_us = self._round.time_us - time_us
         self._round.time_us = time_us
         writes = WriteSet(self._round.spaces, self._round.revision + 1)
+        # Move the stored times back by the same step, so that timers keep their delays, and records their ages.
         timers.shift(writes, step_us)
         for name in (sessions.SESSIONS, sessions.KEYS, manifests.MEMBERS):
             sessions.shift(writes, name, step_us)

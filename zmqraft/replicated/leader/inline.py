@@ -1,4 +1,4 @@
-"""Runs an executor without threads, sockets or a log, to try code on a copy of the data."""
+"""Runs the leader's `Executor` without threads, sockets or a log, to try application code on a copy of the data."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from zmqraft.server.config.settings import ObjectLimits
 
 _TERM: Final = 1
 _ENTRY_SIZE_MAX: Final = 1024 * 1024
-_CALLER: Final = Caller("", "test", KeyRole.PEER)
+_CALLER: Final = Caller(key="", name="test", role=KeyRole.PEER)
 
 
 class InlineLeader:
     """Drives an `Executor` in the calling thread, and commits each of its entries at once. Times are in seconds."""
 
     def __init__(self, peer_id: str, catalog: Catalog, limits: ObjectLimits, store: Store, wall_us: int) -> None:
-        #: The committed state. As on a follower, it results from applying the entries.
+        #: The committed state. It is built by applying the executor's entries, as a follower would do.
         self.store = store
         #: The virtual Unix time, in microseconds.
         self.wall_us = wall_us
@@ -38,18 +38,27 @@ class InlineLeader:
         self._batch_number = 0
         invoker = Invoker(peer_id, limits, self.now)
         manifest = manifests.encode(catalog)
-        clocks = (self.now, self.wall_seconds)
-        self.services = Services(peer_id, catalog, manifest, limits, invoker, Random(), *clocks, _ENTRY_SIZE_MAX)
+        self.services = Services(
+            peer_id,
+            catalog,
+            manifest,
+            limits,
+            invoker,
+            random=Random(),
+            now=self.now,
+            wall_seconds=self.wall_seconds,
+            entry_size_max=_ENTRY_SIZE_MAX,
+        )
         self.clock = LeaderClock(store, self.now())
         self._start_executor(_TERM)
 
     def _start_executor(self, term: int) -> None:
         host = ExecutorHost(self.commit, refill=lambda _: False, shortage=self.shortage, spare_size=self.spare_size)
-        self.executor = Executor(self.services, term, self.store, self.clock, host, (self.services.peer_id,))
+        self.executor = Executor(self.services, term, self.store, self.clock, host, members=(self.services.peer_id,))
         self._steps = self.executor.steps()
 
     def shortage(self) -> str | None:
-        """Return why the disk is low on space. There is no disk, so it never is."""
+        """Return why the disk is low on space. This is always None, because there is no disk."""
         return None
 
     def spare_size(self) -> float:
@@ -62,21 +71,23 @@ class InlineLeader:
 
     def wall_seconds(self) -> float:
         """Return the virtual Unix time."""
-        # Readers truncate to microseconds, so a rounding error must not make it smaller.
+        # Callers truncate the result to microseconds. Add half a microsecond, so that a rounding error cannot lose one.
         return (self.wall_us + 0.5) / 1e6
 
     def commit(self, proposal: Proposal) -> None:
         """Apply an entry, and release its responses."""
         for payload in proposal.payloads:
             self.store = entries.apply(self.store, _TERM, payload)
-        self._responses.update((request, (status, value)) for request, status, value in proposal.responses)
+        for request, status, value in proposal.responses:
+            self._responses[request] = (status, value)
         self.executor.committed_cost += proposal.cost
         self.clock.committed_uptime_us = self.store.uptime_us
 
     def run(self) -> None:
-        """Do everything that is due."""
+        """Run the executor until it has nothing to do at the current virtual time."""
         outcome = None
         while True:
+            # The executor yields either application code to call, or the time until which it is idle.
             step = self._steps.send(outcome)
             if isinstance(step, TimedCall):
                 outcome = step.function()
@@ -86,17 +97,17 @@ class InlineLeader:
                 return
 
     def pass_time(self, seconds: float) -> None:
-        """Advance the clocks, and stop at each timer."""
+        """Advance the clocks, and run each timer at its due time."""
         end_us = self.wall_us + round(seconds * 1e6)
         while self.wall_us < end_us:
-            # Skip the sweeps in between, so that a year passes as fast as a minute.
+            # Stop only for timers, and not for the executor's periodic cleanup, so that a year passes quickly.
             stop_us = min(end_us, self.executor.next_timer_us)
             self.wall_us = max(int(stop_us), self.wall_us + 1)
             self.run()
 
     def request(self, operation: Operation, caller: Caller = _CALLER) -> tuple[Status, Any]:
         """Return the response to a write request."""
-        request = PendingRequest(operation, caller, None, lambda _: None, 0)
+        request = PendingRequest(operation, caller, route=None, reply=lambda _: None, size=0)
         self.executor.inbox.append(request)
         self.run()
         return self._responses.pop(request)
@@ -105,8 +116,10 @@ class InlineLeader:
         """Run a command, and return its encoded result."""
         while True:
             self._batch_number += 1
-            status, results = self.request(Commands(self._session_id, self._batch_number, None, [invocation]))
+            batch = Commands(self._session_id, self._batch_number, member_id=None, calls=[invocation])
+            status, results = self.request(batch)
             if status is Status.OK:
                 return cast(bytes, results[0])
+            # There is no client session yet, or it has expired.
             _, self._session_id = self.request(OpenSession())
             self._batch_number = 0

@@ -1,7 +1,8 @@
-"""Calls the application's commands and queries, so that whatever they do can only fail their own call.
+"""Calls the application's commands and queries, so that a bug in application code only fails its own call.
 
-Each call runs as a `TimedCall` on a worker. Its return value, exception or timeout becomes an `Outcome`, which has the
-encoded result for the caller. The invoker also counts the slow and failing calls, for ``zmqraft doctor``.
+The methods that run application code are generators (`Steps`). They yield that code as a `TimedCall`, which a `Worker`
+runs with a time limit. The return value, exception or timeout becomes an `Outcome`, which has the encoded result for
+the caller. The invoker also counts the slow and failing calls, for ``zmqraft doctor``.
 """
 
 from __future__ import annotations
@@ -39,21 +40,24 @@ _SLOW_SECONDS: Final = 0.01
 _LARGE_ATTRIBUTE_SIZE: Final = 32 * 1024
 #: A scan of this many items can explain why a command is slow.
 _LARGE_SCAN_COUNT: Final = 1000
-#: The time limit of a timer whose command has recently exceeded the full one, in seconds.
+#: The shortened time limit of a *suspect* timer, in seconds. A timer is suspect if another timer of the same command
+#: has recently timed out.
 _SUSPECT_TIMEOUT: Final = 0.1
-#: Seconds after which a series of calls starts no further one.
+#: Seconds after which a series of calls starts no further call.
 _SERIES_SECONDS: Final = 0.002
 #: The exceptions that point to a bug, such as a typo, unless the application raises them with a ``raise`` statement.
 _BUGS: Final = (NameError, AttributeError, TypeError, ImportError, DecodeError)
+#: The bytecode of a ``raise`` statement.
 _RAISE: Final = bytes([dis.opmap["RAISE_VARARGS"]])
-#: The number of the application's frames that an error names.
+#: The maximum number of the application's stack frames that an error message lists.
 _FRAME_COUNT_MAX: Final = 8
 #: The file names of the standard library start with one of these.
 _STANDARD_LIBRARY: Final = (os.path.join(sysconfig.get_path("stdlib"), ""), "<frozen ")
 #: The file names of installed packages contain one of these.
 _PACKAGE_DIRECTORIES: Final = ("site-packages", "dist-packages")
 
-#: The ids of the transactions for which the garbage collector is disabled. A process can have several peers.
+#: The ids of the upgrade transactions for which the garbage collector is disabled. There can be several at once,
+#: because a process can run several peers.
 _uncollected: set[int] = set()
 _collector_lock: Final = threading.Lock()
 
@@ -66,17 +70,19 @@ class Outcome:
     result: bytes
     #: Why the call has failed, or None.
     error: str | None = None
-    #: The transaction as the log records it, unless it has no writes.
+    #: The transaction, encoded for the log. It is empty if the call has written nothing.
     record: bytes = b""
-    #: For an exception, its class and place. The status shows this, because a message may quote application data.
+    #: If the call has raised an exception, its class and source location. The peer's status shows this instead of
+    #: `error`, because the message of an exception may quote application data.
     exception: str | None = None
+    #: Whether the exception points to a bug in the application; see `_BUGS`.
     is_bug: bool = False
     #: Whether the code does not fit the stored data or arguments, so that other code might succeed.
     is_mismatch: bool = False
 
     @property
     def is_aborted(self) -> bool:
-        """For a call that was run, whether it has exceeded its time limit."""
+        """Whether the call has exceeded its time limit, which is the only way to fail without an exception."""
         return self.error is not None and self.exception is None
 
     @property
@@ -90,8 +96,9 @@ class _MethodCounters:
     """The statistics of one command or query."""
 
     calls: int = 0
-    #: The calls that raised an exception, and those of them that point to a bug.
+    #: The calls that raised an exception.
     failed: int = 0
+    #: The failed calls whose exception points to a bug.
     bugs: int = 0
     aborted: int = 0
     slow: int = 0
@@ -102,13 +109,14 @@ class Series:
     """Consecutive calls of one method. They share one `TimedCall` and its bookkeeping, which saves CPU time.
 
     Each call has its own *source* of state: a `Transaction`, or a `QueryView`. A series ends early after a failure, at
-    its deadline, or once it has enough bytes. So only its last call can fail, be slow or be aborted.
+    its deadline, or when its output reaches a size limit. So only the last call can fail, be slow or be aborted.
     """
 
     __slots__ = ("calls", "name", "progress", "records", "results", "target")
 
-    #: ``(finished calls, source of the last of them, source of the running call, its start)``. After a timeout, the
-    #: abandoned thread may still assign this, so it is one tuple, which is always consistent.
+    #: The number of finished calls, the source of the last finished call, the source of the running call, and the start
+    #: time of the running call. After a timeout, the abandoned thread may keep running and assign this attribute. The
+    #: values are in one tuple, so that they are always consistent with each other.
     progress: tuple[int, Any, Any, float]
 
     def __init__(self, name: str, target: Target, calls: Sequence[bytes]) -> None:
@@ -116,11 +124,15 @@ class Series:
         self.target = target
         #: The arguments of each call.
         self.calls = calls
+        #: The result and the `Outcome.record` of each call before the last one.
         self.results: list[bytes] = []
         self.records: list[bytes] = []
 
     def run(self, call: Callable[..., Outcome], now: Callable[[], float], deadline: float, size_max: int) -> Outcome:
-        """Run ``call(source, target, arguments)`` at least once, and return the last outcome."""
+        """Run ``call(source, target, arguments)`` for each call, and return the last outcome.
+
+        The first call always runs. The owner must set `progress` beforehand.
+        """
         count, _, source, _ = self.progress
         room = size_max
         while True:
@@ -134,9 +146,9 @@ class Series:
                 return outcome
             self.results.append(outcome.result)
             self.records.append(outcome.record)
-            following = source.successor()
-            self.progress = (count, source, following, started_at)
-            source = following
+            next_source = source.successor()
+            self.progress = (count, source, next_source, started_at)
+            source = next_source
 
 
 class Invoker:
@@ -147,9 +159,9 @@ class Invoker:
         self._limits = limits
         self._now = now
         self._counters: dict[str, _MethodCounters] = {}
-        # By command: the warning about what makes it slow.
+        # Maps the name of a slow command to the explanation that was logged for it.
         self._causes: dict[str, str] = {}
-        # By method and counter: when that counter was last incremented, and why.
+        # Maps the names of a method and a counter to the time of the counter's last increment, and a description of it.
         self._incidents: dict[tuple[str, str], tuple[float, str]] = {}
 
     def status(self) -> dict[str, Any]:
@@ -171,10 +183,9 @@ class Invoker:
         is_bulk: bool = False,
         is_suspect: bool = False,
     ) -> Steps[Outcome]:
-        """Run ``function(transaction, *args)``. After an error, discard the transaction.
+        """Run ``function(transaction, *args)``. If the outcome has an error, the caller must discard the transaction.
 
-        ``is_bulk`` selects the limits for upgrades, and ``is_suspect`` a short timeout, for a timer whose command has
-        recently timed out.
+        ``is_bulk`` selects the larger time and size limits of migrations. ``is_suspect`` selects `_SUSPECT_TIMEOUT`.
         """
         limits = self._limits
         now = self._now
@@ -184,14 +195,15 @@ class Invoker:
         started_at = now()
         run = partial(self._run_transaction, name, is_bulk, function, transaction, *args)
         if transaction.context.versioning.is_upgrade:
-            run = partial(_without_collector, transaction, run, 2 * timeout)
+            run = partial(_without_collector, transaction, run, seconds_max=2 * timeout)
         ending = yield TimedCall(run, timeout)
         seconds = now() - started_at
         self._close_transaction(name, transaction, seconds, is_bulk)
         if is_suspect and isinstance(ending, Aborted):
             message = f"{name} was aborted early, because it has recently exceeded ObjectLimits.command_timeout"
-            ending = Outcome(refusal(CommandError(message)), message)
-        return self._account(name, ending, seconds, "upgrade_timeout" if is_bulk else "command_timeout")
+            ending = Outcome(refusal(CommandError(message)), error=message)
+        limit_name = "upgrade_timeout" if is_bulk else "command_timeout"
+        return self._account(name, ending, seconds, limit_name)
 
     def transact_series(
         self, series: Series, first: Transaction, deadline: float, size_max: int
@@ -199,16 +211,19 @@ class Invoker:
         """Run calls of a command until the deadline, or until their records and results have ``size_max`` bytes.
 
         Returns:
-            The results of the calls that were run, their records, and the last transaction that has succeeded.
+            The results of the calls that were run, their concatenated records for the log, and the last transaction
+            that has succeeded. That transaction is None if the first call has failed.
         """
         name = series.name
         started_at = self._now()
-        call = partial(self._run_transaction, name, False, Transaction.invoke)
+        is_bulk = False
+        call = partial(self._run_transaction, name, is_bulk, Transaction.invoke)
         ending = yield self._start(series, call, first, started_at, deadline, size_max)
         count, previous, last, last_started_at = series.progress
         seconds = self._now() - last_started_at
-        self._close_transaction(name, last, seconds, is_bulk=False)
+        self._close_transaction(name, last, seconds, is_bulk)
         outcome = self._account(name, ending, seconds, "command_timeout", count, last_started_at - started_at)
+        # After a timeout, the abandoned thread may still append to these lists, so take only the first `count` items.
         results = [*series.results[:count], outcome.result]
         record = b"".join([*series.records[:count], outcome.record])
         return results, record, last if outcome.error is None else previous
@@ -221,13 +236,15 @@ class Invoker:
         count, _, _, last_started_at = series.progress
         seconds = self._now() - last_started_at
         outcome = self._account(name, ending, seconds, "command_timeout", count, last_started_at - started_at)
-        # This frees the view's values now. The garbage collector would free many at once, and hold the GIL meanwhile.
+        # Call `successor` for its side effect: it frees the values that the last query has decoded. If they were left
+        # to the garbage collector, it would free many at once, and hold the GIL meanwhile.
         view.successor()
         return [*series.results[:count], outcome.result]
 
     def _start(
         self, series: Series, call: Callable[..., Outcome], source: object, now: float, deadline: float, size_max: int
     ) -> TimedCall:
+        """Return the `TimedCall` that runs a series, starting from ``source``."""
         series.progress = (0, None, source, now)
         run = partial(series.run, call, self._now, min(deadline, now + _SERIES_SECONDS), size_max)
         return TimedCall(run, self._limits.command_timeout + _SERIES_SECONDS)
@@ -235,13 +252,14 @@ class Invoker:
     def _close_transaction(self, name: str, transaction: Transaction, seconds: float, is_bulk: bool) -> None:
         if seconds >= _SLOW_SECONDS and not is_bulk and name not in self._causes:
             self._explain_slowness(name, transaction, seconds)
-        # The thread of an aborted upgrade is still releasing its values.
+        # An upgrade releases its own values. If it was aborted, its thread may still be doing so.
         if not transaction.context.versioning.is_upgrade:
             transaction.close()
 
     def _run_transaction(
         self, name: str, is_bulk: bool, function: Callable[..., Any], transaction: Transaction, *args: Any
     ) -> Outcome:
+        """Run a function in a transaction, and encode its result and its writes. This never raises."""
         size_max = self._limits.upgrade_size if is_bulk else SIZE_MAX
         try:
             value = transaction.run(function, args)
@@ -254,12 +272,13 @@ class Invoker:
             if not transaction.writes:
                 return Outcome(result)
             record = transaction.pack_in_parts(name) if is_bulk else transaction.pack(name)
-            if (size := len(record) + len(result)) > size_max:
+            size = len(record) + len(result)
+            if size > size_max:
                 remedy = "raise ObjectLimits.upgrade_size" if is_bulk else "split the work into several commands"
                 raise CommandError(f"{name} would write {size} bytes, but the limit is {size_max}; {remedy}")
         except BaseException as error:
             return self._failure(name, transaction.definition, transaction.scope, error)
-        return Outcome(result, None, record)
+        return Outcome(result, record=record)
 
     def _run_query(self, name: str, view: QueryView, target: Target, arguments: bytes) -> Outcome:
         try:
@@ -269,24 +288,30 @@ class Invoker:
             return self._failure(name, target.definition, view.scope, error)
 
     def _account(
-        self, name: str, ending: Outcome | Aborted, seconds: float, limit: str, count: int = 0, earlier: float = 0.0
+        self,
+        name: str,
+        ending: Outcome | Aborted,
+        seconds: float,
+        limit_name: str,
+        earlier_count: int = 0,
+        earlier_seconds: float = 0.0,
     ) -> Outcome:
-        """Count a call that has ended, and return its outcome. ``limit`` names its timeout in `ObjectLimits`.
+        """Count a call that has ended, and return its outcome. ``limit_name`` names its timeout in `ObjectLimits`.
 
-        In a series, ``count`` calls have preceded the last one, and have taken ``earlier`` seconds.
+        If the call is the last of a series, ``earlier_count`` calls have preceded it, and taken ``earlier_seconds``.
         """
         if isinstance(ending, Aborted):
-            timeout = getattr(self._limits, limit)
-            message = f"{name} was aborted after {timeout:g} s (ObjectLimits.{limit}), and nothing was changed"
+            timeout = getattr(self._limits, limit_name)
+            message = f"{name} was aborted after {timeout:g} s (ObjectLimits.{limit_name}), and nothing was changed"
             logger.error("%s: %s. It was at:\n%s", self._id, message, ending.stack)
-            ending = Outcome(refusal(CommandError(message)), message)
-        # The steps of a migration may be slow, and their failures are reported separately.
-        if limit == "command_timeout":
+            ending = Outcome(refusal(CommandError(message)), error=message)
+        # Do not count the steps of a migration. They are allowed to be slow, and the `Migrator` reports their failures.
+        if limit_name == "command_timeout":
             counters = self._counters.get(name)
             if counters is None:
                 counters = self._counters.setdefault(name, _MethodCounters())
-            counters.calls += count + 1
-            counters.seconds += earlier + seconds
+            counters.calls += earlier_count + 1
+            counters.seconds += earlier_seconds + seconds
             if ending.error is not None or seconds >= _SLOW_SECONDS:
                 self._count_incident(name, counters, ending, seconds)
         return ending
@@ -308,12 +333,13 @@ class Invoker:
             self._incidents[name, "slow"] = (self._now(), f"{seconds * 1e3:.0f} ms")
 
     def _failure(self, name: str, definition: Definition, scope: Scope | None, error: BaseException) -> Outcome:
-        # Describing an exception runs application code, and an exception from a `TimedCall` would stop the peer.
+        # Describing an exception runs application code, such as its `__str__`, which may raise again. That must be
+        # caught here, because an exception that escapes from a `TimedCall` stops the peer.
         try:
             return self._describe_failure(name, definition, scope, error)
         except BaseException:
             message = f"{name} raised {type(error).__name__}, whose details cannot be read"
-            return Outcome(refusal(CommandError(message)), message, b"", type(error).__name__)
+            return Outcome(refusal(CommandError(message)), error=message, exception=type(error).__name__)
 
     def _describe_failure(
         self, name: str, definition: Definition, scope: Scope | None, error: BaseException
@@ -322,19 +348,24 @@ class Invoker:
         place = f" at {', called from '.join(locations)}" if locations else ""
         try:
             text = f"{type(error).__name__}: {error}"
-            # The caller gets no traceback, since the command ran in another thread or process.
-            error.__notes__ = [*getattr(error, "__notes__", ())[:8], f"raised by {name} on {self._id}{place}"]
+            # The command ran in another thread or process, so the caller gets no traceback. Add the place as a note.
+            existing_notes = getattr(error, "__notes__", ())[:8]
+            error.__notes__ = [*existing_notes, f"raised by {name} on {self._id}{place}"]
         except Exception:
             text = shown(error)
+        # Replace any surrogates, which UTF-8 cannot encode.
         text = text.encode(errors="replace").decode() + place
         is_bug = isinstance(error, _BUGS) and not _is_deliberate(error.__traceback__, definition)
         is_mismatch = isinstance(error, (DecodeError, SchemaError))
         summary = " at ".join([type(error).__name__, *locations[:1]])
-        return Outcome(RAISED + definition.codec.encode_error(error, scope), text, b"", summary, is_bug, is_mismatch)
+        result = RAISED + definition.codec.encode_error(error, scope)
+        return Outcome(result, error=text, exception=summary, is_bug=is_bug, is_mismatch=is_mismatch)
 
     def _explain_slowness(self, name: str, transaction: Transaction, seconds: float) -> None:
+        """Log why a command was slow, if a large attribute or a large scan explains it."""
         size, attribute = transaction.largest_attribute()
         count, collection = transaction.largest_scan()
+        # If both are large, blame the one that exceeds its threshold by the greater factor.
         if size >= _LARGE_ATTRIBUTE_SIZE and size / _LARGE_ATTRIBUTE_SIZE >= count / _LARGE_SCAN_COUNT:
             cause = (
                 f"it pays for all {size:,} bytes of the plain attribute {attribute}. Make that a Table or a Queue, "
@@ -353,18 +384,20 @@ class Invoker:
 
 def _without_collector(transaction: Transaction, run: Callable[[], Outcome], seconds_max: float) -> Outcome:
     """Run an upgrade without the garbage collector, which would hold the GIL for seconds over millions of values."""
-    # An aborted upgrade may be stuck in a blocking call for good.
+    # An aborted upgrade may be stuck in a blocking call forever, and never reach the `finally` below. So a timer also
+    # enables the collector again.
     fallback = threading.Timer(seconds_max, _resume_collector, [transaction])
     fallback.daemon = True
     fallback.start()
     try:
         with _collector_lock:
+            # If the application itself has disabled the collector, do not register, so that it stays disabled.
             if _uncollected or gc.isenabled():
                 _uncollected.add(id(transaction))
                 gc.disable()
         return run()
     finally:
-        # Freeing all writes at once would hold the GIL for long, too.
+        # Free the writes in chunks. Freeing all of them at once would also hold the GIL for a long time.
         while transaction.writes:
             del transaction.writes[-1024:]
         _resume_collector(transaction)
@@ -372,6 +405,7 @@ def _without_collector(transaction: Transaction, run: Callable[[], Outcome], sec
 
 
 def _resume_collector(transaction: Transaction) -> None:
+    """Enable the garbage collector again, unless another upgrade is still running. Idempotent."""
     with _collector_lock:
         if _uncollected == {id(transaction)}:
             gc.enable()
@@ -386,12 +420,17 @@ def _is_application(frame: FrameType, definition: Definition) -> bool:
     if package == "zmqraft" or path.startswith("_speedups"):
         return False
     if path == "<string>" and "__file__" in frame.f_globals:
-        return False  # generated for a module, like the methods of a dataclass
-    if not path.startswith(_STANDARD_LIBRARY) and not any(name in path for name in _PACKAGE_DIRECTORIES):
+        return False  # This code was generated for a module, like the methods of a dataclass.
+    is_library = path.startswith(_STANDARD_LIBRARY) or any(name in path for name in _PACKAGE_DIRECTORIES)
+    if not is_library:
         return True
-    # The application may be installed like a library.
-    modules = {base.__module__ for cls in definition.classes.values() for base in cls.__mro__}
-    return package not in sys.stdlib_module_names and any(each.partition(".")[0] == package for each in modules)
+    if package in sys.stdlib_module_names:
+        return False
+    # The application may be installed like a library. So accept any package that defines a replicated class or a base.
+    for cls in definition.classes.values():
+        if any(base.__module__.partition(".")[0] == package for base in cls.__mro__):
+            return True
+    return False
 
 
 def _locations(error: BaseException, definition: Definition) -> list[str]:
@@ -401,7 +440,8 @@ def _locations(error: BaseException, definition: Definition) -> list[str]:
         for frame, line in traceback.walk_tb(error.__traceback__)
         if _is_application(frame, definition)
     ]
-    return [*reversed(locations)][:_FRAME_COUNT_MAX]
+    locations.reverse()
+    return locations[:_FRAME_COUNT_MAX]
 
 
 def _is_deliberate(trace: TracebackType | None, definition: Definition) -> bool:
@@ -411,6 +451,7 @@ def _is_deliberate(trace: TracebackType | None, definition: Definition) -> bool:
     if trace is None:
         return False
     frame = trace.tb_frame
+    # Look at the instruction at which the innermost frame has stopped.
     if not frame.f_code.co_code.startswith(_RAISE, trace.tb_lasti):
         return False
     is_recipe = str(frame.f_globals.get("__name__")).startswith("zmqraft.replicated.recipes.")
@@ -427,5 +468,6 @@ def _encode_result(scope: Any, name: str, value: object) -> bytes:
         raise CommandError(f"the result of {name} has {len(data)} bytes, but the limit is {SIZE_MAX}")
     if defaults:
         return returned(data, defaults)
+    # This is what `returned` would do, but saves a function call in the common case.
     result: bytes = RETURNED + data
     return result

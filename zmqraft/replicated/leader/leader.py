@@ -9,11 +9,12 @@ WatchTable                        the `Watches` worker    when the table changes
 ReadEntries, Wait                 the peer's thread       when there is a new entry, or an item in the queue
 ================================  ======================  ==================================================
 
-Commands and queries are the hot path, so they rarely pass through `Leader.receive`. The commit loop puts them into the
-`CommandQueue` and the `ReadQueue`, the workers take them from there and put the replies back, and the loop sends those.
-A *local* request, from the leader's own process, uses the same queues, but gets its reply through a callback.
+Commands and queries are the hot path, so they rarely pass through `Leader.receive`. Instead, the peer's event loop puts
+them directly into the `CommandQueue` and the `ReadQueue`. The worker threads take requests from these queues and put
+the replies back, and the event loop sends the replies. A *local* request, from the leader's own process, uses the same
+queues, but gets its reply through a callback.
 
-`Leader` only routes. `writes` and `reads` do the work, and `leadership` is what they share.
+`Leader` only routes requests. `Writes` and `Reads` do the work, and `Leadership` holds the state that they share.
 """
 
 from __future__ import annotations
@@ -51,7 +52,8 @@ _OVERLOADED: Final = Response(
 class Leader:
     """The leader's side of replicated objects, for one term. Methods run in the peer's thread, except where noted.
 
-    Create it once the replica has applied an entry of that term, because only then is its state the end of the log.
+    Create the leader only after the replica has applied an entry of that term. Until then, the replica may lack entries
+    of earlier terms, so commands would run on an outdated state.
     """
 
     def __init__(self, services: Services, host: MachineHost, start_worker: StartWorker, replica: Replica) -> None:
@@ -60,9 +62,10 @@ class Leader:
         self._host = host
         self._leadership = Leadership(services, host, start_worker, replica, state)
         self.term = self._leadership.term
-        # The lowest and the highest format that each member has announced in this term.
+        # The lowest and the highest data format that each member can read, as announced in this term.
         self._formats: dict[str, tuple[int, int]] = {}
-        self._local_ids = map(b"%d".__mod__, itertools.count())
+        # Numbers the local requests. Any thread may call `next` on this without a lock.
+        self._local_numbers = itertools.count()
         self._read_worker = ReadWorker(self._leadership)
         self.reads = Reads(self._leadership, self._read_worker, state)
         self.writes = Writes(self._leadership)
@@ -82,7 +85,7 @@ class Leader:
         return {member_id: [*self._formats[member_id]] for member_id in members if member_id in self._formats}
 
     def close(self) -> list[PendingRequest]:
-        """Stop, and return the requests without a response."""
+        """Stop serving, and return the requests that have no response yet. The caller must reply to them."""
         leadership = self._leadership
         leadership.is_closed = True
         leadership.handle.close()
@@ -90,28 +93,35 @@ class Leader:
         pending_reads = self.reads.close()
         self._read_worker.stop()
         routes = [*self.writes.queue.withdraw(keeps_accepted=False), *self._read_worker.queue.withdraw()]
-        # A local request may be in neither queue: it is committed but not applied, or is just being submitted.
+        # A local request may be in neither queue: it is committed but not applied, or is just being submitted. So add
+        # the routes of all local requests, which have an empty routing id.
         routes += [(b"", message_id) for message_id in leadership.local_requests.copy()]
         queued = leadership.requests_at(routes)
         self.writes.forget_proposals()
         return queued + pending_reads
 
     def receive(self, request: PendingRequest) -> None:
-        """Route a request that the commit loop has not put into a queue."""
+        """Route a request that the peer's event loop has not put into a queue by itself."""
         operation = request.operation
         assert not isinstance(operation, Undecodable)
         self.reads.on_new_state()
-        if isinstance(operation, Announce) and self._maybe_answer_announce(request, operation):
-            return
+        if isinstance(operation, Announce):
+            is_answered = self._maybe_answer_announce(request, operation)
+            if is_answered:
+                return
         if isinstance(operation, (Commands, Queries, OpenSession, Announce)):
             self._enqueue(request)
         else:
             self.reads.receive(request)
-        # An entry that was applied meanwhile may not have seen that this request waits.
+        # Check for a new state again. If another thread has applied an entry just before the request was registered,
+        # that thread saw no waiting request, and so has not asked this thread to serve it.
         self.reads.on_new_state()
 
     def _enqueue(self, request: PendingRequest) -> None:
-        """Put a request that the host could not recognize, or has received before this term, into its queue."""
+        """Put a command or a query into its queue.
+
+        This is needed if the host has not recognized the request, or has received it before this term began.
+        """
         if request.route is None:
             self.submit(request)
         else:
@@ -121,12 +131,12 @@ class Leader:
     def submit(self, request: PendingRequest) -> bool:
         """Put a request from this process into its queue. Return False if this leader is closed.
 
-        This runs in any thread, and takes no lock, because a signal may interrupt it anywhere.
+        Any thread may call this. It takes no lock, because a signal handler may interrupt it at any point.
         """
         leadership = self._leadership
         operation = request.operation
         now = self._services.now()
-        message_id = next(self._local_ids)
+        message_id = b"%d" % next(self._local_numbers)
         leadership.local_requests[message_id] = request
         self._host.hurry()
         if isinstance(operation, Queries):
@@ -137,8 +147,10 @@ class Leader:
             return True
         if not leadership.is_closed:
             return True
-        # If the request is gone, `close` has returned it, so it gets a reply.
-        return leadership.local_requests.pop(message_id, None) is None
+        # The leader was closed meanwhile. Whoever removes a local request must reply to it. So if another thread has
+        # already removed this one, it gets a reply, and counts as submitted.
+        withdrawn = leadership.local_requests.pop(message_id, None)
+        return withdrawn is None
 
     def on_members(self) -> None:
         """Handle a possible change of the configuration."""
@@ -152,7 +164,7 @@ class Leader:
             Whether the peer's thread must call `Reads.on_new_state`.
         """
         if state.position.term != self.term:
-            return True  # Entries of another term may have replaced those of this leader.
+            return True  # Entries of another term may have replaced this leader's entries.
         clock = self._leadership.clock
         clock.committed_uptime_us = max(clock.committed_uptime_us, state.store.uptime_us)
         self._read_worker.on_applied()
@@ -164,19 +176,23 @@ class Leader:
         return min(self.writes.tick(now), self.reads.tick(now))
 
     def _maybe_answer_announce(self, request: PendingRequest, announce: Announce) -> bool:
-        """Record a member's clock. Respond and return True, unless the executor must store its code, or upgrade."""
-        if announce.member_id != self._services.peer_id and announce.member_id in self._leadership.members:
-            self._leadership.clock.report(announce.member_id, announce.wall_us, self._services.now())
+        """Record the clock and the formats that a member has announced, and respond if the executor is not needed.
+
+        Return False if the executor must handle the request, to store a new manifest or to try an upgrade.
+        """
         if announce.member_id in self._leadership.members:
+            if announce.member_id != self._services.peer_id:
+                self._leadership.clock.report(announce.member_id, announce.wall_us, self._services.now())
             self._formats[announce.member_id] = (announce.format_min, announce.format_max)
         store = self.reads.state.store
         if manifests.stored(store.spaces, announce.member_id) != announce.manifest:
             return False
-        # The fix for a failed upgrade has the same manifest. The member must not report ready before that has run.
+        # An unchanged manifest does not rule out an upgrade: the fix for a failed upgrade can have the same manifest.
+        # The member reports ready after the response, so this term's executor must have tried the upgrade by then.
         definitions = self._services.catalog.definitions.values()
         has_executor_committed = store.term == self.term
         if not has_executor_committed and any(each.version > each.data_version(store.spaces) for each in definitions):
             return False
-        request.reply(Response(Status.OK, None, self.reads.state.position).encode())
+        request.reply(Response(Status.OK, position=self.reads.state.position).encode())
         self.writes.wake()
         return True

@@ -1,4 +1,4 @@
-"""What the writes and the reads of a leader share during one term."""
+"""`Leadership`, the state that a leader's `Writes` and `Reads` share during one term."""
 
 from __future__ import annotations
 
@@ -15,19 +15,22 @@ from zmqraft.replicated.messages import REFRESH, OpenSession, encode_request, he
 from zmqraft.replicated.replica import Replica, State
 from zmqraft.server.runtime.interface import MachineHost, QueueOptions
 
-#: The limits for pending commands and their bytes. They also apply to each key's queries, other reads, and waits. All
-#: keys together may have twice as much of those. Further requests are dropped and retried.
+#: The maximum number of pending commands. Further requests are dropped, and their callers retry. The same limit applies
+#: separately to the queries, the other reads and the `Wait` requests of each client key. For each of these three kinds,
+#: all keys together may have twice as many.
 PENDING_COUNT_MAX: Final = 8192
+#: The same kind of limit for the total size of the pending requests, in bytes.
 PENDING_SIZE_MAX: Final = 64 * 1024 * 1024
-#: The read worker builds no more responses while the peer's thread has yet to take this many bytes of them.
+#: The read worker pauses while this many bytes of its responses are waiting for the peer's thread to send them.
 UNSENT_SIZE_MAX: Final = 4 * 1024 * 1024
 
-#: Refreshes are frequent and all the same, so they are encoded only once.
+#: The request behind `Peer.refresh`. It is frequent and always the same, so it is encoded only once.
 ENCODED_REFRESH: Final = encode_request(REFRESH)
 #: The `ReadQueue` recognizes a request by its header, without decoding it.
 _, (_REFRESH_HEADER, _) = ENCODED_REFRESH
 _QUERIES_START: Final = header_start(REFRESH)
 
+#: Starts a worker thread with the given name, which runs the given generator.
 StartWorker = Callable[[str, Steps[None]], Worker]
 
 
@@ -57,17 +60,23 @@ class Leadership:
         self.local_requests: dict[bytes, PendingRequest] = {}
 
     def read_time(self) -> float:
-        """Return the time for a read, in seconds. The local clock could disagree with commands. Runs in any thread."""
+        """Return the Unix time that a read sees, in seconds. Runs in any thread.
+
+        This is the cluster time, so that reads agree with commands. The local wall clock is only used while the cluster
+        time is unknown, or a test controls it.
+        """
         return self.clock.estimate(self.services.now()) or self.services.wall_seconds()
 
     def requests_at(self, routes: list[tuple[bytes, bytes]]) -> list[PendingRequest]:
-        """Return the requests that a queue has given up, so that they can be rejected."""
+        """Return a request for each route that was withdrawn from a queue, so that the caller can reject it."""
         requests = []
         for route in routes:
             routing_id, message_id = route
             if routing_id:
-                # The queue has not decoded it, and any operation will do for a rejection.
-                requests.append(PendingRequest(OpenSession(), ANONYMOUS, route, partial(self._send, route), 0))
+                # This is a remote request, which the queue has not decoded. A rejection only needs the route, so the
+                # operation and the caller are placeholders.
+                reply = partial(self._send, route)
+                requests.append(PendingRequest(OpenSession(), ANONYMOUS, route, reply, size=0))
             elif (request := self.local_requests.pop(message_id, None)) is not None:
                 requests.append(request)
         return requests
@@ -81,7 +90,7 @@ class Leadership:
             request.reply(frame)
 
     def is_revoked(self, request: PendingRequest) -> bool:
-        """Return whether the key of a pending read has been revoked since it arrived. Runs in any thread."""
+        """Return whether the caller's key has been revoked since a read arrived. Runs in any thread."""
         return request.route is not None and self.handle.identify(request.caller.key) is None
 
     def count_dropped_soon(self, reason: str) -> None:
@@ -89,10 +98,12 @@ class Leadership:
         self.host.call_soon(partial(self.host.count_dropped, reason))
 
     def transfer(self, successor: str) -> None:
-        """Hand over to a member whose code can run a call that this leader cannot."""
+        """Transfer the leadership to a member whose code can run a call that this leader cannot."""
         cluster = self.host.cluster()
-        if successor in dict(cluster.configuration.peers) and not cluster.is_transferring:
-            # A failed transfer blocks writes for an election timeout, so do not repeat it until the member reports.
+        is_member = successor in dict(cluster.configuration.peers)
+        if is_member and not cluster.is_transferring:
+            # A failed transfer blocks writes for an election timeout. So do not ask this member again until its next
+            # periodic report shows that it is running.
             self.clock.mark_asked(successor)
             reason = f"the code of {self.services.peer_id} cannot run a call"
             self.host.transfer_leadership(successor, self.services.now(), reason, is_planned=True)

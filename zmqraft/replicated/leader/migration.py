@@ -1,7 +1,13 @@
 """Adapts the stored data to the leader's code.
 
-A migration is a generator of transactions. The executor runs them one at a time, between the calls of clients. A new
-leader starts over from whatever was committed.
+A *migration* is a generator of transactions (`Step`) for one top-level object. It can do three things:
+
+- store the initial values of new attributes,
+- *upgrade* the data, by calling `Replicated.upgrade`, if the code has a higher version than the data,
+- convert a plain container to a `Table` or a `Queue`.
+
+The executor runs the steps one at a time, between the calls of clients. A new leader plans the migration again, based
+on what was committed.
 """
 
 from __future__ import annotations
@@ -34,13 +40,14 @@ from zmqraft.replicated.store.transaction import COLLECTIONS, Transaction, decod
 #: The number of records that one step converts.
 _CHUNK: Final = 500
 
+#: Returns the current state, as its spaces by name.
 Spaces = Callable[[], Mapping[str, Space]]
-#: Yields each step, and receives whether it has succeeded.
+#: A generator that yields each step, and is then sent whether that step has succeeded.
 Migration: TypeAlias = Generator["Step", bool, None]
 
 
 class Step(NamedTuple):
-    """A transaction of a migration. The commands of the object wait until the last one has run."""
+    """A transaction of a migration. The commands of the object wait until the last step has run."""
 
     name: str
     function: Callable[[Transaction], object]
@@ -52,7 +59,8 @@ def migrate(
 ) -> Migration:
     """Yield the steps that the data of an object needs. ``spaces`` returns the state after the steps so far.
 
-    An upgrade adds to ``unconverted_timers``, by command, the number of timers whose arguments it has not looked at.
+    ``alive`` has the ids of the members that are running. ``unconverted_timers`` is an output: for each command, an
+    upgrade stores there how many of its timers have arguments that ``upgrade()`` has not looked at.
     """
     definition = catalog.definitions[name]
     schema = read_schema(spaces(), name)
@@ -63,13 +71,19 @@ def migrate(
         is_ok = yield Step(f"{name}.upgrade", upgrade, is_upgrade=True)
     else:
         is_ok = definition.may_access(spaces())
+        # If the code adds anything to the stored schema, store the additions.
         if is_ok and schema != _merged(definition, schema):
             is_ok = yield Step(f"{name}.__init__", partial(_introduce, definition))
     if not is_ok:
         return
     for path in definition.classes:
         for key, marker in definition.initial.get(path, EMPTY).items():
-            if marker in COLLECTIONS and spaces().get(path, EMPTY).get(key) not in MARKERS:
+            # The record of a `Table` or `Queue` attribute is a marker. Convert the attributes that are collections in
+            # the code, but are stored as plain values.
+            if marker not in COLLECTIONS:
+                continue
+            stored = spaces().get(path, EMPTY).get(key)
+            if stored not in MARKERS:
                 yield from _convert(definition, path, key, marker)
 
 
@@ -78,30 +92,46 @@ def lagging_members(schema: Schema, version: int, alive: Collection[str]) -> lis
 
     Once a majority is ``alive`` and has that version, the members that are down no longer count.
     """
-    lagging = {member_id for member_id, each in schema.members.items() if each != version}
-    if 2 * len({*alive} - lagging) > len(schema.members):
-        return sorted(lagging & {*alive})
+    lagging = {member_id for member_id, member_version in schema.members.items() if member_version != version}
+    ready = set(alive) - lagging
+    if 2 * len(ready) > len(schema.members):
+        return sorted(lagging.intersection(alive))
     return sorted(lagging)
 
 
 def _merged(definition: Definition, schema: Schema | None) -> Schema:
-    """Return a schema with the additions of this code."""
+    """Return the schema with the attributes, fields and defaults that this code adds. None means a new object."""
     if schema is None:
-        schema = with_code(NO_SCHEMA._replace(version=definition.version), decode_code(definition.code))
+        empty_schema = NO_SCHEMA._replace(version=definition.version)
+        schema = with_code(empty_schema, decode_code(definition.code))
     codec = definition.codec
-    fields = {name: sorted({*schema.fields.get(name, ()), *names}) for name, names in codec.fields.items()}
-    defaults = {name: {**own, **schema.defaults.get(name, {})} for name, own in codec.defaults.items()}
+    fields = {}
+    for class_name, own_fields in codec.fields.items():
+        stored_fields = schema.fields.get(class_name, ())
+        fields[class_name] = sorted({*stored_fields, *own_fields})
+    defaults = {}
+    for class_name, own_defaults in codec.defaults.items():
+        # The stored default wins, because the instances that were stored without the field have that value.
+        stored_defaults = schema.defaults.get(class_name, {})
+        defaults[class_name] = {**own_defaults, **stored_defaults}
     attributes = sorted({*schema.attributes, *definition.attributes})
     return schema._replace(attributes=attributes, fields=schema.fields | fields, defaults=schema.defaults | defaults)
 
 
 def _upgraded(definition: Definition, schema: Schema, transaction: Transaction) -> Schema:
-    """Return the schema after an upgrade: that of a new object, but with the defaults that records still rely on."""
-    upgraded = _merged(definition, None)
+    """Return the schema after an upgrade.
+
+    It is the schema that a new object would get, but keeps the old default of each field that a stored instance lacks.
+    """
+    upgraded = _merged(definition, schema=None)
+    # A layout is a set of fields with which instances of a class are stored.
     layouts = stored_layouts(transaction.spaces, definition.name, schema.defaults)
     for name in sorted(layouts.keys() & schema.defaults.keys() & upgraded.fields.keys()):
-        missing = {field for layout in layouts[name] for field in upgraded.fields[name] if field not in layout}
-        if kept := {field: data for field, data in schema.defaults[name].items() if field in missing}:
+        missing: set[str] = set()
+        for layout in layouts[name]:
+            missing.update(field for field in upgraded.fields[name] if field not in layout)
+        kept = {field: data for field, data in schema.defaults[name].items() if field in missing}
+        if kept:
             upgraded.defaults[name] = upgraded.defaults.get(name, {}) | kept
     return upgraded._replace(members=schema.members, upgraded_at=transaction.revision)
 
@@ -115,16 +145,26 @@ def _introduce(definition: Definition, transaction: Transaction) -> None:
             transaction.put(path, key, data)
             if data in COLLECTIONS:
                 name = f"{path}.{key.decode()}"
-                transaction.add((name, None, data == TABLE))
+                _create_space(transaction, name, marker=data)
                 items = definition.initial.get(name, EMPTY)
                 for item_key in items.keys():  # noqa: SIM118
                     transaction.put(name, item_key, items.get(item_key))
-    write_schema(transaction, definition.name, _merged(definition, read_schema(transaction.spaces, definition.name)))
+    schema = read_schema(transaction.spaces, definition.name)
+    write_schema(transaction, definition.name, _merged(definition, schema))
+
+
+def _create_space(transaction: Transaction, name: str, marker: bytes) -> None:
+    """Start an empty space for the items of a `Table` or a `Queue`."""
+    # A `Write` without a key drops the space. If its data is True, it then creates one that keeps the insertion order,
+    # as a table needs. The space of a queue is created by its first item.
+    keeps_order = marker == TABLE
+    transaction.add((name, None, keeps_order))
 
 
 def _upgrade(
     catalog: Catalog, definition: Definition, unconverted_timers: dict[str, int], transaction: Transaction
 ) -> None:
+    """Call the object's ``upgrade()``, and store the new schema. Raises SchemaError if old data is left."""
     name = definition.name
     transaction.migrated_timers = {}
     _introduce(definition, transaction)
@@ -133,7 +173,8 @@ def _upgrade(
 
     def run(_: Transaction) -> None:
         transaction.draft(name).upgrade(schema.version)
-        # Reading a plain container turns it into the collection that the code expects, which must not fail afterward.
+        # Read each attribute that is a collection in the new code. If it is stored as a plain container, reading it
+        # converts it. Doing that now lets a failed conversion fail the upgrade, instead of a later step.
         for path in definition.classes:
             for key, marker in definition.initial.get(path, EMPTY).items():
                 if marker in COLLECTIONS:
@@ -150,7 +191,10 @@ def _upgrade(
 
 
 def _store_timer_arguments(catalog: Catalog, transaction: Transaction) -> Counter[str]:
-    """Store the arguments that `timer_arguments` has returned, and count the other old ones by command.
+    """Store the timer arguments that ``upgrade()`` has obtained through `timer_arguments`, and may have changed.
+
+    Returns:
+        For each command, the number of older timers with arguments that ``upgrade()`` has not obtained.
 
     Raises:
         SchemaError: The returned arguments do not fit their command.
@@ -160,34 +204,45 @@ def _store_timer_arguments(catalog: Catalog, transaction: Transaction) -> Counte
     for timer_id, timer in timers.timers_of(transaction.spaces, transaction.definition.name):
         target = catalog.commands.get(timer.name)
         arguments = transaction.migrated_timers.get(timer_id)
-        if target is not None and arguments is not None:
+        if target is None:
+            continue
+        if arguments is not None:
             try:
+                # None stands for `self`.
                 signature_of(target.function).bind(None, **arguments)
             except TypeError as error:
                 raise SchemaError(f"it would leave a timer whose arguments do not fit {timer.name}: {error}") from None
             timers.replace_arguments(transaction, timer_id, transaction.scope.encode_again(arguments))
-        elif timer_id in older and target is not None and target.is_gated and parse(timer.arguments).children:
-            unconverted[timer.name] += 1
+        elif timer_id in older and target.is_gated:
+            # A command that is not gated accepts arguments of any version, so its timers need no conversion.
+            has_arguments = bool(parse(timer.arguments).children)
+            if has_arguments:
+                unconverted[timer.name] += 1
     return unconverted
 
 
 def _convert(definition: Definition, path: str, key: bytes, marker: bytes) -> Migration:
-    """Copy a plain container to a `Table` or `Queue`. It replaces the attribute only in the last step."""
+    """Copy the items of a plain container to a `Table` or `Queue`, in chunks.
+
+    Only the last step replaces the attribute's record with ``marker``, so an interrupted conversion loses nothing.
+    """
     name = f"{path}.{key.decode()}"
     scope = definition.codec.scope()
+    # The keys and values that remain to be copied. The items of a queue get consecutive numbers as their keys.
     pending: deque[tuple[Any, Any]] = deque()
 
     def begin(transaction: Transaction) -> None:
         nonlocal scope
         scope = definition.codec.scope(transaction.context.versioning)
-        value = decode_at(scope.decode, transaction.space(path).get(key) or b"", name)
+        record = transaction.space(path).get(key) or b""
+        value = decode_at(scope.decode, record, name)
         if not is_convertible(value, marker, is_exact=True):
             raise TypeError(
                 f"{name} holds a {type(value).__name__}, which cannot become a {COLLECTIONS[marker].__name__}; raise "
                 "the version, and convert it in upgrade()"
             )
         pending.extend(value.items() if marker == TABLE else enumerate(value))
-        transaction.add((name, None, marker == TABLE))
+        _create_space(transaction, name, marker)
 
     def copy(transaction: Transaction) -> None:
         for _ in range(min(len(pending), _CHUNK)):

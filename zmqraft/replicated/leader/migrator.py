@@ -1,4 +1,8 @@
-"""Runs the migrations of all objects on the leader, and knows which commands must wait for them."""
+"""Runs the migrations of all objects on the leader, and knows which commands must wait for them.
+
+A *migration* adapts the stored data of one object to the leader's code, in one or more transactions; see
+`zmqraft.replicated.leader.migration`. An *upgrade* is the step of a migration that raises the version of the data.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +52,7 @@ class _Progress(NamedTuple):
 
 
 class Migrator:
-    """Plans the migrations that the leader's code needs, and adds their steps to the executor's rounds."""
+    """Plans the migrations that the leader's code needs, and adds their steps to the executor's current `Round`."""
 
     def __init__(
         self,
@@ -60,23 +64,27 @@ class Migrator:
     ) -> None:
         #: The unfinished migrations, by object.
         self.running: dict[str, _Progress] = {}
-        #: The names of the commands whose object needs no migration, and lets this code pass the gate.
+        #: The names of the commands that can run now: their object is not being migrated, and its stored schema accepts
+        #: the leader's code.
         self.runnable: set[str] = set()
-        #: The members for which the migrations were planned, or None after the code of one has changed.
+        #: The members for which the migrations were planned, or None once a member has announced other code.
         self.planned_members: Sequence[str] | None = None
         #: When to check again whether a waiting upgrade can start.
         self.replan_at = math.inf
-        #: By object, why its migration has failed, with and without application data.
+        #: Maps the name of an object to the reason why its migration has failed.
         self.failures: dict[str, str] = {}
+        #: The same reasons, without any application data that an error message may quote.
         self.failure_summaries: dict[str, str] = {}
-        #: For ``zmqraft check``: by command, the number of timers whose arguments an upgrade has not looked at.
+        #: Maps the name of a command to the number of its timers whose arguments an upgrade has not looked at.
+        #: ``zmqraft check`` reports these.
         self.unconverted_timers: dict[str, int] = {}
         self._services = services
         self._clock = clock
         self._round = current_round
         self._shortage = shortage
         self._spare_size = spare_size
-        # The objects whose upgrade is in `failures` only until the disks have space again.
+        # The objects whose upgrade was too large for the free disk space. They are in `failures`, too, but their
+        # upgrade is retried once there is space.
         self._oversized_upgrades: set[str] = set()
 
     def announce(self, member_id: str, manifest: bytes) -> None:
@@ -88,7 +96,11 @@ class Migrator:
             self.planned_members = None
 
     def reject_or_hand_over(self, name: str, target: Target | None, code: bytes | None) -> bytes:
-        """Return the result of a command that must not run now, and hand over if another member can run it."""
+        """Return the encoded result for a command that cannot run now: a refusal, or `POSTPONED`.
+
+        If another member can run the command, also make that member the round's successor, so that it gets the
+        leadership. The arguments are the same as for `reject`.
+        """
         root = name.partition(".")[0]
         if root in self.running:
             return POSTPONED + f"{root} is being migrated".encode()
@@ -102,7 +114,9 @@ class Migrator:
         return result
 
     def run(self) -> Steps[bool]:
-        """Run the next step of each migration. Plan them again if the members, their code or their liveness changes.
+        """Run the next step of each migration.
+
+        First, plan the migrations again if the members or their code have changed, or if `replan_at` has passed.
 
         Returns:
             Whether `runnable` may have changed.
@@ -129,7 +143,8 @@ class Migrator:
         names = sorted(self.running)
         upgrades = [name for name in names if self.running[name].next_step.is_upgrade]
         groups = [[name] for name in names if name not in upgrades]
-        # If only some objects were upgraded, neither this release nor the previous one could serve them all.
+        # All upgrades form one group. If only some objects were upgraded, neither this release of the application nor
+        # the previous release could serve all objects.
         if upgrades:
             groups.insert(0, upgrades)
         return groups
@@ -150,7 +165,8 @@ class Migrator:
                 self._record_failure(names, step, outcome)
                 return False
             size += len(outcome.record)
-            if step.is_upgrade and size > (size_max := self._upgrade_size_max()):
+            size_max = self._upgrade_size_max() if step.is_upgrade else math.inf
+            if size > size_max:
                 self._round.roll_back(savepoint)
                 self._put_off_upgrades(names, size, size_max)
                 return False
@@ -166,7 +182,10 @@ class Migrator:
         for name in names:
             self.failures[name] = f"{text}: {outcome.error}"
             self.failure_summaries[name] = f"{text}: {outcome.summary}"
-            if step.is_upgrade and (schema := read_schema(self._round.spaces, name)) is not None:
+            if not step.is_upgrade:
+                continue
+            schema = read_schema(self._round.spaces, name)
+            if schema is not None:
                 definition = self._services.catalog.definitions[name]
                 failure = FailedUpgrade(definition.version, definition.digest, self.failures[name][:_ERROR_LENGTH_MAX])
                 write_schema(writes, name, schema._replace(failure=failure))
@@ -174,12 +193,12 @@ class Migrator:
 
     def _upgrade_size_max(self) -> float:
         """Return the bytes that an upgrade may write without filling a disk, or infinity if none is low on space."""
-        # A new leader knows about its own disk before it reports a shortage.
+        # Check both, because a new leader knows that its own disk is low before `_shortage` reports it.
         spare_size = self._spare_size()
         if spare_size == math.inf and self._shortage() is None:
             return math.inf
-        # The other half is for deletes. The leader does not know what the followers have left, but they must be able to
-        # take any one command.
+        # Leave half of the leader's spare space for deletes. The leader does not know how much space the followers
+        # have, but they must have room for the largest single command, which is `SIZE_MAX`.
         return min(spare_size / 2, SIZE_MAX)
 
     def _put_off_upgrades(self, names: list[str], size: int, size_max: float) -> None:
@@ -205,7 +224,8 @@ class Migrator:
         """Start the migrations that some objects need, if any."""
         services = self._services
         now = self._services.now()
-        alive = {*self._clock.alive(members, now), services.peer_id} & {*members}
+        # The leader does not report to itself, so add it, unless it was removed from the members.
+        alive = {*self._clock.alive(members, now), services.peer_id} & set(members)
         for name in names:
             self.failures.pop(name, None)
             self.failure_summaries.pop(name, None)
@@ -220,7 +240,10 @@ class Migrator:
             self.replan_at = math.inf
 
     def _waiting_upgrades(self) -> list[str]:
-        """Return the objects whose upgrade is worth planning again. One that has failed needs other code instead."""
+        """Return the objects whose upgrade is worth planning again.
+
+        A failed upgrade is not, because it needs other code. The exception is an upgrade that only lacked disk space.
+        """
         blocked = {*self.running, *self.failures}
         if self._upgrade_size_max() == math.inf:
             blocked -= self._oversized_upgrades
@@ -229,10 +252,14 @@ class Migrator:
         return [name for name in newer if name not in blocked]
 
     def _advance(self, name: str, steps: migration.Migration, is_ok: Any = None) -> None:
-        """Tell a migration how its last step went, and get the next. After the final one, the commands may run."""
+        """Get the next step of a migration. If there is none, let the object's commands run, if the code fits.
+
+        ``is_ok`` tells the migration whether its previous step has succeeded. It must be None for a new migration.
+        """
         definition = self._services.catalog.definitions[name]
         try:
-            self.running[name] = _Progress(steps, steps.send(is_ok))
+            next_step = steps.send(is_ok)
+            self.running[name] = _Progress(steps, next_step)
         except StopIteration:
             self.running.pop(name, None)
         commands = {key for key, target in self._services.catalog.commands.items() if target.definition is definition}

@@ -1,6 +1,14 @@
 """The reads of a leader: queries, pages of tables, watches, waits for queues, and the state and entries for replicas.
 
-`Reads` holds requests in the peer's thread until they can be answered. What takes long runs in the `ReadWorker`.
+`Reads` holds requests in the peer's thread until they can be answered. Slow work, such as running queries and building
+large responses, happens in the thread of the `ReadWorker`.
+
+A linearizable read follows the ReadIndex protocol (Raft thesis, §6.4). It is *confirmed* once a quorum has acknowledged
+this leader, which yields a *read index*. It is served once the replica has applied the entry at that index.
+
+Limits apply per *key*, which is the public key of a caller. The time that a read takes is charged to the `ReadBudget`
+of its key. A response must name the *origin*, the id of the cluster's first transaction entry, so in a new cluster,
+reads wait for that entry.
 """
 
 from __future__ import annotations
@@ -48,24 +56,25 @@ from zmqraft.server.runtime.interface import FairQueue, transfer_seconds
 
 #: Seconds for which a request for entries waits for new ones. Clients retransmit after 0.5 s.
 POLL_TIMEOUT: Final = 0.4
-#: Seconds after which the rest of a batch of queries must let others go first.
+#: Seconds for which a batch of queries may run. Its remaining calls are then skipped, so that others get their turn.
 _SLICE_SECONDS: Final = 0.05
 #: Seconds after which the peer's thread leaves the remaining requests for entries to its next iteration.
 _POLL_SLICE_SECONDS: Final = 0.005
-#: After a job of this many seconds, the worker pauses. While it runs, the peer's thread must wait for the GIL after
+#: After a job of this many seconds, the worker pauses. During a job, the peer's thread must wait for the GIL after
 #: every system call, so consecutive long jobs could delay the heartbeats until the followers time out.
 _LONG_JOB_SECONDS: Final = 0.02
 #: The seconds of that pause.
 _JOB_PAUSE: Final = 0.003
 #: The estimated seconds by which confirming the leadership for a read delays the replication of writes.
 _CONFIRMATION_SECONDS: Final = 0.0004
-#: The number of states that are kept for replicas that are copying them.
+#: The maximum number of versions of the state that are kept for replicas that are copying them.
 _TRANSFERS_MAX: Final = 4
 #: Seconds for which such a state is kept after a request for one of its parts.
 _TRANSFER_TTL: Final = 30.0
-#: The same after the last part, which may have to be sent again. It is short, because the state pins old records.
+#: Seconds for which such a state is kept after its last part, in case that part must be sent again. This is short,
+#: because the state keeps old records in memory.
 _FINISHED_TRANSFER_TTL: Final = 2.0
-#: Seconds after which the reads see a newer state even if none is waiting, so that the old one is freed.
+#: Seconds after which `Reads` switches to a newer state even if no read is waiting, so that the old state is freed.
 _STATE_RELEASE_INTERVAL: Final = 0.25
 
 _REVOKED: Final = Response(
@@ -73,20 +82,24 @@ _REVOKED: Final = Response(
 )
 
 #: The caller of the queries of this process.
-_SELF: Final = Caller("#self", "", KeyRole.PEER)
+_SELF: Final = Caller(key="#self", name="", role=KeyRole.PEER)
 
-#: Consecutive queries form a `Series` if these fields of their `Invocation` are equal.
+#: Returns the name and the caller's code of an `Invocation`. Consecutive queries form a `Series` if these are equal.
 _name_and_code = itemgetter(0, 3)
 
 
 class _ReadJob(NamedTuple):
-    """Work for the read worker. It takes the state when it starts, because an old state would pin deleted records."""
+    """A unit of work for the read worker.
+
+    A job looks up the state only when it starts. If a waiting job held a state, deleted records could not be freed.
+    """
 
     caller: Caller
     #: Returns the encoded response.
     run: Callable[[], Steps[bytes]]
+    #: Receives that response, in the worker's thread.
     finish: Callable[[bytes], None]
-    #: The index that must be applied first.
+    #: The log index that the replica must have applied before the job may run.
     read_index: int = 0
 
 
@@ -102,7 +115,7 @@ class _PendingTable:
     """Requests that await a response, with a limit for each key. Commands and queries are in their queues instead."""
 
     def __init__(self) -> None:
-        #: By route. A local request has none, so it is its own key.
+        #: The requests by their route. A local request has no route, so it is stored under the request object itself.
         self.requests: dict[object, PendingRequest] = {}
         self._size = 0
         # The number and the bytes of the requests of each key.
@@ -110,12 +123,15 @@ class _PendingTable:
         self._sizes = defaultdict[str, int](int)
 
     def add(self, request: PendingRequest) -> str | None:
-        """Add a request, or return why it must be dropped. A retransmission gets the response of the original."""
+        """Add a request, or return why it must be dropped.
+
+        A retransmission is dropped, because the response to the original request also answers it.
+        """
         key = request.caller.key
         if request.route is not None:
             if request.route in self.requests:
                 return "retransmitted call"
-            # All keys together may have twice as much as one.
+            # The limit for all keys together is twice the limit for one key, so compare half of the totals.
             count = max(self._counts[key], len(self.requests) // 2)
             size = max(self._sizes[key], self._size // 2)
             if count >= PENDING_COUNT_MAX or size >= PENDING_SIZE_MAX:
@@ -138,16 +154,18 @@ class _PendingTable:
 
 
 class ReadWorker:
-    """The thread that runs queries and builds large responses. Its jobs take turns by the keys of their callers."""
+    """The thread that runs queries and builds large responses. The callers' keys take turns in running jobs."""
 
     def __init__(self, leadership: Leadership) -> None:
         self._leadership = leadership
         # The queries whose read index is not applied yet.
         self._unapplied: deque[_ReadJob] = deque()
-        # The jobs that may run. Only the worker may use _jobs, so they pass through _new_jobs.
+        # The jobs that are ready to run. `_jobs` is not thread-safe, so any thread appends a job to `_new_jobs`, and
+        # the worker moves it from there to `_jobs`.
         self._new_jobs: deque[_ReadJob] = deque()
         self._jobs = FairQueue[_ReadJob](leadership.budget)
-        # The total bytes of the responses that the worker has built, and that the peer's thread has taken.
+        # The total bytes of the large responses that the worker has built, and of those that the peer's thread has
+        # sent. Each thread writes only one counter, and the difference is the backlog.
         self._built_size = 0
         self._taken_size = 0
         self.queue = leadership.handle.reads
@@ -168,7 +186,10 @@ class ReadWorker:
         self.queue.on_local_reply = lambda *_: None
 
     def answer_refreshes(self, origin: bytes) -> None:
-        """Let the queue answer each `REFRESH`. That needs the origin, which a new cluster gets with an entry."""
+        """Give the `ReadQueue` the response with which it answers each `REFRESH` by itself.
+
+        Do nothing while the origin is empty, as it is until the first entry of a new cluster.
+        """
         if origin:
             self.queue.answer_refreshes(encode_without_index(Status.OK, [RETURNED], origin, self._leadership.term))
 
@@ -176,7 +197,8 @@ class ReadWorker:
         """Let the worker build a large response, and then call ``send`` with it in the peer's thread."""
 
         def run() -> Steps[bytes]:
-            yield from ()  # Unlike a query, this runs no application code.
+            # A job must be a generator. This job runs no application code, so it has no `TimedCall` to yield.
+            yield from ()
             if self._leadership.is_revoked(request):
                 return _REVOKED.encode()
             return build().encode()
@@ -192,6 +214,7 @@ class ReadWorker:
         send(frame)
         self._taken_size += len(frame)
         if self._jobs.by_key:
+            # Jobs are waiting, and the worker may have paused because too many bytes were unsent.
             self._worker.wake()
 
     # --- the worker's thread ------------------------------------------------------------------------------------------
@@ -204,42 +227,52 @@ class ReadWorker:
         while True:
             self._take_queries()
             while self._new_jobs:
-                # No variable may keep the job while this generator is idle, because its request may be large.
+                # Do not put the job into a variable, which would keep its large request alive while the worker is idle.
                 jobs.put(self._new_jobs[0].caller.key, self._new_jobs.popleft())
             started_at = now()
-            if not jobs.by_key or self._built_size - self._taken_size >= UNSENT_SIZE_MAX or self.queue.is_full:
+            unsent_size = self._built_size - self._taken_size
+            if not jobs.by_key or unsent_size >= UNSENT_SIZE_MAX or self.queue.is_full:
+                # Sleep until there is a job, or the peer's thread has sent some responses.
                 yield math.inf
             elif (job := jobs.take(started_at)) is None:
+                # Every key with a job has used up its budget for now.
                 yield jobs.ready_at()
             else:
-                job.finish((yield from job.run()))
+                frame = yield from job.run()
+                job.finish(frame)
                 ended_at = now()
                 budget.charge(job.caller, ended_at - started_at, ended_at)
-                del job  # Its request may be large.
-                while ended_at >= started_at + _LONG_JOB_SECONDS and now() < ended_at + _JOB_PAUSE:
+                del job, frame  # The request and the response may be large, so do not keep them while idle.
+                was_long = ended_at >= started_at + _LONG_JOB_SECONDS
+                # This is a loop, because a wakeup can end the pause early.
+                while was_long and now() < ended_at + _JOB_PAUSE:
                     yield ended_at + _JOB_PAUSE
 
     def _take_queries(self) -> None:
         """Turn the new queries into jobs, once their read index is applied."""
-        for serial, index, key, header, body, received_at in self.queue.take():
+        for serial, read_index, key, header, body, received_at in self.queue.take():
+            # A query from this process has no key.
             caller = _SELF if key is None else self._leadership.handle.identify(key.decode())
             if caller is None:
                 self.queue.answer(serial, _REVOKED.encode())
             else:
                 run = partial(self._serve_queries, caller, (header, body), received_at)
-                self._unapplied.append(_ReadJob(caller, run, partial(self.queue.answer, serial), index))
-        # Read the position after filling _unapplied. An entry is then either seen here, or `on_applied` wakes us.
+                finish = partial(self.queue.answer, serial)
+                self._unapplied.append(_ReadJob(caller, run, finish, read_index))
+        # Read the position after filling `_unapplied`. An entry that is applied concurrently is then either included in
+        # this position, or `on_applied` sees the waiting queries and wakes the worker.
         position = self._leadership.replica.state.position
         while self._unapplied and self._unapplied[0].read_index <= position.log_index and position.origin:
             self._new_jobs.append(self._unapplied.popleft())
         if self._unapplied:
+            # Ask the host to apply the next entries without its usual delay.
             self._leadership.host.hurry()
 
     def _serve_queries(self, caller: Caller, frames: tuple[bytes, bytes], received_at: float) -> Steps[bytes]:
         try:
             queries = decode_request(OBJECT_QUERY, frames)
         except Exception as error:
-            # If any error escaped, a client with the secret could stop each leader in turn.
+            # Catch everything. An uncaught error stops the peer, so a crafted request could stop each leader in turn.
             self._leadership.count_dropped_soon("malformed message")
             return Response(Status.REFUSED, not_understood(error)).encode()
         assert isinstance(queries, Queries)
@@ -257,7 +290,7 @@ class ReadWorker:
         return frame
 
     def _run_queries(self, queries: Queries, state: State, expires_at: float) -> Steps[Response]:
-        """Run a batch of queries. Once it has used up its time or its size, the caller must send the rest again."""
+        """Run a batch of queries. At its time or size limit, the rest is `SKIPPED`, and the caller sends it again."""
         services = self._leadership.services
         leadership = self._leadership
         size = 0
@@ -273,28 +306,29 @@ class ReadWorker:
             target = services.catalog.queries.get(name)
             while calls:
                 if not name:  # Only a refresh has no name.
-                    new = [RETURNED] * len(calls)
+                    new_results = [RETURNED] * len(calls)
                 elif results and (size >= BATCH_SIZE or services.now() >= deadline):
-                    new = [SKIPPED] * len(calls)
+                    new_results = [SKIPPED] * len(calls)
                 elif target is None or not target.definition.may_access(spaces, code):
                     result, successor = reject(
                         services, leadership.clock, leadership.members, spaces, name, target, code
                     )
                     if successor is not None:
                         leadership.host.call_soon(partial(leadership.transfer, successor))
-                    new = [result] * len(calls)
+                    new_results = [result] * len(calls)
                 else:
                     series = Series(name, target, calls)
                     view = QueryView(services.catalog, state.store, lambda: time, code)
-                    new = yield from services.invoker.query_series(series, view, deadline, BATCH_SIZE - size)
-                results += new
-                size += sum(map(len, new))
-                calls = calls[len(new) :]
+                    new_results = yield from services.invoker.query_series(series, view, deadline, BATCH_SIZE - size)
+                results += new_results
+                size += sum(map(len, new_results))
+                calls = calls[len(new_results) :]
+        # A `REFRESH` has no calls, but gets one empty result.
         return Response(Status.OK, results or [RETURNED], state.position)
 
 
 class Reads:
-    """The pending reads of one term, except for queries. Methods run in the peer's thread, except where noted."""
+    """The pending reads of one term, other than queries. Methods run in the peer's thread, except where noted."""
 
     def __init__(self, leadership: Leadership, worker: ReadWorker, state: State) -> None:
         self._leadership = leadership
@@ -308,7 +342,7 @@ class Reads:
         self.state = state
         self._release_state_at = -math.inf
         self._reads = _PendingTable()
-        # `Wait` requests have limits of their own, so that idle workers leave room for reads.
+        # `Wait` requests have a table of their own, so that many idle job workers cannot use up the limit for reads.
         self._waits = _PendingTable()
         self._waiters = Waiters(self._term, self._respond_to_wait)
         # The read index and the callback of each confirmed read that waits for that index to be applied.
@@ -329,12 +363,13 @@ class Reads:
         )
 
     def close(self) -> list[PendingRequest]:
-        """Stop the watches, and return the requests without a response."""
+        """Stop the watches, and return the requests that have no response yet."""
         self._watches.close()
         requests = [*self._reads.requests.values(), *self._waits.requests.values()]
         self._reads = _PendingTable()
         self._waits = _PendingTable()
-        # Break the reference cycles, or this object would pin its state until the next full garbage collection.
+        # Drop the callbacks that refer to this object. These reference cycles would keep its state in memory until the
+        # next full garbage collection.
         self._waiters = Waiters(self._term, lambda *_: None)
         self._confirmed.clear()
         return requests
@@ -342,8 +377,9 @@ class Reads:
     def receive(self, request: PendingRequest) -> None:
         """Serve a read now or later, or drop it if too many are pending."""
         operation = request.operation
-        if (reason := self._table_of(request).add(request)) is not None:
-            self._host.count_dropped(reason)
+        drop_reason = self._table_of(request).add(request)
+        if drop_reason is not None:
+            self._host.count_dropped(drop_reason)
         elif isinstance(operation, ReadState):
             self._when_confirmed(request, partial(self._send_state, request, operation))
         elif isinstance(operation, ReadTable):
@@ -359,7 +395,8 @@ class Reads:
         else:
             assert isinstance(operation, ReadEntries)
             if operation.log_index > self.state.position.log_index:
-                # Either this leader is deposed, or the cluster was recovered and has lost those entries.
+                # The caller has entries that this leader lacks. Either this leader is deposed, or a recovery of the
+                # cluster has discarded those entries. Confirming the leadership rules out the first case.
                 self._when_confirmed(request, partial(self._poll, request))
             else:
                 self._poll(request)
@@ -372,9 +409,10 @@ class Reads:
         return self._services.now() >= self._release_state_at
 
     def on_new_state(self) -> None:
-        """Take over the replica's latest state, if it is new, and serve the requests that have waited for it."""
+        """Switch to the replica's latest state, if it is new, and serve the requests that have waited for it."""
         state = self._replica.state
-        if state.position.term != self._term or state is self.state or self._leadership.is_closed:
+        is_new = state is not self.state and state.position.term == self._term
+        if not is_new or self._leadership.is_closed:
             return
         before = self.state
         self.state = state
@@ -399,9 +437,10 @@ class Reads:
         while self._polls and self._polls[0].expires_at <= now:
             self._poll(self._polls.popleft(), may_wait=False)
         if self._transfers:
-            self._transfers = {key: each for key, each in self._transfers.items() if now < each.expires_at}
+            self._transfers = {index: copy for index, copy in self._transfers.items() if now < copy.expires_at}
         if self._waiters.has_items(self.state.store):
-            self.on_new_state()  # In a newer state, those items may be gone.
+            # Update the state before waking anyone, because the items may have been taken since.
+            self.on_new_state()
         deadline = self._waiters.serve(self.state.store, now)
         if self._polls:
             deadline = min(deadline, self._polls[0].expires_at)
@@ -411,7 +450,7 @@ class Reads:
         return self._waits if isinstance(read.operation, Wait) else self._reads
 
     def _respond(self, request: PendingRequest, response: Response | bytes, is_last: bool = True) -> None:
-        """Respond to a request in _reads or _waits. Without ``is_last``, it stays pending, as a stream does."""
+        """Respond to a pending request. If ``is_last`` is false, the request stays pending for more responses."""
         table = self._table_of(request)
         if request not in table:
             return
@@ -423,6 +462,7 @@ class Reads:
         frame = response if isinstance(response, bytes) else response.encode()
         if table is self._reads:
             self._leadership.budget.charge(request.caller, transfer_seconds(len(frame)), self._services.now())
+        # The reply to a remote client is dropped if that client has too many unread replies.
         if request.route is None or self._handle.admit_reply(request.route, len(frame)):
             request.reply(frame)
 
@@ -447,6 +487,7 @@ class Reads:
         self._handle.begin_read(on_confirmed)
 
     def _when_applied(self, index: int, serve: Callable[[], None]) -> None:
+        """Call ``serve`` once `state` includes the entry at ``index``, and has an origin."""
         if index <= self.state.position.log_index and self.state.store.origin:
             serve()
         else:
@@ -456,11 +497,12 @@ class Reads:
 
     def _wait(self, request: PendingRequest, wait: Wait) -> None:
         if request.caller.role < KeyRole.WRITER:
-            # A reader cannot take an item, so waking it would only delay the others.
+            # A read-only caller cannot take an item, so waking it would only delay the other callers.
             error = AccessDeniedError(f"the key {request.caller.name} needs the role writer to wait for a queue")
             self._respond(request, Response(Status.REFUSED, refusal(error)))
         else:
-            # An older state could still have the item that the caller has just taken or missed.
+            # Wait until everything committed is applied. An older state could still contain an item that was just
+            # taken, which would wake the caller for nothing.
             index = self._handle.commit_index
             now = self._services.now
             self._when_applied(index, lambda: self._waiters.add(request, wait, self.state.store, now()))
@@ -482,7 +524,8 @@ class Reads:
         """Keep a state for a replica that needs at least ``index_min``, and return the index of that state."""
         transfers = self._transfers
         if len(transfers) >= _TRANSFERS_MAX:
-            # Each state that is kept pins old records, so replicas share the newest one when there are many.
+            # Each kept state holds old records in memory, so do not keep more. Share the newest kept state if it is
+            # recent enough and the log still continues from it. Otherwise, evict the oldest.
             newest = max(transfers)
             if newest >= max(index_min, self._host.log.snapshot.index):
                 return newest
@@ -492,9 +535,9 @@ class Reads:
         return index
 
     def _read_state(self, index: int, cursor: tuple[str, bytes] | None) -> Response:
-        """Return the next part of a kept state, and whether that is the last. Runs in the worker's thread."""
+        """Return the response with the next part of a kept state: ``(data, is_last)``. Runs in the worker's thread."""
         if (copy := self._transfers.get(index)) is None:
-            return Response(Status.OK, None)  # It has expired, so the replica starts over.
+            return Response(Status.OK, value=None)  # The state is no longer kept, so the replica starts over.
         data = bytearray()
         for part in copy.state.store.parts(cursor):
             data += part
@@ -504,12 +547,13 @@ class Reads:
         return Response(Status.OK, (data, True), copy.state.position)
 
     def _retain_log(self, request: PendingRequest, index: int) -> None:
+        """Delay log compaction, because a remote replica needs the entries after ``index``."""
         if request.route is not None:
             is_copying = isinstance(request.operation, ReadState)
             self._handle.retain_log(request.route, "an observer", index, is_copying=is_copying)
 
     def _serve_polls(self, polls: deque[PendingRequest]) -> None:
-        """Respond to requests that have waited for entries. Thousands at once would delay the heartbeats."""
+        """Respond to the requests that have waited for entries, in slices, so that heartbeats are not delayed."""
         end = self._services.now() + _POLL_SLICE_SECONDS
         while polls and not self._leadership.is_closed:
             self._poll(polls.popleft())
@@ -523,13 +567,14 @@ class Reads:
         index, term = request.operation
         position = self.state.position
         log = self._host.log
-        value: Any = ()  # no new entries
+        value: Any = ()  # An empty value means that there are no new entries.
         self._retain_log(request, index)
         # The terms differ if a recovery has discarded the replica's last entry.
         if index > position.log_index or log.term_at(index) != term:
             value = None  # The replica must copy the state again.
         elif index < position.log_index:
             if request.route is not None and not self._handle.admit_reply(request.route):
+                # The client has too many unread replies. Drop the request before spending time on reading the log.
                 self._reads.remove(request)
                 return
             value = pack(log.read(index + 1, position.log_index, BATCH_SIZE))

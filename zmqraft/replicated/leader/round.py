@@ -1,4 +1,8 @@
-"""The speculative state of the leader, and the transactions that will form its next log entry."""
+"""`Round`, the transactions that will form the leader's next log entry, and the state that results from them.
+
+That state is *speculative*: it includes transactions that are not committed yet. It consists of *spaces*, which are the
+named, immutable collections of records in a `Store`.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ from zmqraft.replicated.store.schema import (
 from zmqraft.replicated.store.transaction import Context, Transaction
 
 #: The caller of timers and migrations.
-CLUSTER: Final = Caller("", "", KeyRole.PEER)
+CLUSTER: Final = Caller(key="", name="", role=KeyRole.PEER)
 
 _ENTRY_ID_SIZE: Final = 8
 
@@ -39,12 +43,14 @@ def state_size(spaces: dict[str, Space]) -> int:
 
 def describe_largest(spaces: dict[str, Space]) -> str:
     """Name the three tables or objects that use the most of the quota."""
-    names = sorted(sorted(spaces.keys() - {sessions.SESSIONS, sessions.KEYS}), key=lambda name: -spaces[name].size)
+    names = list(spaces.keys() - {sessions.SESSIONS, sessions.KEYS})
+    # Sort by descending size, and break ties by name.
+    names.sort(key=lambda name: (-spaces[name].size, name))
     return ", ".join(f"{name.lstrip('#')} ({spaces[name].size:,} bytes)" for name in names[:3])
 
 
 class Savepoint(NamedTuple):
-    """A point in a round to which it can be rolled back."""
+    """A point to which a round can be rolled back. The fields are the attributes of `Round` at that point."""
 
     spaces: dict[str, Space]
     revision: int
@@ -67,7 +73,7 @@ class Round:
         shortage: Callable[[], str | None],
         members: Sequence[str],
     ) -> None:
-        #: The ids of the members. Another thread may assign it.
+        #: The ids of the members. Another thread may assign this attribute.
         self.members = members
         #: The state after the previous round.
         self.store = store
@@ -76,27 +82,29 @@ class Round:
         #: The state after the transactions so far.
         self.spaces = store.spaces
         self.revision = store.revision
-        #: The latest readings of the clocks.
+        #: The latest readings of the cluster time and the uptime; see `LeaderClock`.
         self.time_us = store.time_us
         self.uptime_us = store.uptime_us
         #: The encoded transactions so far.
         self.records: list[bytes] = []
         #: The bytes in ``records``.
         self.size = 0
-        #: The member that should take over, because it can run a call that this code cannot.
+        #: The member that should take over the leadership, because it can run a call that this leader's code cannot.
         self.successor: str | None = None
         self._services = services
         self._term = term
         self._clock = clock
         self._shortage = shortage
-        # The system's generator would release the GIL for each entry.
+        # Use a seeded generator, because the system's generator would make a system call and release the GIL per entry.
         self._entry_ids = Random(services.random.getrandbits(128))
 
     def read_clock(self, now: float) -> bool:
-        """Advance the clocks, and return whether the time is known. Once it is, it stays known."""
-        if (times := self._clock.read(self.members, now, self._services.wall_seconds())) is not None:
-            self.time_us, self.uptime_us = times
-        return times is not None
+        """Advance the clocks, and return whether the cluster time is known. Once known, it stays known."""
+        times = self._clock.read(self.members, now, self._services.wall_seconds())
+        if times is None:
+            return False
+        self.time_us, self.uptime_us = times
+        return True
 
     def space(self, name: str) -> Space:
         """Return a space of the current state, which is empty if it does not exist."""
@@ -105,6 +113,7 @@ class Round:
     def begin(self, definition: Definition, caller: Caller, versioning: Versioning) -> Transaction:
         """Start a transaction on the current state. It has no effect until it is passed to `add_transaction`."""
         is_admin = caller.role >= KeyRole.ADMIN
+        # The used fraction of the quota. Infinity stands for a shortage of disk space, so that `space_error` checks it.
         usage = self.state_size / self._services.limits.state_size
         if self._shortage() is not None:
             usage = math.inf
@@ -115,7 +124,7 @@ class Round:
     def add_transaction(self, writes: WriteSet, record: bytes) -> None:
         """Add a transaction to the round. ``record`` is its encoding for the log."""
         self.spaces = writes.spaces
-        # Bookkeeping has no revision of its own.
+        # The library's bookkeeping, such as a session record, has the revision 0, and does not advance the revision.
         if writes.revision:
             self.revision = writes.revision
         if record:
@@ -123,19 +132,24 @@ class Round:
             self.size += len(record)
 
     def add_writes(self, writes: WriteSet, caller: str = "", name: str = "") -> None:
-        """Add the library's own writes to the round."""
+        """Add the library's own writes to the round. The log records ``caller`` and ``name`` as their source."""
         if writes.writes:
-            self.add_transaction(writes, pack_tuple((writes.revision, caller, name, tuple(writes.writes))))
+            record = pack_tuple((writes.revision, caller, name, tuple(writes.writes)))
+            self.add_transaction(writes, record)
 
     def space_error(self, name: str, transaction: Transaction, usage_max: float) -> DiskFullError | None:
-        """Return why the transaction of a command must be discarded for lack of space, or None to keep it."""
+        """Return why the transaction of a command must be discarded for lack of space, or None to keep it.
+
+        ``usage_max`` is the fraction of the quota up to which this command may make the state grow.
+        """
         is_exempt = not transaction.writes or self._services.catalog.commands[name].ignores_shortage
         if is_exempt or transaction.context.usage < usage_max:
             return None
         growth = state_size(transaction.spaces) - state_size(self.spaces)
         quota = self._services.limits.state_size
-        # On disk, even an overwrite takes space.
-        if growth >= 0 and (shortage := self._shortage()) is not None:
+        # While a disk is nearly full, the state must shrink. Even an overwrite of the same size adds to the log.
+        shortage = self._shortage() if growth >= 0 else None
+        if shortage is not None:
             return DiskFullError(
                 f"{name} changed nothing, because only commands that delete data are accepted: {shortage}"
             )
@@ -156,9 +170,13 @@ class Round:
         self.spaces, self.revision, self.records, self.size = savepoint
 
     def seal(self) -> list[bytes]:
-        """Return the round as the fragments of an entry, and start the next. ``store`` is then the state after it."""
+        """Encode the round as a log entry, and start the next round. ``store`` becomes the state after that entry.
+
+        Return the entry's payloads. There are several if the entry must be split to fit into the log.
+        """
         previous = self.store
         entry_id = self._entry_ids.getrandbits(8 * _ENTRY_ID_SIZE).to_bytes(_ENTRY_ID_SIZE, "little")
+        # The id of a cluster's first entry becomes its origin, which identifies the cluster's history.
         origin = previous.origin or entry_id
         store = Store(self.spaces, origin, entry_id, self.revision, self.time_us, self.uptime_us, self._term)
         payloads = entries.encode(self._term, previous.entry_id, store, self.records, self._services.entry_size_max)

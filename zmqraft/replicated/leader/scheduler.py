@@ -1,8 +1,16 @@
 """Decides which timers the leader runs next.
 
-The timers of a top-level object run in the order of their due times. Any backlog that would hold them up has a queue of
-its own: retries, ended leases, waiting timers, sweeps, and the timers of a command that keeps failing. The queues are
-in the store (`zmqraft.replicated.store.timers`). This module has what only the current leader knows about them.
+The timers of a top-level object normally run in the order of their due times. However, some kinds of timers can pile
+up, and must not block the others. So each of these kinds has a queue of its own:
+
+- timers that have failed, and are being retried,
+- timers whose lease has ended,
+- *waiting* timers, which need other code or more space. A periodic *review* tries each of them once,
+- *sweeps*, with which an object handles all of its due items under one timer,
+- the timers of a command that keeps failing.
+
+The queues are stored in four *indexes*: `SCHEDULE`, `ENDED`, `RETRYING` and `WAITING` in
+`zmqraft.replicated.store.timers`. This module adds the state that only the current leader keeps.
 """
 
 from __future__ import annotations
@@ -14,11 +22,12 @@ from typing import Final, NamedTuple
 from zmqraft.replicated.store import timers
 from zmqraft.replicated.store.records import EMPTY, Space
 
-#: Seconds after which the timers of a paused object are tried again.
+#: Seconds after which the timers of a paused object are tried again; see `Scheduler.pause`.
 _PAUSE_SECONDS: Final = 0.25
 #: Seconds between reviews. A review tries each waiting timer once.
 _REVIEW_INTERVAL: Final = 60.0
-#: While a command's timers have this many more failures than successes, they do not hold up those of other commands.
+#: While a command's timers have this many more failures than successes, they get a queue of their own, so that they do
+#: not block the timers of other commands.
 _FAILURES_MAX: Final = 32
 
 
@@ -27,7 +36,8 @@ class TimerQueue(NamedTuple):
 
     index_name: str
     object_name: str
-    #: A sweep or a failing command, if these are only its timers. The queue without a command then omits them.
+    #: The name of a sweep or of a failing command, if this queue has only the timers of that command. It is empty for
+    #: the object's main queue, which has all other timers.
     command: str = ""
 
 
@@ -35,18 +45,20 @@ class Scheduler:
     """The state of the timer queues during one term. ``now`` is monotonic, in seconds."""
 
     def __init__(self, spaces: Mapping[str, Space], now: float) -> None:
-        # By object under review: the last waiting timer that was tried.
+        # Maps each object with a review in progress to the last waiting timer that was tried, or to None at the start.
         self._reviews: dict[str, timers.QueueItem | None] = {}
         self._start_reviews(spaces, now)
-        # The objects in their first review. This leader may be able to run their waiting timers, which came first.
-        self._catching_up = {*self._reviews}
-        # By paused object: the command that could not run.
+        # The objects whose first review is in progress. This leader may be able to run their waiting timers, which were
+        # due first. So the other timers of these objects, except for sweeps, wait until that review is complete.
+        self._catching_up = set(self._reviews)
+        # Maps each paused object to the command that could not run.
         self._paused: dict[str, str] = {}
         self._resume_at = math.inf
-        # By command: its failures minus its successes. It stays between 0 and `_FAILURES_MAX`, so that one success
-        # restores the order.
+        # Maps a command to its number of failures minus successes. The count is capped at `_FAILURES_MAX`, so a single
+        # success returns the command's timers to the main queue.
         self._failures: dict[str, int] = {}
-        # By index: the space that was last searched, and the first item of each queue. Most rounds change no timer.
+        # A cache that maps the name of an index to its last searched version, and the first item of each queue in it.
+        # An index is immutable, and most rounds change no timer, so the search can usually be skipped.
         self._heads: dict[str, tuple[Space, list[timers.QueueItem]]] = {}
 
     @property
@@ -69,7 +81,9 @@ class Scheduler:
             self._paused = {name: command for name, command in self._paused.items() if command not in ready}
         if now >= self._review_at:
             self._start_reviews(spaces, now)
-        return [*dict.fromkeys(queue for due_us, queue in self._queues(spaces) if due_us <= time_us)]
+        due = [queue for due_us, queue in self._queues(spaces) if due_us <= time_us]
+        # Several commands share an object's main queue, so remove the duplicates, but keep the order.
+        return list(dict.fromkeys(due))
 
     def peek(self, queue: TimerQueue, spaces: Mapping[str, Space], time_us: int) -> timers.QueueItem | None:
         """Return the next due timer of a queue, or None. Call `advance` or `pause` after trying it."""
@@ -78,12 +92,15 @@ class Scheduler:
             return None
         index = spaces.get(index_name, EMPTY)
         if index_name == timers.SCHEDULE:
+            # This index stores each command's timers separately. Take the earliest of the commands in this queue.
             heads = timers.queue_heads(index, f"{name}.")
-            item = min((each for each in heads if self._queue_of(index_name, each) == queue), default=None)
+            own_heads = (head for head in heads if self._queue_of(index_name, head) == queue)
+            item = min(own_heads, default=None)
         elif index_name != timers.WAITING:
             item = timers.next_in_queue(index, name)
         else:
-            item = timers.next_in_queue(index, name, self._reviews[name])
+            last_tried = self._reviews[name]
+            item = timers.next_in_queue(index, name, last_tried)
             if item is None:  # The review is complete.
                 del self._reviews[name]
                 self._catching_up.discard(name)
@@ -92,17 +109,18 @@ class Scheduler:
         return item
 
     def advance(self, queue: TimerQueue, item: timers.QueueItem, command: str, has_failed: bool) -> None:
-        """Move past a timer that was tried. Only a waiting one can still be in its queue."""
+        """Record that a timer was tried."""
         failures = self._failures.get(command, 0)
         if not has_failed:
             self._failures[command] = max(failures - 1, 0)
         elif queue.index_name == timers.SCHEDULE:
             self._failures[command] = min(failures + 1, _FAILURES_MAX)
+        # Any other timer has left its queue by now. A waiting timer may remain, so the review must move past it.
         if queue.index_name == timers.WAITING:
             self._reviews[queue.object_name] = item
 
     def pause(self, queue: TimerQueue, command: str, now: float) -> None:
-        """Stop all queues of an object for a moment, so that its timers keep their order."""
+        """Stop all queues of an object briefly, because ``command`` cannot run yet and no timer may overtake it."""
         self._paused[queue.object_name] = command
         self._resume_at = min(self._resume_at, now + _PAUSE_SECONDS)
 
@@ -112,7 +130,7 @@ class Scheduler:
             self._reviews.setdefault(item.name, None)
 
     def _queues(self, spaces: Mapping[str, Space]) -> Iterator[tuple[int, TimerQueue]]:
-        """Iterate over the queues that may run, with their due times."""
+        """Iterate over the queues that may run, with their due times. A time of 0 means that a queue is due now."""
         for name in self._reviews:
             if name not in self._paused:
                 yield 0, TimerQueue(timers.WAITING, name)
@@ -139,4 +157,5 @@ class Scheduler:
 
 
 def _due_us(index_name: str, item: timers.QueueItem) -> int:
+    """Return when a queued timer is due. The timers in `ENDED` and `WAITING` are always due, so they get 0."""
     return 0 if index_name in (timers.ENDED, timers.WAITING) else item.position

@@ -1,4 +1,4 @@
-"""What all parts of the leader share: the services of their member, and the rule for calls that they cannot run."""
+"""`Services`, which all parts of the leader use, and `reject`, which handles a call that the leader cannot run."""
 
 from __future__ import annotations
 
@@ -31,22 +31,28 @@ from zmqraft.server.config.settings import ObjectLimits
 
 @dataclass(frozen=True, slots=True)
 class Services:
-    """What the leader's parts need from their member. Times are in seconds."""
+    """The code, settings and clocks that a member provides to its leader role. Times are in seconds."""
 
     peer_id: str
+    #: The replicated objects of this process, with their commands and queries.
     catalog: Catalog
+    #: The encoded description of that code; see `manifests`.
     manifest: bytes
     limits: ObjectLimits
     invoker: Invoker
     random: Random
+    #: Returns the monotonic time.
     now: Callable[[], float]
+    #: Returns the Unix time.
     wall_seconds: Callable[[], float]
     #: The size limit of a log entry, in bytes.
     entry_size_max: int
-    #: Raises SchemaError if the code must not start on a state.
+    #: Raises SchemaError if this member's code does not fit the given state.
     verify: Callable[[Store], None] = lambda _: None
+    #: Whether a test controls the wall clock, which the cluster time then follows exactly.
     is_time_frozen: bool = False
-    #: For a test peer: may advance the wall clock up to a cluster time in microseconds, and returns whether it did.
+    #: Only set for a test peer. The executor passes it the cluster time until which it is idle, in microseconds. The
+    #: function may advance the wall clock up to that time, and returns whether it did.
     skip_idle_time: Callable[[float], bool] | None = None
 
 
@@ -55,7 +61,7 @@ class CallRejection(NamedTuple):
 
     #: The result for the caller: a refusal, or `POSTPONED`.
     result: bytes
-    #: The member that should take over, because it can run the call.
+    #: The member that should take over the leadership, because it can run the call.
     successor: str | None = None
 
 
@@ -68,10 +74,13 @@ def reject(
     target: Target | None,
     code: bytes | None,
 ) -> CallRejection:
-    """Decide what becomes of a call that this leader's code lacks, or that has not passed the gate.
+    """Decide how to answer a call that this leader cannot run.
 
-    It is postponed if an upgrade or another leader may help, and refused otherwise. ``code`` is that of the caller, or
-    None if it need not pass the gate, as for a timer.
+    Either the leader's code lacks the method, in which case ``target`` is None. Or the code of the caller or of the
+    leader does not fit the stored schema. The call is postponed if an upgrade or another leader may help, and refused
+    otherwise.
+
+    ``code`` is the caller's encoded `Code`, or None if it need not be checked, as for a timer.
     """
     root = name.partition(".")[0]
     leader = f"the leader, {services.peer_id},"
@@ -83,6 +92,7 @@ def reject(
         return CallRejection(POSTPONED + str(error).encode())
     except SchemaError as error:
         return CallRejection(refusal(error))
+    # The caller's code fits, so find out what is wrong with the leader's code.
     error_class = SchemaError
     try:
         if target is None:
@@ -97,15 +107,21 @@ def reject(
     find_successor = partial(manifests.successor, spaces, name, services.peer_id)
     now = services.now()
     successor = find_successor(clock.candidates(members, now))
-    if is_temporary or successor is not None or find_successor(clock.awaited(members, now)) is not None:
+    if is_temporary or successor is not None:
         return CallRejection(POSTPONED + reason.encode(), successor)
+    # A suitable member may not be a candidate yet, because it has not reported to this leader, or was just asked.
+    if find_successor(clock.awaited(members, now)) is not None:
+        return CallRejection(POSTPONED + reason.encode())
     return CallRejection(refusal(error_class(f"the call was not run: {reason}")))
 
 
 def _describe_missing(catalog: Catalog, name: str) -> str:
+    """Name the method or object that the code lacks, for an error message."""
     root = name.partition(".")[0]
     if root in catalog.definitions:
         return f"command or query {shown(name)}"
+    # By default, a client addresses an object by its class name. If an object of that class is nested or has another
+    # name, tell the client how to address it.
     for path, instance in catalog.instances.items():
         if type(instance).__name__ != root:
             continue

@@ -1,9 +1,12 @@
 """The records that make a call take effect at most once: client sessions and idempotency keys.
 
 A session (Raft thesis, §6.3) has one batch of calls in flight, and its record holds the results of the latest batch. A
-retry gets those results. A batch of an unknown session is never run, because it may be the retry of an expired one.
+retry gets those results. A batch of an unknown session is never run: the session may have expired after an earlier
+attempt of that batch has run.
 
-Both kinds of records start with the cluster time of their last write.
+An idempotency key is chosen by the application. Its record holds the result of the first successful call with that key.
+
+Both kinds of records start with the cluster time of their last write, in microseconds.
 """
 
 from __future__ import annotations
@@ -23,19 +26,20 @@ from zmqraft.replicated.store.records import EMPTY, Space, WriteSet
 from zmqraft.replicated.store.schema import CLI_VERSION, NO_SCHEMA, decode_code, read_schema
 from zmqraft.server.config.settings import ObjectLimits
 
-#: `Session` by id.
+#: The name of the space that maps each session id to its `Session`.
 SESSIONS: Final = "#sessions"
-#: By the hash of an idempotency key, oldest first: the `Codec.fingerprint` of the call, the version of the data, and
-#: the result.
+#: The name of the space with a record for the hash of each idempotency key, oldest first. After the time, a record has
+#: the `Codec.fingerprint` of the call, and then the version of the data and the result, packed with MessagePack.
 KEYS: Final = "#idempotency"
 
 _TIME_SIZE: Final = 8
 #: The quota for the results in all sessions, in bytes.
 _SESSIONS_SIZE_MAX: Final = 64 * 1024 * 1024
-#: When sessions exceed a quota, they are evicted down to this fraction of it.
+#: When the sessions exceed a quota, the least recently used are evicted until the rest take this fraction of the quota.
 _EVICTION_TARGET: Final = 0.9
 
-#: The public key of the caller or "" without keys, and the number and the results of the latest batch.
+#: ``(owner, number, results)``. The owner is the public key of the caller, or "" in a cluster without keys. The number
+#: and the results are those of the latest batch.
 Session: TypeAlias = tuple[str, int, tuple[bytes, ...] | None]
 
 
@@ -44,7 +48,7 @@ def _written_us(record: bytes | None) -> int:
 
 
 def read_session(spaces: Mapping[str, Space], session_id: bytes) -> Any:
-    """Return the fields of a `Session`. If it has expired, its owner is None."""
+    """Return the fields of a `Session`. For an unknown or expired session, the owner is None."""
     record = read_record(spaces.get(SESSIONS, EMPTY), session_id)
     if record is None:
         return None, 0, None
@@ -56,51 +60,67 @@ def write_session(writes: WriteSet, session_id: bytes, session: Session, now_us:
     writes.put(SESSIONS, session_id, now_us.to_bytes(_TIME_SIZE) + pack_tuple(session))
     stored = writes.spaces[SESSIONS]
     if stored.length > limits.session_count or stored.size > _SESSIONS_SIZE_MAX:
-        for _, key in sorted((_written_us(record), key) for key, record in writes.space(SESSIONS).items()):
+        oldest_first = sorted((_written_us(record), key) for key, record in stored.items())
+        for _, key in oldest_first:
             if key != session_id and _usage(writes.space(SESSIONS), limits) > _EVICTION_TARGET:
-                writes.put(SESSIONS, key, None)
+                writes.put(SESSIONS, key, data=None)
 
 
 def _usage(sessions: Space, limits: ObjectLimits) -> float:
+    """Return the used fraction of the fuller one of the two quotas for sessions."""
     return max(sessions.length / limits.session_count, sessions.size / _SESSIONS_SIZE_MAX)
 
 
 def expire(writes: WriteSet, now_us: int, limits: ObjectLimits, count_max: int) -> bool:
-    """Delete up to ``count_max`` expired idempotency keys, and then the idle sessions. Return whether it is done."""
+    """Delete expired idempotency keys, and then idle sessions, but at most ``count_max`` of each.
+
+    Returns:
+        False if expired idempotency keys remain. The sessions were then left alone.
+    """
     keys = writes.space(KEYS)
     for key in keys.keys():  # noqa: SIM118
         if _written_us(keys.get(key)) + limits.idempotency_ttl * 1e6 > now_us:
             break
         if len(writes.writes) >= count_max:
             return False
-        writes.put(KEYS, key, None)
+        writes.put(KEYS, key, data=None)
     cutoff_us = now_us - limits.session_ttl * 1e6
     idle = (key for key, record in writes.space(SESSIONS).items() if _written_us(record) <= cutoff_us)
     for key in islice(idle, count_max):
-        writes.put(SESSIONS, key, None)
+        writes.put(SESSIONS, key, data=None)
     return True
 
 
 def shift(writes: WriteSet, name: str, step_us: int) -> None:
-    """Preserve the age of each record of a space when the cluster time is set back. They must start with a time."""
+    """Move back the time at the start of each record in the space ``name``.
+
+    This preserves the ages of the records when the cluster time is set back by ``step_us``.
+    """
     for key, record in writes.space(name).items():
-        writes.put(name, key, max(_written_us(record) - step_us, 0).to_bytes(_TIME_SIZE) + record[_TIME_SIZE:])
+        written_us = max(_written_us(record) - step_us, 0)
+        writes.put(name, key, written_us.to_bytes(_TIME_SIZE) + record[_TIME_SIZE:])
 
 
 def scoped(key: bytes, caller: Caller) -> bytes:
-    """Return an idempotency key with one bit that separates those of admins, so that no writer can use them first.
+    """Return a hashed idempotency key, with one bit replaced by whether the caller is an admin.
 
-    All other callers share a namespace, because a retry that reached another worker would otherwise run again.
+    So admins have a namespace of their own, and a caller with fewer rights cannot use an admin's idempotency key first.
+    All other callers share one namespace, because an application may retry a call from another worker process, and that
+    retry must not run again.
     """
-    return bytes([key[0] & 0xFE | (caller.role is KeyRole.ADMIN)]) + key[1:]
+    admin_bit = caller.role is KeyRole.ADMIN
+    first_byte = (key[0] & 0xFE) | admin_bit
+    return bytes([first_byte]) + key[1:]
 
 
 def recall(spaces: Mapping[str, Space], key: bytes, name: str, code: bytes, limits: ObjectLimits) -> bytes | None:
     """Return the result of the first successful call with an idempotency key, or None if the call must run.
 
+    ``key`` is the hash of the idempotency key, followed by the fingerprint of the call.
+
     Raises:
         IdempotencyKeyError: The key was used for another call, or the quota is exhausted.
-        DecodeError: The result is from another version than the caller's ``code``.
+        DecodeError: The result was stored under another version than the one in the caller's encoded ``code``.
     """
     keys = spaces.get(KEYS, EMPTY)
     if (record := keys.get(key[:KEY_SIZE])) is None:
@@ -112,7 +132,8 @@ def recall(spaces: Mapping[str, Space], key: bytes, name: str, code: bytes, limi
         return None
     version, result = msgpack.unpackb(record[_TIME_SIZE + 2 * DIGEST_SIZE :])
     caller = decode_code(code)
-    # The version is checked first, because an upgrade may also have changed the arguments.
+    # Check the version before the fingerprint. An upgrade may also have changed the arguments, and then a complaint
+    # about different arguments would be misleading.
     if caller.version not in (version, CLI_VERSION):
         raise _unreadable(f"it has version {version}, but the caller has version {caller.version}")
     # A fingerprint has two digests, and it is the same call if either one matches.
@@ -124,8 +145,11 @@ def recall(spaces: Mapping[str, Space], key: bytes, name: str, code: bytes, limi
         )
     data, defaults = split_returned(result)
     schema = read_schema(spaces, name.partition(".")[0]) or NO_SCHEMA
-    # An upgrade replaces the recorded defaults, so those of the result's version are unknown.
-    needed = defaults_for([data], schema.defaults if schema.version == version else {})
+    # Fields may have been added since the result was stored, so add their defaults from the schema. That only works
+    # within one version, because an upgrade replaces the defaults in the schema.
+    schema_defaults = schema.defaults if schema.version == version else {}
+    needed = defaults_for([data], schema_defaults)
+    # The defaults that were stored with the result take priority.
     needed |= {cls: {**needed.get(cls, {}), **fields} for cls, fields in defaults.items()}
     return returned(data, needed)
 
@@ -137,6 +161,7 @@ def _unreadable(reason: str) -> DecodeError:
 def remember(writes: WriteSet, key: bytes, name: str, result: bytes, now_us: int) -> None:
     """Store the result of a successful call with an idempotency key."""
     if KEYS not in writes.spaces:
+        # This form of a `Write` creates a space that keeps the insertion order, which `expire` relies on.
         writes.add((KEYS, None, True))
     schema = read_schema(writes.spaces, name.partition(".")[0]) or NO_SCHEMA
     fingerprint = key[KEY_SIZE:]

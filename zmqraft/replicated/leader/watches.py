@@ -8,6 +8,9 @@ watches in rounds:
 3. Otherwise, the worker decodes the next *page* of log entries, and sends each watcher the changes in its range.
 4. A watcher that has waited until its deadline gets an empty response, and polls again.
 
+A watcher that asks for a *stream* stays in its group after a response, until it has received a page's worth of bytes.
+A *space* is the stored form of a table, and has the table's path as its name.
+
 Only the peer's thread may use the log and the sockets, so the worker asks it to read entries and to send responses.
 """
 
@@ -48,9 +51,10 @@ from zmqraft.server.runtime.interface import FairQueue, ReadBudget
 
 _T = TypeVar("_T")
 
-#: The minimum bytes that a response counts toward the page of a stream. This bounds what a slow reader has to queue.
+#: Each response uses up at least this many bytes of a stream's credit. This limits the number of responses that a slow
+#: reader has to queue.
 _RESPONSE_SIZE_MIN: Final = 2048
-#: The bytes of responses after which the worker hands them to the peer's thread, before it builds more.
+#: Once the worker has built this many bytes of responses, it hands them to the peer's thread before it builds more.
 _OUTBOX_SIZE: Final = 1024 * 1024
 #: The number of responses that the peer's thread sends in one iteration.
 _RESPONSES_MAX: Final = 256
@@ -60,7 +64,7 @@ _CHANGE_OVERHEAD: Final = 64
 _SLICE_SECONDS: Final = 0.01
 #: The estimated seconds that a round spends on a group even if it has no changes.
 _GROUP_SECONDS: Final = 10e-6
-#: The number of revisions after which an earlier state is released, because it keeps replaced records in memory.
+#: `Watches._state_before` is replaced once it is this many revisions old, because it keeps old records in memory.
 _STATE_AGE_MAX: Final = 10_000
 
 _COMPACTED: Final = "the log no longer reaches back that far (see ObjectLimits.history_size and history_ttl)"
@@ -80,30 +84,34 @@ class _Watcher:
     request: PendingRequest
     #: The revision of the request, or of its latest response.
     revision: int
-    #: The bytes that may still be sent before the last response.
+    #: The bytes that a stream may still send. The response that uses them up is the last. Without a stream, this is 0.
     credit: int
 
 
 @dataclass(eq=False, slots=True)
 class _Group:
-    """One caller's watchers of a table at one position. They advance together, so an idle one costs almost nothing."""
+    """One caller's watchers of a table at one log position.
+
+    The watchers advance together, so a watcher without changes costs almost nothing.
+    """
 
     caller: Caller
-    #: The watchers' encoded `Code`.
+    #: The encoded `Code`, which describes the version and classes of the watchers' process.
     code: bytes
     space: str
+    #: See `WatchTable.wait`.
     wait: bool
-    #: When the earliest watcher needs a response. The others then get theirs, too.
+    #: The earliest deadline of the watchers. At that time, all of them get a response.
     deadline: float
     #: These watchers have all their changes up to this revision.
     revision: int
-    #: The same point in the log, or None until the entry of the revision is found.
+    #: The position of that revision in the log, or None until the worker has found it.
     position: Position | None
     watchers: dict[_Range, list[_Watcher]]
 
     @property
     def index(self) -> int:
-        """The last entry that it has passed. Without a position, it starts before the snapshot."""
+        """The index of the last entry that the group has passed, or 0 if its position is unknown."""
         return 0 if self.position is None else self.position.log_index
 
     def advance(self, position: Position, revision: int) -> None:
@@ -121,19 +129,20 @@ class _Group:
 class _LogPage:
     """Consecutive log entries, decoded into their changes of the watched tables."""
 
-    #: The index of the entry before them.
+    #: The index of the entry before the page.
     after: int
-    #: The position and the revision after them.
+    #: The position and the revision at the end of the page.
     end: Position = field(default_factory=Position)
     revision: int = 0
-    #: By space, and then by table key and revision: the new record, or None for a deletion.
+    #: For each space, maps ``(table key, revision)`` to the new record, or to None for a deletion.
     changes: defaultdict[str, dict[tuple[bytes, int], bytes | None]] = field(default_factory=lambda: defaultdict(dict))
-    #: By space: the revision at which it was last dropped.
+    #: For each space that was dropped, the revision of the last drop.
     drops: dict[str, int] = field(default_factory=dict)
-    # By space: the sorted keys of `changes`, once a group has needed them.
+    # For each space, a cache of the sorted keys of its `changes`.
     _sorted: dict[str, list[tuple[bytes, int]]] = field(default_factory=dict)
 
     def add(self, data: bytes, spaces: set[str]) -> None:
+        """Decode an entry, and add its changes of the given spaces."""
         header, transactions = entries.decode(data)
         self.revision = header.revision
         for revision, _, _, writes in transactions:
@@ -142,18 +151,24 @@ class _LogPage:
                     continue
                 if key is not None:
                     self.changes[name][key, revision] = record  # type: ignore[assignment]
-                elif not record:  # A write without a key creates or drops the space.
+                elif not record:
+                    # A write without a key drops the space, unless its data is True, which creates a table's space.
                     self.drops[name] = revision
 
     def select(
         self, space: str, ranges: dict[_Range, list[_Watcher]], after: int
     ) -> tuple[dict[_Range, list[RecordChange]], dict[_Range, list[_Watcher]]]:
-        """Return the changes after a revision in each range that has any, ordered by revision and then by key.
+        """Select the changes after the revision ``after`` for each range of keys in ``ranges``.
 
-        Each watcher gets a copy, so one large value could take gigabytes. The watchers beyond `_OUTBOX_SIZE` are
-        therefore moved from ``ranges`` to the second result, for the next round.
+        Each watcher gets its own copy of its changes, so one large value could take gigabytes for many watchers. So
+        once the copies reach `_OUTBOX_SIZE`, the remaining watchers are removed from ``ranges``, and deferred.
+
+        Returns:
+            The changes for each range that has any, ordered by revision and then by key. And the deferred watchers by
+            range, which the next round must serve.
         """
-        if not (changes := self.changes[space]):
+        changes = self.changes[space]
+        if not changes:
             return {}, {}
         if space not in self._sorted:
             self._sorted[space] = sorted(changes)
@@ -163,12 +178,15 @@ class _LogPage:
         selected = {}
         rest = {}
         room = _OUTBOX_SIZE
-        for start, stop in [*ranges]:
-            if start > highest or (stop is not None and stop <= lowest):
+        for start, stop in list(ranges):
+            is_above_changes = start > highest
+            is_below_changes = stop is not None and stop <= lowest
+            if is_above_changes or is_below_changes:
                 continue
             if room <= 0:
                 rest[start, stop] = ranges.pop((start, stop))
                 continue
+            # The tuple `(start,)` sorts before every `(start, revision)`.
             first = bisect_left(keys, (start,))
             end = len(keys) if stop is None else bisect_left(keys, (stop,))
             found = keys[first:end]
@@ -177,6 +195,7 @@ class _LogPage:
                 selected[start, stop] = sorted(later, key=_revision_of)
                 watchers = ranges[start, stop]
                 size = _size_of(later) + _CHANGE_OVERHEAD
+                # Serve at least one watcher, even if its changes exceed the room.
                 count_max = room // size + 1
                 if len(watchers) > count_max:
                     ranges[start, stop] = watchers[:count_max]
@@ -192,11 +211,11 @@ class Watches:
     Args:
         log: The log, which only the peer's thread may use.
         state: The applied state.
-        budget: Is charged with the worker's time.
+        budget: Limits the time that the reads of each client key take. The worker charges its time to this.
         now: Returns the monotonic time in seconds.
         call_soon: Runs a function in the peer's thread.
         respond: Sends an encoded response, in the peer's thread. Its last argument is whether that ends the request.
-        start_worker: Starts the worker, at the first watch.
+        start_worker: Starts the worker. It is called when the first watch arrives.
     """
 
     def __init__(
@@ -217,20 +236,22 @@ class Watches:
         self._start_worker = start_worker
         self._worker: Worker | None = None
         self._state = state
-        # The state before the latest change of a watched space. An idle group jumps to it, so that it need not read the
-        # entries in between.
+        # The state before the latest change of a watched space. A group that had no changes until then jumps to this
+        # state, and so need not read the entries in between.
         self._state_before = state
+        # Whether a watched space has changed since the worker's current round began.
         self._has_changes = False
-        # The entries of that change, which save the worker a round trip to the peer's thread.
+        # The log entries with the latest such change. Keeping them saves the worker a round trip to the peer's thread.
         self._recent: EntryBatch | None = None
-        # A group is new, in the current round, or waiting until its caller has budget.
+        # Each group is in one of three places: in `_inbox` if it is new, in `_groups` if it takes part in the current
+        # round, or in `_waiting` while its caller has used up its budget.
         self._inbox: deque[_Group] = deque()
         self._groups: list[_Group] = []
         self._waiting = FairQueue[_Group](budget)
-        # The arguments for `respond`.
+        # The responses that the peer's thread has yet to send, as the arguments of `respond`: request, frame, is_last.
         self._outbox: list[tuple[PendingRequest, bytes, bool]] = []
         self._outbox_size = 0
-        # The total seconds for which the worker has waited for the peer's thread, which are not charged to any key.
+        # The total seconds for which the worker has waited for the peer's thread. This time is not charged to a budget.
         self._waited_seconds = 0.0
         # The spaces that the groups of the current round watch.
         self._spaces: set[str] = set()
@@ -251,19 +272,26 @@ class Watches:
         return seen is not None and (seen.origin != position.origin or seen.log_index > position.log_index)
 
     def add(self, request: PendingRequest, watch: WatchTable) -> None:
-        """Serve a watch. If it `is_ahead`, confirm the leadership first, because it is then refused."""
+        """Start serving a watch, or refuse it if the watcher has seen another history.
+
+        A watch that `is_ahead` is refused. This leader may merely be outdated, however, so for such a watch, the caller
+        must first confirm the leadership, and wait until the read index is applied.
+        """
         seen = watch.position
         snapshot_index = self._log.snapshot.index
         if self._recent is not None and self._recent.first_index <= snapshot_index:
             self._recent = None
+        # A restored cluster skips the revisions that the old cluster may have used.
         if self.is_ahead(watch) or gaps.is_skipped(self._state.store, watch.revision):
-            self._respond(request, _history_lost(watch.space, watch.revision, _REPLACED), True)
-        # By the Log Matching Property, an entry of the same term at or after the position implies the same history.
+            self._refuse_request(request, watch, _REPLACED)
+        # Compare the term of the watcher's last entry, or if that entry is compacted, the term of the snapshot. By the
+        # Log Matching Property, an entry of the same term at or after the position implies the same history.
         elif seen is not None and self._log.term_at(max(seen.log_index, snapshot_index)) != seen.term:
             reason = _COMPACTED if seen.log_index < snapshot_index else _REPLACED
-            self._respond(request, _history_lost(watch.space, watch.revision, reason), True)
+            self._refuse_request(request, watch, reason)
         else:
-            watcher = _Watcher(request, watch.revision, PAGE_SIZE if watch.is_stream else 0)
+            credit = PAGE_SIZE if watch.is_stream else 0
+            watcher = _Watcher(request, watch.revision, credit)
             deadline = self._now()
             if watch.wait:
                 deadline += WATCH_WAIT
@@ -275,6 +303,10 @@ class Watches:
                 self._worker = self._start_worker("watches", self._steps())
             self._worker.wake()
 
+    def _refuse_request(self, request: PendingRequest, watch: WatchTable, reason: str) -> None:
+        is_last = True
+        self._respond(request, _history_lost(watch.space, watch.revision, reason), is_last)
+
     def on_applied(self, state: State) -> None:
         """Wake the worker if a watched space has changed."""
         before = self._state
@@ -282,7 +314,11 @@ class Watches:
         watched = self._spaces
         old = before.store.spaces
         new = state.store.spaces
-        if watched and self._worker and any(name in watched and new[name] is not old.get(name) for name in new):
+        has_changed = False
+        if watched:
+            # Spaces are immutable, so a space has changed if it is a different object.
+            has_changed = any(name in watched and new[name] is not old.get(name) for name in new)
+        if has_changed and self._worker is not None:
             self._recent = self._read_log(before.position.log_index + 1, state.position.log_index)
             self._state_before = before
             self._has_changes = True
@@ -302,9 +338,11 @@ class Watches:
     # --- the worker ---------------------------------------------------------------------------------------------------
 
     def _steps(self) -> Steps[None]:
+        """The main loop of the worker. Each iteration is one round."""
         while True:
             self._admit()
-            # Publish the spaces before reading the state. A concurrent change is then in that state, or sets the flag.
+            # Assign `_spaces` before reading the state. A concurrent change is then either included in that state, or
+            # `on_applied` sees that its space is watched, and sets `_has_changes`.
             self._spaces = {each.space for each in self._groups}
             self._has_changes = False
             before = self._state_before
@@ -313,16 +351,21 @@ class Watches:
             now = self._now()
             for group in self._groups:
                 is_due = group.watchers and group.deadline <= now and group.position is not None
-                if is_due and (schema := self._pass_gate(group, state.store)) is not None:
+                if not is_due:
+                    continue
+                schema = self._check_group_code(group, state.store)
+                if schema is not None:
+                    # The long poll has ended, so send every watcher an empty response.
                     self._send(group, {keys: [] for keys in group.watchers}, schema, may_continue=False)
             self._merge_groups()
             yield from self._flush()
             is_behind = any(each.index < state.position.log_index for each in self._groups)
             if not (self._inbox or self._has_changes or is_behind):
+                # Sleep until a waiting group has budget again, or a group's deadline passes.
                 yield min([self._waiting.ready_at(), *(each.deadline for each in self._groups)])
 
     def _admit(self) -> None:
-        """Choose the groups for the next round, and their order."""
+        """Choose the groups for the next round. Their callers take turns, and callers without budget must wait."""
         now = self._now()
         while self._inbox:
             self._groups.append(self._inbox.popleft())
@@ -335,14 +378,17 @@ class Watches:
             self._budget.charge(caller, count * _GROUP_SECONDS, now)
 
     def _flush(self) -> Steps[None]:
+        """Let the peer's thread send the responses in the outbox."""
         responses = self._outbox
         self._outbox = []
         self._outbox_size = 0
         for start in range(0, len(responses), _RESPONSES_MAX):
-            # Wait, so that a busy peer sends fewer and larger responses instead of falling behind.
+            # Wait until each chunk is sent. If the peer's thread is busy, changes accumulate meanwhile, so watchers get
+            # fewer and larger responses instead of a growing backlog.
             yield from self._in_peer_thread(partial(self._respond_all, responses[start : start + _RESPONSES_MAX]))
 
     def _merge_groups(self) -> None:
+        """Drop the groups without watchers, and merge the groups that have become equivalent."""
         merged: dict[object, _Group] = {}
         for group in self._groups:
             if not group.watchers:
@@ -354,15 +400,16 @@ class Watches:
         self._groups = [*merged.values()]
 
     def _skip_unchanged(self, before: State, state: State) -> None:
-        """Move each group to the later of two states in which its table has no changes that it lacks."""
+        """Advance each group to ``before``, and then to ``state``, unless it would miss a change of its table."""
         for group in self._groups:
             for position, store in (before, state):
                 space = store.spaces.get(group.space)
+                # `space.revision` is the revision of the table's last change.
                 if space is not None and space.revision <= group.revision <= store.revision:
                     group.advance(position, store.revision)
 
     def _serve(self, before: State, state: State) -> Steps[None]:
-        """Advance each group by up to one page, so that those that are far behind do not starve the others."""
+        """Advance each group by up to one page, so that groups that are far behind do not starve the others."""
         self._skip_unchanged(before, state)
         self._merge_groups()
         pages: list[_LogPage] = []
@@ -374,10 +421,12 @@ class Watches:
                 # The next round begins with this group.
                 self._groups = self._groups[number:] + self._groups[:number]
                 return
+            # Measure the time on a clock that stands still while the worker waits for the peer's thread.
             started_at = self._now() - self._waited_seconds
             if group.position is None:
                 group.position = yield from self._locate(group.revision, state)
             if group.index < state.position.log_index:
+                # Reuse a page that was decoded for an earlier group, if it contains this group's next entry.
                 page = next((each for each in pages if each.after <= group.index < each.end.log_index), None)
                 if page is None:
                     page = yield from self._read_page(group.index, state.position, PAGE_SIZE)
@@ -391,8 +440,9 @@ class Watches:
                 yield from self._flush()
 
     def _advance(self, group: _Group, page: _LogPage | None, state: State) -> Steps[None]:
-        """Send a group its changes in a page, which is None if it is compacted."""
-        if (schema := self._pass_gate(group, state.store)) is None:
+        """Send a group its changes from a page. ``page`` is None if the group's next entries were compacted."""
+        schema = self._check_group_code(group, state.store)
+        if schema is None:
             return
         if page is None:
             yield from self._skip_snapshot(group, state.position.origin)
@@ -401,9 +451,10 @@ class Watches:
         else:
             changes, rest = page.select(group.space, group.watchers, group.revision)
             if rest:
-                # They stay at the old position, and continue in the next round.
+                # The deferred watchers stay at the old position, and continue as a new group in the next round.
                 self._inbox.append(replace(group, watchers=rest))
-            for keys in [*changes]:
+            for keys in list(changes):
+                # The records from before an upgrade have an older version, which the watcher's code must not see.
                 first_revision, _, _ = changes[keys][0]
                 if first_revision < schema.upgraded_at:
                     del changes[keys]
@@ -412,24 +463,30 @@ class Watches:
             group.advance(page.end, page.revision)
             self._send(group, changes, schema, may_continue=True)
 
-    def _pass_gate(self, group: _Group, store: Store) -> Schema | None:
-        """Return the schema of a group's object, or end its watches if their code must not read that."""
+    def _check_group_code(self, group: _Group, store: Store) -> Schema | None:
+        """Return the schema of the watched object. If the watchers' code does not fit, end them and return None."""
         try:
             return _checked_schema(store, group.space, group.code)
         except SchemaError as error:
-            frame = _gate_response(error).encode()
-            self._outbox += [(each.request, frame, True) for watchers in group.watchers.values() for each in watchers]
+            frame = _mismatch_response(error).encode()
+            for watchers in group.watchers.values():
+                for watcher in watchers:
+                    self._send_last(watcher, frame)
             group.watchers.clear()
             return None
 
     def _send(
         self, group: _Group, changes: dict[_Range, list[RecordChange]], schema: Schema, *, may_continue: bool
     ) -> None:
-        """Respond to the watchers of some ranges. A stream with credit left stays in the group, if it may continue."""
+        """Respond to the watchers of the ranges in ``changes``, and remove them from the group.
+
+        If ``may_continue`` is true, a stream with credit left stays in the group.
+        """
         assert group.position is not None
         for keys, selected in changes.items():
             size = max(_size_of(selected), _RESPONSE_SIZE_MIN)
             defaults = defaults_for([record for _, _, record in selected if record], schema.defaults)
+            # Watchers with the same previous revision and the same `is_last` share one encoded response.
             frames: dict[tuple[int, bool], bytes] = {}
             for watcher in group.watchers.pop(keys):
                 watcher.credit -= size
@@ -446,18 +503,23 @@ class Watches:
                     group.watchers.setdefault(keys, []).append(watcher)
 
     def _refuse(self, group: _Group, reason: str) -> None:
+        """End all watches of a group with a `HistoryLostError`."""
         for watchers in group.watchers.values():
-            self._outbox += [
-                (each.request, _history_lost(group.space, each.revision, reason), True) for each in watchers
-            ]
+            for watcher in watchers:
+                self._send_last(watcher, _history_lost(group.space, watcher.revision, reason))
         group.watchers.clear()
 
+    def _send_last(self, watcher: _Watcher, frame: bytes) -> None:
+        is_last = True
+        self._outbox.append((watcher.request, frame, is_last))
+
     def _in_peer_thread(self, function: Callable[[], _T]) -> Steps[_T]:
+        """Run a function in the peer's thread, wait for it, and return its result."""
         results: list[_T] = []
         called_at = self._now()
 
         def run() -> None:
-            if self._worker is not None:
+            if self._worker is not None:  # It is None after `close`.
                 self._waited_seconds += self._now() - called_at
                 results.append(function())
                 self._worker.wake()
@@ -468,13 +530,17 @@ class Watches:
         return results[0]
 
     def _read(self, first: int, last: int) -> Steps[EntryBatch | None]:
-        """Return some entries from ``first`` on, or None if that one is compacted."""
-        if (recent := self._recent) is not None and recent.first_index == first:
+        """Return some entries from ``first`` on, or None if the entry at ``first`` is compacted."""
+        recent = self._recent
+        if recent is not None and recent.first_index == first:
             return recent
         return (yield from self._in_peer_thread(partial(self._read_log, first, last)))
 
     def _locate(self, revision: int, head: State) -> Steps[Position | None]:
-        """Find the last position whose revision is not above ``revision`` by binary search, or return None."""
+        """Return the last position whose revision is at most ``revision``, by binary search up to the state ``head``.
+
+        Return None if the log has no such entry, as after a compaction.
+        """
         low = 0
         high = head.position.log_index
         found = None
@@ -497,10 +563,13 @@ class Watches:
         batch = yield from self._read(index, index)
         if batch is None:
             return None
-        if batch.type(0) == EntryType.STATE and (header := entries.read_header(batch.payload(0))) is not None:
-            return Position(head.position.origin, batch.term(0), index), header.revision
-        # Fragments and Raft's own entries have no header.
-        page = yield from self._read_page(index - 1, head.position, 1)
+        offset = 0  # The entry at `index` is the first of the batch.
+        if batch.type(offset) == EntryType.STATE:
+            header = entries.read_header(batch.payload(offset))
+            if header is not None:
+                return Position(head.position.origin, batch.term(offset), index), header.revision
+        # Fragments and Raft's own entries have no header with a revision, so read on to the end of a whole entry.
+        page = yield from self._read_page(index - 1, head.position, size_min=1)
         if page is None:
             return None
         if page.end == head.position:
@@ -527,7 +596,9 @@ class Watches:
                 if data is not None:
                     page.add(data, self._spaces)
                     size += len(data)
-                if index == head.log_index or (size >= size_min and data is not None and index > after):
+                # A page only ends early after a whole entry, and must have advanced past its start.
+                may_end_here = data is not None and index > after
+                if index == head.log_index or (may_end_here and size >= size_min):
                     page.end = Position(head.origin, batch.term(offset), index)
                     return page
                 index += 1
@@ -535,7 +606,7 @@ class Watches:
         return None
 
     def _skip_snapshot(self, group: _Group, origin: bytes) -> Steps[None]:
-        """Move a group to the start of the log if the compacted entries had nothing for it. Otherwise, refuse it."""
+        """Move a group past the compacted entries if they did not change its table. Otherwise, end its watches."""
 
         def read() -> tuple[Position, int]:
             snapshot = self._log.snapshot
@@ -543,7 +614,8 @@ class Watches:
             return Position(origin, snapshot.term, snapshot.index), changed_at
 
         position, changed_at = yield from self._in_peer_thread(read)
-        # A watcher can be at the start of the log and still lack the first fragments of the next entry.
+        # If the group is already at or after the snapshot, then the first fragments of its next entry were compacted.
+        # Moving it would not help.
         if position.log_index > group.index and changed_at <= group.revision:
             group.position = position
         else:
@@ -557,9 +629,10 @@ def read_table(state: State, operation: ReadTable, time: float) -> Response:
     try:
         schema = _checked_schema(store, path, operation.code)
     except SchemaError as error:
-        return _gate_response(error)
-    if store.space(path).get(name.encode()) != TABLE:
-        return Response(Status.OK, None, state.position)
+        return _mismatch_response(error)
+    is_table = store.space(path).get(name.encode()) == TABLE
+    if not is_table:
+        return Response(Status.OK, value=None, position=state.position)
     items: list[tuple[bytes, bytes]] = []
     size = 0
     rest = None
@@ -570,18 +643,21 @@ def read_table(state: State, operation: ReadTable, time: float) -> Response:
         items.append((key, record))
         size += len(key) + len(record)
     defaults = defaults_for([record for _, record in items], schema.defaults)
+    # Compute the time as `Source.steady_time_us` does: it keeps advancing when an admin sets the cluster time back.
     time_us = max(store.time_us, int(time * 1e6)) + timers.set_back_us(store.spaces)
     return Response(Status.OK, (store.revision, items, rest, defaults, time_us), state.position)
 
 
 def _checked_schema(store: Store, path: str, code: bytes) -> Schema:
+    """Return the schema of the top-level object in ``path``. Raises SchemaError if ``code`` does not fit it."""
     root, _, _ = path.partition(".")
     schema = read_schema(store.spaces, root)
     check_code(schema, root, code, "the watcher")
     return schema or NO_SCHEMA
 
 
-def _gate_response(error: SchemaError) -> Response:
+def _mismatch_response(error: SchemaError) -> Response:
+    """Return the response for a watcher whose code does not fit the data. A pending upgrade only postpones it."""
     if isinstance(error, UpgradePendingError):
         return Response(Status.POSTPONED, str(error))
     return Response(Status.REFUSED, refusal(error))
@@ -592,6 +668,7 @@ def _size_of(changes: list[RecordChange]) -> int:
 
 
 def _is_later_fragment(batch: EntryBatch) -> bool:
+    """Return whether the first entry of a batch continues a transaction that an earlier entry has begun."""
     return batch.type(0) == EntryType.STATE and entries.is_later_fragment(batch.payload(0))
 
 

@@ -23,7 +23,7 @@ from zmqraft.server.runtime.interface import Wakeup
 
 _T = TypeVar("_T")
 
-#: The modules whose frames precede those of the application in a call's stack.
+#: The modules whose frames come before the application's frames in a call's stack. Error messages omit them.
 _OUTER_MODULES = ("threading.", "zmqraft.replicated.leader.", "zmqraft.replicated.store.")
 
 
@@ -39,19 +39,19 @@ class TimedCall:
 class Aborted(NamedTuple):
     """The outcome of a call that exceeded its time limit."""
 
-    #: Where its thread was at that time.
+    #: The formatted stack of the call's thread at that time.
     stack: str
 
 
-#: Yields a call, and receives its return value or `Aborted`. Or yields the monotonic time until which it is idle,
-#: unless `Worker.wake` is called earlier.
+#: A generator that a `Worker` drives. If it yields a `TimedCall`, it is resumed with the call's return value, or with
+#: `Aborted`. If it yields a monotonic time, it sleeps until then, or until `Worker.wake` is called.
 Steps: TypeAlias = Generator[TimedCall | float, Any, _T]
 
 
 class Worker(Protocol):
     """Drives one generator of `Steps`."""
 
-    #: Setting it has the same effect as `wake`.
+    #: Setting this event has the same effect as `wake`.
     wakeup: Wakeup
 
     @property
@@ -62,14 +62,18 @@ class Worker(Protocol):
         """End the current or next idle wait."""
 
     def check(self, now: float) -> float | None:
-        """Abort an overdue call. Return when to check again, or None once the worker has no thread left."""
+        """Abort the running call if it is overdue. The owner must call this periodically, from another thread.
+
+        Return the deadline of the running call, or infinity if there is none. Return None once the worker is stopped,
+        and all of its threads have ended.
+        """
 
     def stop(self) -> None:
-        """Resume the generator no more. A running call continues until it returns or is aborted."""
+        """Stop resuming the generator. A running call continues until it returns or is aborted."""
 
 
 class _Interrupt(BaseException):
-    """Raised in an abandoned thread."""
+    """The exception that is injected into an abandoned thread, to end its call."""
 
 
 class ThreadWorker:
@@ -81,10 +85,12 @@ class ThreadWorker:
         self._on_error = on_error
         self._is_stopped = False
         self.wakeup = Wakeup()
-        # Holds the deadline of the running call. Whoever removes it owns the generator: the call's thread, or `check`.
+        # While a call runs, this list holds its deadline. The call's thread and `check` race to remove that item, and
+        # only the winner may resume the generator; see `_take`. Each call gets a new list, so that an abandoned thread
+        # cannot take the claim of a later call.
         self._claim: list[float] = []
         self._abandoned: list[threading.Thread] = []
-        self._thread = self._start(None)
+        self._thread = self._start(outcome=None)
 
     def _start(self, outcome: Aborted | None) -> threading.Thread:
         thread = threading.Thread(target=self._run, args=(outcome,), name=self._name, daemon=True)
@@ -100,7 +106,7 @@ class ThreadWorker:
                     self._claim = claim
                     outcome = step.function()
                     if not _take(claim):
-                        return
+                        return  # `check` has abandoned this thread, and resumed the generator on a new thread.
                 else:
                     outcome = None
                     self.wakeup.wait(step - time.monotonic())
@@ -120,10 +126,12 @@ class ThreadWorker:
     def check(self, now: float) -> float | None:
         claim = self._claim
         thread = self._thread
-        deadline = min(claim[:], default=math.inf)
+        # The call's thread may empty the list at any moment, so read the deadline from a copy.
+        deadline = min(claim.copy(), default=math.inf)
         if deadline <= now and _take(claim):
             stack = _application_stack(thread)
-            # This ends a Python loop, but not a blocking call or a loop that catches everything.
+            # Raise `_Interrupt` in the thread. That ends a Python loop, but not a blocking call, or a loop that catches
+            # every exception.
             if thread.is_alive():
                 thread_id = ctypes.c_ulong(thread.ident or 0)
                 ctypes.pythonapi.PyThreadState_SetAsyncExc(thread_id, ctypes.py_object(_Interrupt))
@@ -132,8 +140,10 @@ class ThreadWorker:
             deadline = math.inf
         if self._abandoned:
             self._abandoned = [thread for thread in self._abandoned if thread.is_alive()]
-        if self._is_stopped and not self._abandoned and not self._thread.is_alive():
-            return None
+        if self._is_stopped:
+            has_threads = self._abandoned or self._thread.is_alive()
+            if not has_threads:
+                return None
         return deadline
 
     def stop(self) -> None:
@@ -146,17 +156,19 @@ def _application_stack(thread: threading.Thread) -> str:
 
     def is_outer(place: tuple[FrameType, int]) -> bool:
         frame, _ = place
-        return f"{frame.f_globals.get('__name__')}.".startswith(_OUTER_MODULES)
+        module_name = frame.f_globals.get("__name__")
+        return f"{module_name}.".startswith(_OUTER_MODULES)
 
     innermost = sys._current_frames().get(thread.ident or 0)
     if innermost is None:
         return ""
-    places = reversed([*traceback.walk_stack(innermost)])
-    return "".join(traceback.StackSummary.extract(dropwhile(is_outer, places)).format())
+    outermost_first = reversed(list(traceback.walk_stack(innermost)))
+    summary = traceback.StackSummary.extract(dropwhile(is_outer, outermost_first))
+    return "".join(summary.format())
 
 
 def _take(claim: list[float]) -> bool:
-    """Empty a claim, and return whether this thread was the first to do so. It needs no lock, as `pop` is atomic."""
+    """Empty a claim, and return whether this thread was the first to do so. `pop` is atomic, so no lock is needed."""
     try:
         claim.pop()
     except IndexError:

@@ -1,4 +1,10 @@
-"""The writes of a leader: it feeds the executor from the `CommandQueue`, and follows its proposals into the log."""
+"""`Writes`, which connects the leader's `Executor` with the peer's `CommandQueue`.
+
+Requests go from the queue to the executor, which runs them in its own thread. The executor returns a `Proposal`: a log
+entry, and the responses to send once that entry is committed. `Writes` tracks each proposal until it is applied.
+
+A request is *local* if it comes from the leader's own process, and *remote* otherwise.
+"""
 
 from __future__ import annotations
 
@@ -32,8 +38,8 @@ from zmqraft.replicated.store.records import Store
 #: Seconds before a new executor starts after the log has refused a proposal.
 _RESTART_DELAY: Final = 0.02
 #: The `CommandQueue` keeps no message types, so an `Announce` is recognized by the start of its header.
-_ANNOUNCE_START: Final = header_start(Announce("", 0, b""))
-#: Stands in for the route of a remote command. The `CommandQueue` has the real one, and sends the reply.
+_ANNOUNCE_START: Final = header_start(Announce(member_id="", wall_us=0, manifest=b""))
+#: A placeholder for the route of a remote request. The `CommandQueue` keeps the real route, and sends the reply.
 _IN_QUEUE: Final = (b"", b"")
 
 
@@ -48,9 +54,9 @@ class Writes:
         # A proposal is in _proposed until the log has given it an index, and then in _appended until it is applied.
         self._proposed: deque[Proposal] = deque()
         self._appended: dict[int, Proposal] = {}
-        # The store after each proposal in _appended, by term and index.
+        # The store that results from each proposal in _appended, by term and log index.
         self._speculative: dict[tuple[int, int], Store] = {}
-        #: None from a refused proposal until _restart_at.
+        #: The current executor. After the log has refused a proposal, this is None until `_restart_at`.
         self.executor: Executor | None = None
         self._restart_at = math.inf
         self._start_executor()
@@ -84,10 +90,11 @@ class Writes:
         return self._restart_at
 
     def collect_appended(self) -> dict[tuple[int, int], Store]:
-        """Match proposals with their new log indexes. Runs in any thread.
+        """Move the proposals that the log has accepted to `_appended`, under their indexes. Runs in any thread.
 
         Returns:
-            The store after each entry that is not applied yet, by term and index, so the replica need not compute it.
+            The store after each entry that is not applied yet, by term and index. The replica can use these stores
+            instead of applying the entries again.
         """
         with self._lock:
             for index in self.queue.take_indexes():
@@ -123,7 +130,8 @@ class Writes:
     def on_refusal(self, disk_error: str | None) -> None:
         """Handle a proposal that the log has refused, as during a leadership transfer or on a full disk.
 
-        All later proposals were computed from its state. So they are discarded too, and a new executor runs the calls.
+        All later proposals were computed from the state after the refused one. So they are discarded too, and a new
+        executor runs their calls again. If the cause is a ``disk_error``, the calls are refused instead.
         """
         self._stop_executor()
         self._restart_at = self._leadership.services.now() + _RESTART_DELAY
@@ -141,7 +149,8 @@ class Writes:
         with self._lock:
             proposals = [*self._appended.values()]
             store = proposals[-1].store if proposals else self._leadership.replica.state.store
-        # The queue ignores an earlier executor, whose thread may still be running, by its generation.
+        # The thread of an earlier executor may still be running. The queue increments its generation at each refusal,
+        # and ignores an executor that passes an older generation.
         generation = self.queue.generation
         host = ExecutorHost(
             propose=partial(self._propose, generation),
@@ -163,7 +172,8 @@ class Writes:
         self.queue.executor = None
 
     def _hand_over(self, generation: int, successor: str) -> None:
-        # The log would refuse the proposal once the transfer has begun.
+        """Transfer the leadership to the successor that a proposal names, unless the log refuses that proposal."""
+        # Append the proposal first, because the log accepts no entries once the transfer has begun.
         self._leadership.handle.accept_proposals()
         if generation == self.queue.generation:
             self._leadership.transfer(successor)
@@ -171,17 +181,18 @@ class Writes:
     # --- the executor's thread ----------------------------------------------------------------------------------------
 
     def _refill(self, generation: int, inbox: deque[PendingRequest]) -> bool:
-        """Move the new requests into the inbox, and return whether there were any."""
+        """Move the new requests into the executor's inbox, and return whether the inbox has any requests."""
         for number, key, header, body, received_at in self.queue.take(generation):
             if key is not None:
                 request = self._decode_write(number, key, header, body)
-            # The body of a local request is its message id.
-            elif (local := self._leadership.local_requests.get(body)) is not None:
-                reply = partial(self._leadership.reply_locally, body)
-                request = PendingRequest(local.operation, local.caller, None, reply, 0)
             else:
-                self.queue.discard(number)
-                continue
+                # A local request has no caller key. It is not encoded, and its body is only its message id.
+                local = self._leadership.local_requests.get(body)
+                if local is None:  # The request already has a reply.
+                    self.queue.discard(number)
+                    continue
+                reply = partial(self._leadership.reply_locally, body)
+                request = PendingRequest(local.operation, local.caller, route=None, reply=reply, size=0)
             if request is not None:
                 request.number = number
                 self._leadership.budget.written_at[request.caller.key] = self._leadership.services.now()
@@ -191,7 +202,7 @@ class Writes:
         return bool(inbox)
 
     def _decode_write(self, number: int, key: bytes, header: bytes, body: bytes) -> PendingRequest | None:
-        """Return a remote request, or drop it."""
+        """Decode a remote request. If the caller's key does not permit it, drop the request and return None."""
         caller = self._leadership.handle.identify(key.decode())
         is_announce = header.startswith(_ANNOUNCE_START)
         role_min = KeyRole.PEER if is_announce else KeyRole.WRITER
@@ -202,14 +213,15 @@ class Writes:
         try:
             operation = decode_request(OBJECT_ANNOUNCE if is_announce else OBJECT_CALL, (header, body))
         except Exception as error:
-            # If any error escaped, a client with the secret could stop each leader in turn.
+            # Catch everything. An uncaught error stops the peer, so a crafted request could stop each leader in turn.
             self._leadership.count_dropped_soon("malformed message")
             operation = Undecodable(not_understood(error))
-        return PendingRequest(operation, caller, _IN_QUEUE, lambda _: None, 0)
+        return PendingRequest(operation, caller, route=_IN_QUEUE, reply=lambda _: None, size=0)
 
     def _propose(self, generation: int, proposal: Proposal) -> None:
         """Queue a proposal for the log."""
         replies = []
+        # The members whose calls are in this proposal. The leader tells them about the commit without delay.
         member_ids = []
         origin = proposal.store.origin
         for request, status, value in proposal.responses:
@@ -221,7 +233,8 @@ class Writes:
             if isinstance(request.operation, Commands) and request.operation.member_id is not None:
                 member_ids.append(request.operation.member_id.encode())
         with self._lock:
-            if not self.queue.propose(generation, proposal.payloads, member_ids, replies):
+            is_queued = self.queue.propose(generation, proposal.payloads, member_ids, replies)
+            if not is_queued:  # This executor has been replaced.
                 return
             self._proposed.append(proposal)
         if proposal.successor is not None:
