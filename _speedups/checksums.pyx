@@ -1,7 +1,11 @@
 # cython: language_level=3
 """CRC32C and the 4-byte entry checksums of index files. See the pure-Python fallback, storage/_checksums.py.
 
-Uses SSE 4.2 or ARMv8 CRC instructions where available, and slicing-by-8 tables otherwise. Import it through
+An entry's checksum covers its bytes, its index, its end offset and a *sync mark* from 0 to 2, which tells crash
+recovery what was durable before the entry. The low two bits hold the mark, and the other 30 come from the CRC. A *slot*
+is the place of a checksum in the file, and holds 0 if no checksum was stored.
+
+This module uses SSE 4.2 or ARMv8 CRC instructions where available, and slicing-by-8 tables otherwise. Import it through
 `zmqraft.storage.checksums`.
 """
 
@@ -118,7 +122,7 @@ cdef extern from *:
     uint32_t zr_crc(uint32_t crc, const unsigned char *data, size_t size) noexcept nogil
     void zr_crc_choose(int hardware) noexcept
 
-zr_crc_choose(1)
+zr_crc_choose(hardware=1)
 
 
 def _choose(hardware):
@@ -126,13 +130,20 @@ def _choose(hardware):
     zr_crc_choose(1 if hardware else 0)
 
 
-cdef object _far = 1 << 62
+cdef enum:
+    # The bits of a checksum that hold the sync mark, and the one value of those bits that is not a mark.
+    MARK_BITS = 3
+    INVALID_MARK = 3
+
+# An exclusive upper bound for indexes, so that C arithmetic on them cannot overflow.
+cdef object _INDEX_LIMIT = 1 << 62
 # The largest offset in the table of an index file.
 cdef int64_t OFFSET_MAX = 0xFFFFFFFF
 
 
 cdef inline uint32_t slot_value(uint32_t crc, uint64_t index, uint64_t end, uint32_t mark) noexcept nogil:
     """Return an entry's checksum, given the CRC of its bytes before the final inversion."""
+    # The index and the end offset, in little-endian order.
     cdef unsigned char[12] place
     cdef int byte
     for byte in range(8):
@@ -140,10 +151,20 @@ cdef inline uint32_t slot_value(uint32_t crc, uint64_t index, uint64_t end, uint
     for byte in range(4):
         place[8 + byte] = <unsigned char> (end >> (8 * byte))
     crc = zr_crc(crc, place, 12) ^ <uint32_t> 0xFFFFFFFF
-    if mark:
-        crc ^= <uint32_t> 0xA5A5A5A4 if mark == 1 else <uint32_t> 0x5A5A5A58
-    crc = crc & <uint32_t> 0xFFFFFFFC | mark
-    return crc if crc else 4
+    # These masks spread the mark over all bits, so that a corrupt mark is detected.
+    if mark == 1:
+        crc ^= <uint32_t> 0xA5A5A5A4
+    elif mark != 0:
+        crc ^= <uint32_t> 0x5A5A5A58
+    crc = (crc & <uint32_t> 0xFFFFFFFC) | mark
+    if crc == 0:
+        return 4  # 0 would mean "no checksum". This is the next value with the same mark.
+    return crc
+
+
+cdef inline bint is_checksum(uint32_t slot) noexcept nogil:
+    """Return whether a slot is not empty, and has a valid mark."""
+    return slot != 0 and (slot & MARK_BITS) != INVALID_MARK
 
 
 cdef uint32_t entry_checksum(
@@ -153,6 +174,7 @@ cdef uint32_t entry_checksum(
 
 
 cdef int hold(data, Py_buffer *view) except -1:
+    """Get the buffer of ``data``, which the caller must release. Raises TypeError unless it is contiguous bytes."""
     try:
         PyObject_GetBuffer(data, view, PyBUF_SIMPLE)
     except BufferError as error:
@@ -193,8 +215,8 @@ def checksum_bytes(batch, base, mark):
     cdef Py_ssize_t position
     cdef const unsigned char *data
     cdef unsigned char *slot
-    cdef uint64_t shift, start, end
-    cdef uint32_t value, first
+    cdef uint64_t base_offset, start, end
+    cdef uint32_t value, entry_mark
     cdef bytes table
     if not isinstance(batch, EntryBatch):
         raise TypeError(f"expected an EntryBatch, not {type(batch).__name__}")
@@ -205,16 +227,16 @@ def checksum_bytes(batch, base, mark):
         raise ValueError(f"a mark must be 0 to 2, not {shown(mark)}")
     if not 0 <= base <= OFFSET_MAX - batch_size(entries):
         raise ValueError(f"{batch_size(entries)} bytes after offset {shown(base)} end beyond {OFFSET_MAX}")
-    shift = base
-    first = mark
+    base_offset = base
+    entry_mark = mark
     table = PyBytes_FromStringAndSize(NULL, 4 * entries.count)
     slot = <unsigned char *> PyBytes_AS_STRING(table)
     data = entries.start
     start = 0
     for position in range(entries.count):
         end = entries.offsets[position + 1] - entries.offsets[0]
-        value = entry_checksum(data + start, end - start, entries.first_index + position, end + shift, first)
-        first = 0
+        value = entry_checksum(data + start, end - start, entries.first_index + position, end + base_offset, entry_mark)
+        entry_mark = 0
         slot[0] = value & 0xFF
         slot[1] = (value >> 8) & 0xFF
         slot[2] = (value >> 16) & 0xFF
@@ -243,48 +265,57 @@ def count_matching(first_index, data, ends, slots, low, high):
         ValueError: A position is out of range.
     """
     cdef Py_buffer bytes_view, ends_view, slots_view
-    cdef const uint32_t *end_of
-    cdef const uint32_t *slot_of
-    cdef const unsigned char *bytes_of
-    cdef Py_ssize_t first, last, position
-    cdef int64_t base, start, end, size
+    cdef Py_ssize_t first, last, count
     cdef uint64_t index
-    cdef uint32_t value
     for table in (ends, slots):
         if not isinstance(table, array) or table.typecode != "I":
             raise TypeError(f"a table must be an array of type I, not {shown(table)}")
-    first_index, low, high = PyNumber_Index(first_index), PyNumber_Index(low), PyNumber_Index(high)
-    if not (0 <= low <= high <= len(ends) and high - low <= len(slots) and 0 <= first_index < _far):
+    first_index = PyNumber_Index(first_index)
+    low = PyNumber_Index(low)
+    high = PyNumber_Index(high)
+    cdef bint is_in_tables = 0 <= low <= high <= len(ends) and high - low <= len(slots)
+    if not (is_in_tables and 0 <= first_index < _INDEX_LIMIT):
         raise ValueError(f"positions {shown(low)} to {shown(high)} are not in tables of {len(ends)} and {len(slots)}")
-    first, last, index = low, high, first_index
+    first = low
+    last = high
+    index = first_index
     hold(data, &bytes_view)
     try:
         PyObject_GetBuffer(ends, &ends_view, PyBUF_SIMPLE)
         try:
             PyObject_GetBuffer(slots, &slots_view, PyBUF_SIMPLE)
-            end_of = <const uint32_t *> ends_view.buf
-            slot_of = <const uint32_t *> slots_view.buf
-            bytes_of = <const unsigned char *> bytes_view.buf
-            size = bytes_view.len
-            base = start = end_of[first - 1] if first else 0
-            for position in range(first, last):
-                end = end_of[position]
-                if not start <= end <= base + size:
-                    last = position
-                    break
-                value = slot_of[position - first]
-                if value == 0 or value & 3 == 3 or value != entry_checksum(
-                    bytes_of + (start - base), end - start, index + position, end, value & 3
-                ):
-                    last = position
-                    break
-                start = end
+            count = count_matching_in(
+                index, &bytes_view, <const uint32_t *> ends_view.buf, <const uint32_t *> slots_view.buf, first, last
+            )
             PyBuffer_Release(&slots_view)
         finally:
             PyBuffer_Release(&ends_view)
     finally:
         PyBuffer_Release(&bytes_view)
-    return last - first
+    return count
+
+
+cdef Py_ssize_t count_matching_in(
+    uint64_t first_index, Py_buffer *data, const uint32_t *ends, const uint32_t *slots, Py_ssize_t low, Py_ssize_t high
+) noexcept:
+    """The loop of `count_matching`, which describes the arguments and has validated them."""
+    cdef const unsigned char *entry
+    # The offset in the file at which ``data`` begins.
+    cdef int64_t base = ends[low - 1] if low else 0
+    cdef int64_t start = base
+    cdef int64_t end
+    cdef uint32_t stored
+    cdef Py_ssize_t position
+    for position in range(low, high):
+        end = ends[position]
+        stored = slots[position - low]
+        if not start <= end <= base + data.len or not is_checksum(stored):
+            return position - low
+        entry = <const unsigned char *> data.buf + (start - base)
+        if stored != entry_checksum(entry, end - start, first_index + position, end, stored & MARK_BITS):
+            return position - low
+        start = end
+    return high - low
 
 
 def find_end(index, data, start, low, high, step, slot):
@@ -308,20 +339,31 @@ def find_end(index, data, start, low, high, step, slot):
     cdef Py_buffer view
     cdef uint64_t entry_index
     cdef int64_t begin, end, stop, stride, done
-    cdef uint32_t crc = <uint32_t> 0xFFFFFFFF, wanted
+    cdef uint32_t crc = <uint32_t> 0xFFFFFFFF
+    cdef uint32_t wanted
     cdef bint found = False
-    index, start, step = PyNumber_Index(index), PyNumber_Index(start), PyNumber_Index(step)
-    low, high, slot = PyNumber_Index(low), PyNumber_Index(high), PyNumber_Index(slot)
-    if not (0 <= index < _far and 0 <= start <= low <= OFFSET_MAX and step >= 1 and 0 <= slot <= OFFSET_MAX):
+    index = PyNumber_Index(index)
+    start = PyNumber_Index(start)
+    step = PyNumber_Index(step)
+    low = PyNumber_Index(low)
+    high = PyNumber_Index(high)
+    slot = PyNumber_Index(slot)
+    cdef bint are_offsets_valid = 0 <= start <= low <= OFFSET_MAX and step >= 1
+    if not (are_offsets_valid and 0 <= index < _INDEX_LIMIT and 0 <= slot <= OFFSET_MAX):
         raise ValueError(f"entry {shown(index)} cannot begin at {shown(start)} and end at {shown(low)} or later")
     hold(data, &view)
-    begin, end, stride, wanted, entry_index = start, low, min(step, OFFSET_MAX), slot, index
+    begin = start
+    end = low
+    stride = min(step, OFFSET_MAX)
+    wanted = slot
+    entry_index = index
     stop = max(min(high, begin + view.len + 1, OFFSET_MAX), 0)
+    # `crc` covers the bytes up to the offset `done`, so each candidate adds only its new bytes.
     done = begin
-    while wanted and wanted & 3 != 3 and end < stop:
+    while is_checksum(wanted) and end < stop:
         crc = zr_crc(crc, <const unsigned char *> view.buf + (done - begin), end - done)
         done = end
-        if slot_value(crc, entry_index, end, wanted & 3) == wanted:
+        if slot_value(crc, entry_index, end, wanted & MARK_BITS) == wanted:
             found = True
             break
         end += stride

@@ -1,8 +1,16 @@
 # cython: language_level=3, cdivision=True
 """Replicates and commits entries without the GIL, so that a busy application does not delay writes.
 
-The loop stands in for the Python engine while the cluster is *steady*: the leader is known, and only updates, calls,
-reads, entries and acknowledgments arrive. For anything else, it *leaves*, and the engine continues.
+The *engine* (`Engine`) is the Python implementation of a peer, and the *host* (`Host`) runs it in iterations. The
+commit loop runs those iterations in place of the engine while the cluster is *steady*: the leader is known, and only
+the messages below arrive. For anything else, the loop *leaves*, which means that the engine continues.
+
+- An *append* is an AppendEntries request. A *commit notice* carries only the leader's commit index.
+- An *update* is a client's data for a new entry.
+- A *command* is a request that an exclusive state machine runs on its *executor* thread, which then proposes entries.
+- A *read* is a query to the state machine, or a request for the read index. queues.pyx explains commands and reads.
+
+Requests arrive on the peer's ROUTER socket. The leader sends to each follower on a *link*, which is a DEALER socket.
 
 The engine is the specification, so read `Host.begin` and `Host.finish` first. Where a docstring here says "like", the
 two must behave the same. The simulator checks that the traces with and without the loop are equal.
@@ -10,10 +18,11 @@ two must behave the same. The simulator checks that the traces with and without 
 The rules:
 
 1. `_load` copies the engine's state. From then until `leave`, the loop owns that state and the end of the log. One
-   thread runs both, so there are no locks, except inside the queues to other threads.
+   thread runs both the loop and the engine, so there are no locks, except inside the queues to other threads.
 2. A step that cannot do all of its work returns False, at a point where the engine can finish the iteration without
    repeating or losing an effect. So the loop never rejects, drops or retries anything.
-3. `publish` writes the copied state back, and `leave` also hands over unfinished work. The queues are shared.
+3. `publish` writes the copied state back, and `leave` also hands over unfinished work. The queues need no handover,
+   because the loop and the engine share them.
 4. A follower acknowledges an entry, and a leader counts its own copy, only after the sync. A failed write or sync
    stops the peer.
 5. The loop leaves at every deadline of the engine, at least twice per second. So a leader whose Python threads are
@@ -22,7 +31,7 @@ The rules:
 An iteration has these steps. `_begin` runs the first two, and `_finish` the others.
 
     step       follower                             leader
-    receive    check appends and commit notices     count acknowledgments; take updates, calls and reads
+    receive    check appends and commit notices     count acknowledgments; take updates, commands and reads
     begin      write the entries                    release replies; propose a batch, and send it
     persist    sync                                 write and sync
     conclude   acknowledge; submit entries          release replies; submit entries; send the rest
@@ -48,21 +57,23 @@ from zmqraft._speedups.frames cimport (
     store_uint,
     table_item,
 )
-from zmqraft._speedups.log_index cimport BatchBuilder, EntryBatch, copy_batch, entry_term
+from zmqraft._speedups.log_index cimport ENTRY_GOOD, BatchBuilder, EntryBatch, copy_batch, entry_term
 from zmqraft._speedups.loop_io cimport LINKS_MAX, ROUTER, LoopIo, Message
 from zmqraft._speedups.queues cimport (
-    CALL_ADDED,
-    CALL_FRAMES,
-    CALL_IDENTITY,
-    CALL_MESSAGE_ID,
+    RELEASE_DONE,
+    RELEASE_NOT_COMMITTED,
+    REQUEST_ADDED,
+    REQUEST_FRAMES,
+    REQUEST_IDENTITY,
+    REQUEST_MESSAGE_ID,
     ApplyQueue,
     CommandQueue,
-    QueuedCall,
     QueuedProposal,
+    QueuedRequest,
     Read,
     ReadQueue,
-    free_call,
     free_read,
+    free_request,
 )
 from zmqraft._speedups.request_index cimport RequestIndex
 from zmqraft._speedups.router cimport IDENTITY_SIZE_MAX, Acknowledgement, ReplyQueue, RequestReader, pack_index
@@ -80,12 +91,19 @@ cdef enum:
     LOADED_SIZE_MAX = 2 * 1024 * 1024
     # The number of updates that an iteration reads, so that a flood cannot delay heartbeats.
     UPDATES_PER_ITERATION = 4096
-    # The pending reads of one key from which its further ones go to the engine, which enforces the key's budget.
+    # Once a client's public key has this many pending reads, its further reads go to the engine, which enforces the
+    # key's read budget.
     KEY_READS_MAX = 64
+    # The size of the longest message id that the loop accepts from a leader.
     MESSAGE_ID_SIZE_MAX = 3
+    # The frames that a leader sends before the entries of an append.
+    APPEND_HEADER_FRAMES = 8
+    # The result of `decode` for a frame that is not an integer.
+    INVALID = -1
 
-# Copies of the window in remote_peer.py, `EntryType.STATE`, `KeyRole`, and the marks in checksum_segment.py. A compiled
-# module cannot import those layers, so tests/unit/test_fallbacks.py compares the values.
+# Copies of `WINDOW` in remote_peer.py (the number of appends in flight to one follower), `EntryType.STATE`, `KeyRole`,
+# and the sync marks in checksum_segment.py. A compiled module cannot import those layers, so
+# tests/unit/test_fallbacks.py compares the values.
 cdef enum:
     WINDOW = 2
     STATE = 0
@@ -110,6 +128,7 @@ cdef enum:
     ENTRIES
 
 cdef enum:
+    # The last frame of a commit notice, which follows TERM.
     NOTICE_COMMIT_INDEX = 6
     # The first frame after the secret in a client's request.
     PAYLOAD = 4
@@ -125,16 +144,23 @@ cdef int64_t INTEGER_MAX = constants.INTEGER_MAX
 cdef int64_t MESSAGE_ID_COUNT = constants.PEER_MESSAGE_ID_MAX + 1
 cdef Py_ssize_t APPEND_SIZE_MAX = constants.PACKED_APPEND_SIZE_MAX
 cdef Py_ssize_t ECHOED_ID_SIZE_MAX = constants.ECHOED_ID_SIZE_MAX
-# A step of the wall clock above this many seconds is left to `WallClock`.
+# If the wall clock jumps by more than this many seconds, the loop leaves, so that `WallClock` handles the jump.
 cdef double CLOCK_STEP_MAX = 1.0
 
-# A span does not own its bytes. This keeps them alive, even while the interpreter shuts down.
+# A `Span` does not own its bytes. This list keeps the constants alive, even while the interpreter shuts down.
 cdef list CONSTANTS = [*vars(constants).values()]
-cdef Span APPEND = span_of(constants.APPEND_ENTRIES), PACKED_APPEND = span_of(constants.PACKED_APPEND)
-cdef Span NOTICE = span_of(constants.COMMIT_NOTICE), NOTICE_ID = span_of(b"\0"), SUCCESS = span_of(b"\x01")
-cdef Span UPDATE = span_of(constants.REQUEST_UPDATE), UPDATES = span_of(constants.UPDATES)
-cdef Span APPLY = span_of(constants.APPLY), QUERY = span_of(constants.QUERY)
-cdef Span CALL = span_of(constants.OBJECT_CALL), OBJECT_QUERY = span_of(constants.OBJECT_QUERY)
+cdef Span APPEND = span_of(constants.APPEND_ENTRIES)
+cdef Span PACKED_APPEND = span_of(constants.PACKED_APPEND)
+cdef Span NOTICE = span_of(constants.COMMIT_NOTICE)
+cdef Span NOTICE_ID = span_of(b"\0")
+cdef Span SUCCESS = span_of(b"\x01")
+cdef Span UPDATE = span_of(constants.REQUEST_UPDATE)
+cdef Span UPDATES = span_of(constants.UPDATES)
+cdef Span APPLY = span_of(constants.APPLY)
+cdef Span QUERY = span_of(constants.QUERY)
+# The message types of an exclusive state machine.
+cdef Span COMMAND = span_of(constants.OBJECT_CALL)
+cdef Span EXCLUSIVE_QUERY = span_of(constants.OBJECT_QUERY)
 cdef Span READ_INDEX = span_of(constants.READ_INDEX)
 
 
@@ -145,7 +171,7 @@ cdef Span READ_INDEX = span_of(constants.READ_INDEX)
 cdef struct LoopConfig:
     double election_min, election_max, heartbeat, heartbeat_slot, commit_notice, heartbeat_timeout
     double stall, accept_after, write_window, transfer_time, bandwidth_ttl, measure_interval
-    # The range of valid request ids around the wall clock, or infinity.
+    # How far the timestamp of a request id may be behind and ahead of the wall clock. Infinite if ids never expire.
     double id_age_max, id_lead_max
     double background_size_min
     Py_ssize_t entry_size_max, message_size_max, append_size_min, batch_size_min, fragment_size_min
@@ -178,10 +204,14 @@ cdef struct Follower:
     int64_t message_count, send_seq
     Py_ssize_t append_size, append_size_max
     double deadline, measure_at, round_trip, latency, replied_at, large_reply_at
-    # What has happened since the last `publish`, and in this iteration.
-    bint has_changed, has_replied, was_sent_to
+    # Whether a field has changed since the last `publish`.
+    bint has_changed
+    # Whether the follower has replied since `_load`.
+    bint has_replied
+    # Whether the leader has sent the follower a message in this iteration.
+    bint was_sent_to
 
-# What the engine's metrics and timers must learn of, in order.
+# The loop records events, and `publish` reports them in order to the engine's metrics and timers.
 cdef enum EventKind:
     PROPOSED
     COMMITTED
@@ -228,11 +258,13 @@ cdef inline Span encode(ShortFrame *target, uint64_t value) noexcept nogil:
 
 
 cdef inline int64_t decode(Span frame) noexcept nogil:
-    """Return the integer in a frame, or -1 if it is invalid."""
+    """Return the integer in a frame, or INVALID."""
     if not 1 <= frame.size <= 8:
-        return -1
+        return INVALID
     cdef uint64_t value = load_uint(frame.start, frame.size)
-    return <int64_t> value if value <= <uint64_t> INTEGER_MAX else -1
+    if value > <uint64_t> INTEGER_MAX:
+        return INVALID
+    return <int64_t> value
 
 
 cdef bytes frame_of(uint64_t value):
@@ -241,7 +273,10 @@ cdef bytes frame_of(uint64_t value):
 
 
 cdef double quorum_value(double *values, int count) noexcept nogil:
-    """Return the highest value that a majority has reached. Indexes are exact, because they are below 2**53."""
+    """Return the highest value that a majority has reached. This sorts ``values`` in place, by insertion.
+
+    The values are times, indexes or read numbers. A double holds the integers exactly, because they are below 2**53.
+    """
     cdef int position, other
     for position in range(1, count):
         other = position
@@ -259,14 +294,18 @@ cdef class CommitLoop:
         host: The `Host`.
         config: The fields of `LoopConfig`.
         io: The `LoopIo`.
-        is_stepped: Whether `begin` returns after the first half of each iteration, as the simulator needs it.
+        is_stepped: Whether `begin` returns after the first half of each iteration. The simulator needs this.
     """
 
     cdef object _host, _engine, _raft, _apply_inline
     cdef LoopIo _io
     cdef ApplyQueue _applier
     cdef LoopConfig _config
-    cdef bint _is_stepped, _is_inline, _is_exclusive
+    cdef bint _is_stepped
+    # Whether the state machine applies entries on the peer's own thread, instead of the applier thread.
+    cdef bint _is_inline
+    # Whether the state machine is exclusive: clients send it commands instead of updates.
+    cdef bint _is_exclusive
     # The message type of the state machine's queries.
     cdef Span _query_type
     #: Whether the loop owns the state.
@@ -283,27 +322,32 @@ cdef class CommitLoop:
     cdef list _span_owners
     cdef Span _secret, _leader_id, _term_frame
 
-    # The entries from _tail_index on, which are all that the loop may have to send or to submit.
+    # The *tail* is a copy of the entries from _tail_index on. It has every entry that the loop may send or submit.
     cdef BatchBuilder _tail
     cdef int64_t _tail_index
     cdef TailFile _file
-    # The last index that the engine's log knows, and the number of writes after it.
+    # The last index that `publish` has passed to the engine's log, and the number of writes since then.
     cdef int64_t _published_index, _write_count
     # Holds one table of offsets or checksums at a time.
     cdef uint8_t *_scratch
     cdef Py_ssize_t _scratch_size
-    # What the log was doing, if an exception comes from there.
+    # Set during a write or a sync, so that `_fail` can tell whether an exception came from the log.
     cdef bint _is_writing, _is_syncing
 
     # When the loop must wake up, and when the engine's next timer is due.
     cdef double _deadline, _engine_deadline
     # From this time on, every iteration belongs to the engine.
     cdef double _expires_at
-    # From this time on, the host runs its maintenance if `_progress` has changed since the last one.
+    # From this time on, the loop leaves for the host's periodic maintenance, but only if `_progress` differs from
+    # _maintained_progress, which is its value at the last maintenance.
     cdef double _maintenance_at
     cdef int64_t _maintained_progress
-    # The clocks when this iteration woke up, their expected difference, and when it had received its messages.
-    cdef double _now, _wall_seconds, _clock_offset, _started_at
+    # The monotonic clock and the wall clock when this iteration woke up. _now is -INFINITY before the first iteration.
+    cdef double _now, _wall_seconds
+    # The expected difference between the wall clock and the monotonic clock.
+    cdef double _clock_offset
+    # When this iteration had received its messages.
+    cdef double _started_at
     cdef Event _events[EVENTS_MAX]
     cdef int _event_count
 
@@ -328,27 +372,39 @@ cdef class CommitLoop:
     cdef int _index_read_count
     # Whether clients have so few unread replies that the loop may send more without backpressure.
     cdef bint _is_unread_low
-    # The state of `Raft.begin_read`, and the number of the oldest read that waits in the engine, or 0.
+    # The state of `Raft.begin_read`. Each read gets a *read number*, which only later appends carry. The read is
+    # confirmed once a quorum has acknowledged such an append.
     cdef bint _has_sent_append
-    cdef int64_t _newest_read, _oldest_read
+    cdef int64_t _newest_read
+    # The number of the oldest read that waits in the engine, or 0 if there is none.
+    cdef int64_t _oldest_read
     # For the metrics: the reads served since `publish`, and the index of the last COMMITTED event.
     cdef int64_t _read_count, _recorded_index
     cdef double _quorum_until, _stalled_at
-    # The last index that a reader's request has seen, and until when the write of that entry makes read budgets apply.
+    # The state of `_is_budget_active`: the last index at its previous call, and until when the log counts as busy.
     cdef int64_t _budgeted_index
     cdef double _budgeted_until
+    # A queue of the batches from _unapplied_start up to, but not including, _unapplied_end. It does not wrap around.
     cdef UnappliedBatch _unapplied[2 * EVENTS_MAX]
     cdef int _unapplied_start, _unapplied_end
-    # The background sync: its last index, or 0, and its deadline. Also the bytes that no sync covers yet.
-    cdef int64_t _sync_index, _unsynced_size
+    # The last index of the sync that the engine runs in the background, or 0 if there is none, and its deadline.
+    cdef int64_t _sync_index
     cdef double _sync_deadline
+    # The bytes that the leader has written, and that no sync covers yet.
+    cdef int64_t _unsynced_size
 
     def __init__(self, host, dict config not None, LoopIo io not None, bint is_stepped):
-        self._host, self._engine, self._raft = host, host.engine, host.engine.raft
-        self._config, self._io, self._is_stepped = config, io, is_stepped
-        self._applier, self._apply_inline = host.apply_queue, host.apply_inline
-        self._is_inline, self._is_exclusive = host.machine.is_inline, host.machine.is_exclusive
-        self._query_type = OBJECT_QUERY if self._is_exclusive else QUERY
+        self._host = host
+        self._engine = host.engine
+        self._raft = host.engine.raft
+        self._config = config
+        self._io = io
+        self._is_stepped = is_stepped
+        self._applier = host.apply_queue
+        self._apply_inline = host.apply_inline
+        self._is_inline = host.machine.is_inline
+        self._is_exclusive = host.machine.is_exclusive
+        self._query_type = EXCLUSIVE_QUERY if self._is_exclusive else QUERY
 
     def __dealloc__(self):
         free(self._scratch)
@@ -359,7 +415,8 @@ cdef class CommitLoop:
         """Run iterations for as long as possible, loading the engine's state first if necessary.
 
         Returns:
-            True if the first half of an iteration is done. Otherwise the engine must begin one, and the loop has left.
+            True if the first half of an iteration is done, so that the caller must finish the iteration. False if the
+            loop has left, and the engine must begin the next iteration.
         """
         cdef bint has_begun = False
         if not self.is_active and not self._load():
@@ -367,8 +424,8 @@ cdef class CommitLoop:
         try:
             with nogil:
                 while self._begin():
-                    has_begun = self._is_stepped or not self._finish()
-                    if has_begun:
+                    if self._is_stepped or not self._finish():
+                        has_begun = True
                         break
         except BaseException as error:
             self._fail(error)
@@ -380,7 +437,7 @@ cdef class CommitLoop:
         return has_begun
 
     def finish(self):
-        """Run the second half of a stepped iteration. Return False if the engine must, and the loop has left."""
+        """Run the second half of a stepped iteration. Return False if the loop has left that to the engine."""
         cdef bint has_finished = False
         try:
             has_finished = self.is_active and self._finish()
@@ -404,39 +461,61 @@ cdef class CommitLoop:
 
     cdef bint _begin(self) except -1 nogil:
         """Wait for work, and run the steps "receive" and "begin", like `Host.begin`."""
-        cdef int position
         if not self._io.wait(self._deadline):
             return False
-        cdef double now = self._io.now(), wall_seconds = self._io.wall_seconds()
-        if (
-            now >= self._expires_at
-            or now > self._deadline + self._config.stall
-            or fabs(wall_seconds - now - self._clock_offset) > CLOCK_STEP_MAX
-            or self._event_count + EVENTS_PER_ITERATION > EVENTS_MAX
-            or self._unapplied_end == 2 * EVENTS_MAX
-            or self._tail.used() > TAIL_SIZE_MAX
-        ):
+        cdef double now = self._io.now()
+        cdef double wall_seconds = self._io.wall_seconds()
+        if not self._is_on_schedule(now, wall_seconds) or self._is_out_of_room():
             return False
-        self._now, self._wall_seconds = now, wall_seconds
+        self._now = now
+        self._wall_seconds = wall_seconds
         if not self._receive(now):
             return False
         self._on_applied(self._applier.get_applied_index())
-        self._started_at = now = self._io.now()
+        now = self._io.now()
+        self._started_at = now
         if self._is_engine_due(now):
             return False
-        if not self._is_leader:
-            return self._write()
+        if self._is_leader:
+            return self._begin_as_leader(now)
+        return self._write()
+
+    cdef inline bint _is_on_schedule(self, double now, double wall_seconds) noexcept nogil:
+        """Return False if the loop's time is up, the thread woke up much too late, or the wall clock has jumped."""
+        cdef bint has_stalled = now > self._deadline + self._config.stall
+        cdef bint has_clock_jumped = fabs(wall_seconds - now - self._clock_offset) > CLOCK_STEP_MAX
+        return not (now >= self._expires_at or has_stalled or has_clock_jumped)
+
+    cdef inline bint _is_out_of_room(self) noexcept nogil:
+        """Return whether one of the loop's buffers is too full for another iteration."""
+        return (
+            self._event_count + EVENTS_PER_ITERATION > EVENTS_MAX
+            or self._unapplied_end == 2 * EVENTS_MAX
+            or self._tail.used() > TAIL_SIZE_MAX
+        )
+
+    cdef inline bint _begin_as_leader(self, double now) except -1 nogil:
+        """Run the leader's step "begin"."""
+        cdef int position
         for position in range(self._follower_count):
             self._followers[position].was_sent_to = False
         if self._reads is not None and self._reads.needs_stamp():
             self._reads.stamp_reads(self._begin_read(), self.commit_index)
-        return self._release_replies() and self._accept_proposals() and self._check_quorum(now) and self._propose(now)
+        if not self._release_replies():
+            return False
+        if not self._accept_proposals():
+            return False
+        if not self._check_quorum(now):
+            return False
+        return self._propose(now)
 
     cdef bint _finish(self) except -1 nogil:
         """Run the steps "persist" and "conclude", like `Host.finish`."""
         cdef double now = self._io.now()
         cdef bint is_slow = now - self._started_at > min(self._config.stall, self._config.election_min / 2)
-        if is_slow or self._is_engine_due(now) or not self._persist(now):
+        if is_slow or self._is_engine_due(now):
+            return False
+        if not self._persist(now):
             return False
         return self._conclude(self._io.now())
 
@@ -463,7 +542,7 @@ cdef class CommitLoop:
         self._serve_index_reads()
         if not self._submit():
             return False
-        self._send_acknowledgments()  # An inline state machine has just applied more updates.
+        self._send_acknowledgments()  # Again, because an inline state machine applies updates during `_submit`.
         cdef bint is_maintenance_due = now >= self._maintenance_at and self._progress() != self._maintained_progress
         if is_maintenance_due or self._needs_preallocation():
             return False
@@ -521,8 +600,11 @@ cdef class CommitLoop:
         return True
 
     cdef bint _is_authentic(self, Message *message) noexcept nogil:
-        cdef Py_ssize_t position, size = 0
+        """Return whether a request has the secret and a valid message id, and is certainly within the size limit."""
+        cdef Py_ssize_t size = 0
+        cdef Py_ssize_t position
         for position in range(message.count):
+            # An upper bound: `RequestReader.drain` counts each frame as at least the size of the smallest entry.
             size += message.frames[position].size + ENTRY_HEADER_SIZE + 1
         return (
             message.count > SECRET
@@ -534,10 +616,34 @@ cdef class CommitLoop:
     # --- the follower -------------------------------------------------------------------------------------------------
 
     cdef bint _on_leader_request(self, Message *message, double now) except -1 nogil:
-        """Handle a request on the connection that the engine has already accepted from the leader of this term."""
+        """Handle an append or a commit notice. Return False if the engine must decide on the request."""
         cdef Span *frames = message.frames
         cdef int64_t commit_index
-        if not (
+        if not self._is_from_leader(message):
+            return False
+        if is_equal(frames[TYPE], NOTICE):
+            if message.count != NOTICE_COMMIT_INDEX + 1:
+                return False
+            commit_index = decode(frames[NOTICE_COMMIT_INDEX])
+            if commit_index == INVALID:
+                return False
+        else:
+            if message.count <= COMMIT_INDEX:
+                return False
+            commit_index = decode(frames[COMMIT_INDEX])
+            if commit_index == INVALID:
+                return False
+            if not self._on_append(frames, entry_frame_count=message.count - ENTRIES):
+                return False
+        self._leader_contact_at = now
+        self._election_at = now + self._election_timeout + self._timeout_extension
+        self.commit_index = max(self.commit_index, min(commit_index, self._verified_index))
+        return True
+
+    cdef inline bint _is_from_leader(self, Message *message) noexcept nogil:
+        """Return whether a request is of this term, and uses the leader's connection that the engine has accepted."""
+        cdef Span *frames = message.frames
+        return (
             message.count > NOTICE_COMMIT_INDEX
             and message.role >= ROLE_PEER
             and message.is_reported
@@ -545,71 +651,65 @@ cdef class CommitLoop:
             and frames[MESSAGE_ID].size <= MESSAGE_ID_SIZE_MAX
             and is_equal(frames[LEADER_ID], self._leader_id)
             and is_equal(frames[TERM], self._term_frame)
-        ):
-            return False
-        if is_equal(frames[TYPE], NOTICE):
-            commit_index = decode(frames[NOTICE_COMMIT_INDEX]) if message.count == NOTICE_COMMIT_INDEX + 1 else -1
-            if commit_index < 0:
-                return False
-        else:
-            commit_index = decode(frames[COMMIT_INDEX]) if message.count > COMMIT_INDEX else -1
-            if commit_index < 0 or not self._on_append(frames, message.count - ENTRIES):
-                return False
-        self._leader_contact_at = now
-        self._election_at = now + self._election_timeout + self._timeout_extension
-        self.commit_index = max(self.commit_index, min(commit_index, self._verified_index))
-        return True
+        )
 
     cdef bint _on_append(self, Span *frames, int entry_frame_count) except -1 nogil:
         """Accept a heartbeat, or entries that continue the log (figure 2 of the Raft paper, AppendEntries)."""
         cdef Span message_id = frames[MESSAGE_ID]
-        cdef Py_ssize_t count = self._tail.count
-        cdef bint is_valid
-        if (
-            decode(frames[PREV_INDEX]) != self._last_index
-            or not is_equal(frames[PREV_TERM], self._term_frame)
-            or is_equal(message_id, span_in(&self._last_message_id))
-            or self._acknowledgment_count == ACKNOWLEDGMENTS_MAX
-        ):
+        cdef Py_ssize_t count_before = self._tail.count
+        if decode(frames[PREV_INDEX]) != self._last_index or not is_equal(frames[PREV_TERM], self._term_frame):
             return False
-        if is_equal(frames[TYPE], APPEND):
-            is_valid = entry_frame_count == 0 or (entry_frame_count == 1 and self._add_entry(frames[ENTRIES]))
-        else:
-            is_valid = is_equal(frames[TYPE], PACKED_APPEND) and entry_frame_count == 2
-            is_valid = is_valid and self._add_packed(frames[ENTRIES], frames[ENTRIES + 1])
+        cdef bint is_retransmitted = is_equal(message_id, span_in(&self._last_message_id))
+        if is_retransmitted or self._acknowledgment_count == ACKNOWLEDGMENTS_MAX:
+            return False
+        cdef bint is_valid = self._add_entries(frames, entry_frame_count)
         if not is_valid or self._tail_index + self._tail.count > INTEGER_MAX:
-            self._tail.count = count
+            self._tail.count = count_before  # Remove the entries that were already added.
             return False
-        self._verified_index = self._last_index = self._tail_index + self._tail.count - 1
+        self._last_index = self._tail_index + self._tail.count - 1
+        self._verified_index = self._last_index
         copy_into(&self._last_message_id, message_id)
         self._acknowledgments[self._acknowledgment_count] = self._last_message_id
         self._acknowledgment_count += 1
         return True
 
+    cdef inline bint _add_entries(self, Span *frames, int entry_frame_count) except -1 nogil:
+        """Add the entries of an append to the tail. After False, the caller must remove those that were added."""
+        if is_equal(frames[TYPE], APPEND):
+            if entry_frame_count == 0:  # A heartbeat.
+                return True
+            if entry_frame_count == 1:
+                return self._add_entry(frames[ENTRIES])
+        elif is_equal(frames[TYPE], PACKED_APPEND) and entry_frame_count == 2:
+            return self._add_packed(table=frames[ENTRIES], data=frames[ENTRIES + 1])
+        return False
+
     cdef bint _add_packed(self, Span table, Span data) except -1 nogil:
-        cdef Py_ssize_t position, start = 0, end
+        """Add the concatenated entries in ``data`` to the tail. ``table`` has their end offsets, of 4 bytes each."""
+        cdef Py_ssize_t start = 0
+        cdef Py_ssize_t position, end
         for position in range(table.size // 4):
             end = table_item(table, position)
-            if not (start < end <= data.size and self._add_entry(Span(data.start + start, end - start))):
+            if not start < end <= data.size:
+                return False
+            if not self._add_entry(Span(data.start + start, end - start)):
                 return False
             start = end
         return table.size % 4 == 0 and start == data.size
 
     cdef bint _add_entry(self, Span entry) except -1 nogil:
         """Add an entry to the tail, if it is an update of the current term."""
-        return (
-            entry.size > ENTRY_HEADER_SIZE
-            and entry.start[ENTRY_TYPE_OFFSET] == STATE
-            and entry_term(entry.start) == <uint64_t> self._term
-            and self._tail.add_frame(entry.start, entry.size) == 0
-        )
+        if entry.size <= ENTRY_HEADER_SIZE:
+            return False
+        if entry.start[ENTRY_TYPE_OFFSET] != STATE or entry_term(entry.start) != <uint64_t> self._term:
+            return False
+        return self._tail.add_frame(entry.start, entry.size) == ENTRY_GOOD
 
     # --- the leader: requests -----------------------------------------------------------------------------------------
 
     cdef bint _on_client_request(self, Message *message, double now) except -1 nogil:
-        """Queue a read, a call or an update. Return False if the engine must decide on it."""
+        """Queue a read, a command or an update. Return False if the engine must decide on the request."""
         cdef Span *frames = message.frames
-        cdef Span call[CALL_FRAMES]
         if not message.is_from_known_client:
             return False
         if is_equal(frames[TYPE], self._query_type) or is_equal(frames[TYPE], READ_INDEX):
@@ -617,68 +717,103 @@ cdef class CommitLoop:
         if message.role < ROLE_WRITER:
             return False
         if self._is_exclusive:
-            if not (is_equal(frames[TYPE], CALL) and message.count == PAYLOAD + 2 and self._is_unread_low):
-                return False
-            call[:] = [frames[IDENTITY], frames[MESSAGE_ID], message.key, frames[PAYLOAD], frames[PAYLOAD + 1]]
-            return self._commands is not None and self._commands.add_call(call, now) == CALL_ADDED
+            return self._on_command(message, now)
+        return self._on_update(message)
+
+    cdef inline bint _on_command(self, Message *message, double now) except -1 nogil:
+        """Queue a command, which has a header and a body, for the executor."""
+        cdef Span *frames = message.frames
+        cdef Span command[REQUEST_FRAMES]
+        if not is_equal(frames[TYPE], COMMAND) or message.count != PAYLOAD + 2:
+            return False
+        if not self._is_unread_low or self._commands is None:
+            return False
+        command[:] = [frames[IDENTITY], frames[MESSAGE_ID], message.key, frames[PAYLOAD], frames[PAYLOAD + 1]]
+        return self._commands.add_command(command, now) == REQUEST_ADDED
+
+    cdef inline bint _on_update(self, Message *message) except -1 nogil:
+        """Add one update, or a message with several, to the next batch."""
+        cdef Span *frames = message.frames
         if frames[IDENTITY].size > IDENTITY_SIZE_MAX:
             return False
         self._limit_updates()
         if is_equal(frames[TYPE], UPDATES) or is_equal(frames[TYPE], APPLY):
-            return message.count == PAYLOAD + 2 and self._reader.offer_many(frames, True)
-        return (
-            is_equal(frames[TYPE], UPDATE)
-            and message.count == PAYLOAD + 1
-            and self._reader.offer_one(frames[IDENTITY], frames[MESSAGE_ID], frames[SECRET], frames[PAYLOAD])
-        )
+            if message.count != PAYLOAD + 2:
+                return False
+            return self._reader.offer_many(frames, stops_early=True)
+        if not is_equal(frames[TYPE], UPDATE) or message.count != PAYLOAD + 1:
+            return False
+        return self._reader.offer_one(frames[IDENTITY], frames[MESSAGE_ID], frames[SECRET], frames[PAYLOAD])
 
     cdef bint _on_read(self, Message *message, double now) except -1 nogil:
-        """Begin a query, a refresh, or a ReadIndex request; see `Engine.queue_read` and `ClientRequests._add_read`."""
+        """Begin a query or a ReadIndex request. Return False if the engine must decide on the request."""
         cdef Span *frames = message.frames
-        cdef Span read[CALL_FRAMES]
-        cdef IndexRead *item = &self._index_reads[self._index_read_count]
-        cdef Py_ssize_t count_max = KEY_READS_MAX if message.key.size else INTEGER_MAX
         if message.role < ROLE_READER or self._io.has_waiting_reads or not self._is_unread_low:
             return False
-        # The query worker charges a key for its queries. Only the engine charges a reader for its other reads.
-        if message.role == ROLE_READER and not (message.count == PAYLOAD + 2 and frames[PAYLOAD + 1].size):
-            if self._last_index != self._budgeted_index:
-                self._budgeted_index, self._budgeted_until = self._last_index, now + self._config.write_window
-            if now < self._budgeted_until:
+        # The query worker charges a query with a body to the read budget of the sender's key. Only the engine can
+        # charge a reader's other reads, so the engine must get them while budgets apply.
+        cdef bint has_body = message.count == PAYLOAD + 2 and frames[PAYLOAD + 1].size != 0
+        if message.role == ROLE_READER and not has_body:
+            if self._is_budget_active(now):
                 return False
         if is_equal(frames[TYPE], self._query_type):
-            if message.count != PAYLOAD + 2 or self._reads is None or not self._reads.is_query(frames[PAYLOAD]):
-                return False
-            read[:] = [frames[IDENTITY], frames[MESSAGE_ID], message.key, frames[PAYLOAD], frames[PAYLOAD + 1]]
-            # If the queue declines, the engine begins the same read number.
-            return self._reads.add_read(read, self._begin_read(), self.commit_index, now, count_max) == CALL_ADDED
-        if (
-            message.count != PAYLOAD
-            or self._oldest_read
-            or self._index_read_count == INDEX_READS_MAX
-            or max(frames[IDENTITY].size, frames[MESSAGE_ID].size) > <Py_ssize_t> sizeof(item.identity.data)
-        ):
+            return self._on_query(message, now)
+        return self._on_index_read(message)
+
+    cdef inline bint _is_budget_active(self, double now) noexcept nogil:
+        """Return whether read budgets may apply: for `write_window` seconds after this method has seen a new entry."""
+        if self._last_index != self._budgeted_index:
+            self._budgeted_index = self._last_index
+            self._budgeted_until = now + self._config.write_window
+        return now < self._budgeted_until
+
+    cdef inline bint _on_query(self, Message *message, double now) except -1 nogil:
+        """Queue a query, which has a header and a body, for the state machine; see `Engine.queue_read`."""
+        cdef Span *frames = message.frames
+        cdef Span read[REQUEST_FRAMES]
+        cdef Py_ssize_t count_max = KEY_READS_MAX if message.key.size else INTEGER_MAX
+        if message.count != PAYLOAD + 2 or self._reads is None:
+            return False
+        if not self._reads.is_query(frames[PAYLOAD]):
+            return False
+        read[:] = [frames[IDENTITY], frames[MESSAGE_ID], message.key, frames[PAYLOAD], frames[PAYLOAD + 1]]
+        # Beginning the read is harmless if the queue declines it: the engine then gets the same read number.
+        cdef int64_t number = self._begin_read()
+        return self._reads.add_read(read, number, self.commit_index, now, count_max) == REQUEST_ADDED
+
+    cdef inline bint _on_index_read(self, Message *message) noexcept nogil:
+        """Keep a ReadIndex request until a quorum confirms it; see `ClientRequests._add_read`."""
+        cdef Span *frames = message.frames
+        cdef IndexRead *item = &self._index_reads[self._index_read_count]
+        if message.count != PAYLOAD:
+            return False
+        if self._oldest_read != 0 or self._index_read_count == INDEX_READS_MAX:
+            return False
+        if max(frames[IDENTITY].size, frames[MESSAGE_ID].size) > <Py_ssize_t> sizeof(item.identity.data):
             return False
         copy_into(&item.identity, frames[IDENTITY])
         copy_into(&item.message_id, frames[MESSAGE_ID])
-        item.number, item.index = self._begin_read(), self.commit_index
+        item.number = self._begin_read()
+        item.index = self.commit_index
         self._index_read_count += 1
         return True
 
     cdef int64_t _begin_read(self) noexcept nogil:
         """Return the read number that a quorum must acknowledge to confirm a new read, like `Raft.begin_read`."""
+        # Reads share a number until an append is sent. An append from before a read must not confirm that read.
         self._newest_read += self._has_sent_append
         self._has_sent_append = False
         return self._newest_read
 
     cdef void _limit_updates(self) noexcept nogil:
-        """Let the reader take the updates that `ClientRequests` would accept, judging by the local clock alone."""
+        """Limit the `RequestReader` to updates that `ClientRequests` would accept, judging by the local clock alone."""
         cdef double expired_until = self._reader.index.forgotten
+        cdef Py_ssize_t waiting_count_max = min(self._config.uncommitted_count_max, self._config.overload_count_min)
         self._reader.set_limits(
-            max(self._wall_seconds - self._config.id_age_max, expired_until),
-            self._wall_seconds + self._config.id_lead_max,
-            min(self._config.uncommitted_count_max, self._config.overload_count_min) - self._reader.waiting.live_count,
-            self._config.uncommitted_size_max // 2 - self._reader.waiting.size,
+            after_seconds=max(self._wall_seconds - self._config.id_age_max, expired_until),
+            before_seconds=self._wall_seconds + self._config.id_lead_max,
+            count_max=waiting_count_max - self._reader.waiting.live_count,
+            size_max=self._config.uncommitted_size_max // 2 - self._reader.waiting.size,
         )
 
     cdef bint _accept_proposals(self) except -1 nogil:
@@ -700,6 +835,7 @@ cdef class CommitLoop:
         return True
 
     cdef bint _can_accept(self, QueuedProposal *proposal) noexcept nogil:
+        """Return whether a proposal has entries of valid sizes, and the limits on uncommitted entries leave room."""
         cdef Py_ssize_t position
         for position in range(proposal.payloads.count):
             if not 0 < proposal.payloads.spans[position].size <= self._config.entry_size_max:
@@ -718,40 +854,53 @@ cdef class CommitLoop:
             follower = &self._followers[position]
             if is_equal(follower.id, member_id):
                 if follower.awaited_index <= follower.commit_sent < index:
+                    # The entry may be committed already, so cancel the delay of a scheduled notice.
                     follower.notice_at -= self._config.commit_notice
                 follower.awaited_index = max(follower.awaited_index, index)
                 follower.has_changed = True
 
     cdef bint _release_replies(self) except -1 nogil:
-        """Send the replies to the committed calls. Large ones belong to the engine, which tracks their memory."""
-        cdef QueuedCall call
-        cdef Span identity, message_id
-        cdef int result = 1
-        cdef Py_ssize_t size_max = self._config.reply_size_max if self._is_unread_low else 0
-        while self._commands is not None and result > 0:
-            result = self._commands.release_call(self.commit_index, size_max, &call)
-            if result > 0:
-                identity, message_id = call.frames.spans[CALL_IDENTITY], call.frames.spans[CALL_MESSAGE_ID]
-                try:
-                    if identity.size:
-                        self._reply(identity, message_id, call.reply.spans[0])
-                finally:
-                    free_call(&call)
-        if result >= 0 and self._reads is not None:
+        """Reply to committed commands and confirmed reads. Return False if the engine must send a reply."""
+        if not self._release_commands():
+            return False
+        if self._reads is not None:
             self._release_reads()
-        return result >= 0
+        return True
+
+    cdef inline bint _release_commands(self) except -1 nogil:
+        """Reply to committed commands. Return False at a large reply, because only the engine tracks their memory."""
+        cdef QueuedRequest command
+        cdef Span identity, message_id
+        cdef int result
+        # While clients have many unread replies, every reply counts as large.
+        cdef Py_ssize_t size_max = self._config.reply_size_max if self._is_unread_low else 0
+        while self._commands is not None:
+            result = self._commands.release_command(self.commit_index, size_max, &command)
+            if result != RELEASE_DONE:
+                return result == RELEASE_NOT_COMMITTED
+            identity = command.frames.spans[REQUEST_IDENTITY]
+            message_id = command.frames.spans[REQUEST_MESSAGE_ID]
+            try:
+                if identity.size:  # A command from this process has no identity, and gets no reply from here.
+                    self._reply(identity, message_id, command.reply.spans[0])
+            finally:
+                free_request(&command)
+        return True
 
     cdef int _release_reads(self) except -1 nogil:
         """Reply to confirmed reads, like `Engine.take_confirmed_reads`. Large and local replies need the GIL."""
         cdef Span identity, message_id, reply
+        cdef bint is_remote
         cdef Read *item
         self._reads.release_reads(self._confirmed_read(), &item)
         try:
             while item is not NULL:
-                identity, message_id = item.call.frames.spans[CALL_IDENTITY], item.call.frames.spans[CALL_MESSAGE_ID]
-                reply = item.call.reply.spans[0]
+                identity = item.request.frames.spans[REQUEST_IDENTITY]
+                message_id = item.request.frames.spans[REQUEST_MESSAGE_ID]
+                reply = item.request.reply.spans[0]
                 self._read_count += 1
-                if identity.size and reply.size < self._config.reply_size_max and self._is_unread_low:
+                is_remote = identity.size != 0
+                if is_remote and reply.size < self._config.reply_size_max and self._is_unread_low:
                     self._reply(identity, message_id, reply)
                 else:
                     self._io.touch_router()
@@ -768,7 +917,10 @@ cdef class CommitLoop:
         """Reply to the ReadIndex requests that a quorum has confirmed, like `ClientRequests.serve_reads`."""
         cdef IndexRead *item = &self._index_reads[0]
         cdef ShortFrame index
-        cdef int64_t confirmed = self._confirmed_read() if self._index_read_count else 0
+        if self._index_read_count == 0:
+            return 0
+        cdef int64_t confirmed = self._confirmed_read()
+        # `item` stays at the start of the array, and the remaining requests move up to it.
         while self._index_read_count and item.number <= confirmed:
             self._reply(span_in(&item.identity), span_in(&item.message_id), encode(&index, item.index))
             self._read_count += 1
@@ -779,7 +931,7 @@ cdef class CommitLoop:
     cdef int _reply(self, Span identity, Span message_id, Span reply) except -1 nogil:
         cdef Span frames[3]
         frames[:] = [identity, message_id, reply]
-        return self._io.send(ROUTER, frames, 3, True)
+        return self._io.send(ROUTER, frames, count=3, keep=True)
 
     cdef double _accept_deadline(self) noexcept nogil:
         """Return when the oldest unapplied batch needs its "accepted" replies, and forget the applied batches."""
@@ -794,13 +946,16 @@ cdef class CommitLoop:
     cdef bint _propose(self, double now) except -1 nogil:
         """Append the next batch, and send entries before they are written (thesis §10.2.1)."""
         cdef int64_t first_new = self._last_index + 1
-        cdef Py_ssize_t count = self._reader.batch.count if self._can_send() else 0
+        cdef Py_ssize_t count = 0
         cdef Follower *follower
         cdef int position
+        if self._can_send():
+            count = self._reader.batch.count
         if count:
             self._tail.extend(self._reader.batch.data, self._reader.batch.offsets, count)
             self._last_index += count
         if not self._can_replicate(now, first_new):
+            # Take the entries back. They are still in the reader's batch, so the engine proposes them.
             self._tail.count -= count
             self._last_index -= count
             return False
@@ -812,53 +967,73 @@ cdef class CommitLoop:
             self._unapplied_end += 1
         for position in range(self._follower_count):
             follower = &self._followers[position]
-            if follower.is_replicating and follower.has_capacity and follower.next <= self._last_index:
+            if self._is_ready_for_entries(follower):
                 self._send_append(position, self._append_end(follower, first_new), now)
         return True
 
     cdef int _remember_ids(self, int64_t first_index) except -1 nogil:
-        """Deduplicate against the new entries until the log has indexed them."""
+        """Record the request ids of the new entries, so that duplicates are found before the log has indexed them."""
         cdef int64_t index
         for index in range(first_index, self._last_index + 1):
             self._reader.unindexed.insert_c(self._entries(index, index).start, index)
         return 0
 
     cdef bint _can_send(self) noexcept nogil:
-        """Return whether a link has capacity. Until then, updates accumulate, so that they share one sync."""
+        """Return whether some follower has room for an append, or there are no followers.
+
+        While no follower has room, updates accumulate, so that they share one sync.
+        """
         cdef int position
         for position in range(self._follower_count):
             if self._followers[position].has_capacity:
                 return True
         return self._follower_count == 0
 
+    cdef inline bint _is_ready_for_entries(self, Follower *follower) noexcept nogil:
+        """Return whether a follower lacks entries, and the loop may send it an append now."""
+        return follower.is_replicating and follower.has_capacity and follower.next <= self._last_index
+
     cdef inline int64_t _append_end(self, Follower *follower, int64_t first_new) noexcept nogil:
-        """Return the last index of the next append. It has either written or unwritten entries, never both."""
-        return self._last_index if follower.next >= first_new else first_new - 1
+        """Return the last index of the next append to a follower.
+
+        The entries from ``first_new`` on are not written yet. An append never mixes them with written entries.
+        """
+        if follower.next >= first_new:
+            return self._last_index
+        return first_new - 1
 
     cdef bint _can_replicate(self, double now, int64_t first_new) noexcept nogil:
         """Return whether the next append to each follower certainly fits into one unfragmented message."""
         cdef Follower *follower
         cdef Py_ssize_t size, size_max
         cdef int64_t last
+        cdef bint is_too_large
         cdef int position
         for position in range(self._follower_count):
             follower = &self._followers[position]
-            if not (follower.is_replicating and follower.has_capacity and follower.next <= self._last_index):
+            if not self._is_ready_for_entries(follower):
                 continue
             last = self._append_end(follower, first_new)
             size = self._entries(follower.next, last).size
             size_max = max(self._config.append_size_min, min(follower.append_size, follower.append_size_max))
-            # From half of the limit on, the log's cache may return fewer entries than fit.
-            if last > follower.next and (size > size_max if follower.next >= first_new else 2 * size >= size_max):
+            if follower.next >= first_new:
+                is_too_large = size > size_max
+            else:
+                # The engine would read these entries from the log's cache. From half of the limit on, the cache may
+                # return fewer entries than fit, and the engine would then send a shorter append than the loop.
+                is_too_large = 2 * size >= size_max
+            # This limit does not apply to a single entry.
+            if is_too_large and last > follower.next:
                 return False
             if size > self._append_size(follower, now):
                 return False
         return True
 
     cdef inline Py_ssize_t _append_size(self, Follower *follower, double now) noexcept nogil:
-        """Return the follower's message size, unless the bandwidth estimate has expired."""
-        cdef bint has_expired = now > follower.large_reply_at + self._config.bandwidth_ttl
-        return self._config.fragment_size_min if has_expired else follower.append_size
+        """Return the size limit of a message to a follower. It is the minimum once the bandwidth estimate expires."""
+        if now > follower.large_reply_at + self._config.bandwidth_ttl:
+            return self._config.fragment_size_min
+        return follower.append_size
 
     cdef int _send_remaining(self, double now) except -1 nogil:
         """Send what else is due: entries, heartbeats and commit notices; see `Raft.message_to`."""
@@ -899,23 +1074,29 @@ cdef class CommitLoop:
         )
         self._reserve_scratch(4 * count)
         self._on_sent(follower, request)
+        return self._transmit(position, &request, entries)
 
+    cdef inline int _transmit(self, int position, Append *request, Span entries) except -1 nogil:
+        """Encode an append, and send it. The scratch buffer must have room for the offsets of its entries."""
+        cdef Py_ssize_t count = request.last_index - request.prev_index
         cdef ShortFrame message_id, prev_index, commit_index
-        cdef Span frames[10]
-        frames[:] = [
-            encode(&message_id, request.message_id),
-            PACKED_APPEND if count > 1 else APPEND,
-            self._secret,
-            self._leader_id,
-            self._term_frame,
-            encode(&prev_index, request.prev_index),
-            self._term_frame,
-            encode(&commit_index, request.commit_index),
-            self._offset_table(request.prev_index + 1, last_index, 0) if count > 1 else entries,
-            entries,
-        ]
-        # After the 8 frames of the header, a single entry takes one frame, and packed entries take two.
-        return self._io.send(position, frames, 8 + <int> min(count, 2), True)
+        cdef Span frames[APPEND_HEADER_FRAMES + 2]
+        cdef int frame_count = APPEND_HEADER_FRAMES
+        frames[0] = encode(&message_id, request.message_id)
+        frames[1] = PACKED_APPEND if count > 1 else APPEND
+        frames[2] = self._secret
+        frames[3] = self._leader_id
+        frames[4] = self._term_frame
+        frames[5] = encode(&prev_index, request.prev_index)
+        frames[6] = self._term_frame  # The previous term. `_load_peer` has checked that it is the current term.
+        frames[7] = encode(&commit_index, request.commit_index)
+        if count > 1:
+            frames[frame_count] = self._offset_table(request.prev_index + 1, request.last_index, base=0)
+            frame_count += 1
+        if count > 0:
+            frames[frame_count] = entries
+            frame_count += 1
+        return self._io.send(position, frames, frame_count, keep=True)
 
     cdef void _on_sent(self, Follower *follower, Append request) noexcept nogil:
         """Record an append as in flight, like `Progress.record_sent` and `RemotePeer.request`."""
@@ -924,9 +1105,13 @@ cdef class CommitLoop:
         follower.requests[follower.request_count] = request
         follower.request_count += 1
         follower.has_capacity = follower.request_count < WINDOW
-        follower.next, follower.read_sent, follower.notice_at = request.last_index + 1, request.read, INFINITY
+        follower.next = request.last_index + 1
+        follower.read_sent = request.read
+        follower.notice_at = INFINITY
         follower.send_seq += 1
-        follower.has_changed = follower.was_sent_to = self._has_sent_append = True
+        follower.has_changed = True
+        follower.was_sent_to = True
+        self._has_sent_append = True
 
     cdef int _maybe_send_notice(self, int position, double now) except -1 nogil:
         """Send the commit index if no append has carried it in time; see `Progress.maybe_notify_commit`."""
@@ -937,18 +1122,25 @@ cdef class CommitLoop:
         follower.has_changed = True
         if follower.notice_at == INFINITY:
             follower.notice_at = now + self._config.commit_notice
-        if now < follower.notice_at and follower.awaited_index <= follower.commit_sent:
+        cdef bint is_awaited = follower.awaited_index > follower.commit_sent
+        if now < follower.notice_at and not is_awaited:
             return 0
-        follower.notice_at, follower.commit_sent, follower.was_sent_to = INFINITY, commit_index, True
+        follower.notice_at = INFINITY
+        follower.commit_sent = commit_index
+        follower.was_sent_to = True
         cdef ShortFrame number
         cdef Span frames[6]
         frames[:] = [NOTICE_ID, NOTICE, self._secret, self._leader_id, self._term_frame, encode(&number, commit_index)]
-        return self._io.send(position, frames, 6, False)
+        return self._io.send(position, frames, count=6, keep=False)
 
     cdef bint _on_reply(self, Follower *follower, Message *message, double now) noexcept nogil:
-        """Handle the timely success of a request in flight, which also acknowledges the earlier one."""
+        """Handle a follower's successful reply to an append in flight. It also acknowledges any earlier append.
+
+        Return False for any other reply, and for a reply after a long silence.
+        """
         cdef ShortFrame number
-        cdef int count
+        cdef Append request
+        cdef int position
         if not (
             message.count == REPLY_FRAMES
             and is_equal(message.frames[REPLY_TERM], self._term_frame)
@@ -956,10 +1148,11 @@ cdef class CommitLoop:
             and now - follower.last_contact <= self._config.election_min
         ):
             return False
-        for count in range(1, follower.request_count + 1):
-            if is_equal(message.frames[REPLY_MESSAGE_ID], encode(&number, follower.requests[count - 1].message_id)):
-                self._on_success(follower, follower.requests[count - 1], now)
-                self._close_requests(follower, count, now)
+        for position in range(follower.request_count):
+            request = follower.requests[position]
+            if is_equal(message.frames[REPLY_MESSAGE_ID], encode(&number, request.message_id)):
+                self._on_success(follower, request, now)
+                self._close_requests(follower, count=position + 1, now=now)
                 return True
         return False
 
@@ -970,20 +1163,26 @@ cdef class CommitLoop:
         follower.read_acknowledged = request.read
         follower.commit_sent = max(follower.commit_sent, min(request.commit_index, request.last_index))
         follower.match = max(follower.match, request.last_index)
-        follower.has_changed = follower.has_replied = True
+        follower.has_changed = True
+        follower.has_replied = True
         self._maybe_commit()
 
     cdef void _close_requests(self, Follower *follower, int count, double now) noexcept nogil:
         """Remove the ``count`` oldest appends as acknowledged, like `RemotePeer.close_requests`."""
         cdef Append oldest = follower.requests[0]
         if now >= follower.measure_at:
-            follower.round_trip, follower.measure_at = now - oldest.sent_at, now + self._config.measure_interval
+            follower.round_trip = now - oldest.sent_at
+            follower.measure_at = now + self._config.measure_interval
         if 2 * oldest.size > self._config.fragment_size_min:
             self._adapt(follower, oldest, now)
+        # WINDOW is 2, so at most the second append remains.
         follower.requests[0] = follower.requests[1]
         follower.request_count -= count
         follower.has_capacity = True
-        follower.deadline = now + follower.requests[0].timeout if follower.request_count else INFINITY
+        if follower.request_count:
+            follower.deadline = now + follower.requests[0].timeout
+        else:
+            follower.deadline = INFINITY
 
     cdef void _adapt(self, Follower *follower, Append request, double now) noexcept nogil:
         """Adapt the message size to the bandwidth; see `RemotePeer._adapt`."""
@@ -998,11 +1197,16 @@ cdef class CommitLoop:
         follower.replied_at = now
 
     cdef inline double _heartbeat_deadline(self, double now) noexcept nogil:
+        """Return the time one heartbeat interval from now, rounded up to a multiple of `heartbeat_slot`."""
         return ceil((now + self._config.heartbeat) / self._config.heartbeat_slot) * self._config.heartbeat_slot
 
     cdef double _next_heartbeat(self, double now) noexcept nogil:
-        """Join another follower's earlier heartbeat, so that all heartbeats converge on one wake-up."""
-        cdef double due = self._heartbeat_deadline(now), earliest = now + self._config.heartbeat / 2
+        """Return when a follower that has just replied needs its next heartbeat.
+
+        If another heartbeat is due a little earlier, return that time, so that all heartbeats converge on one wake-up.
+        """
+        cdef double due = self._heartbeat_deadline(now)
+        cdef double earliest = now + self._config.heartbeat / 2
         cdef int position
         for position in range(self._follower_count):
             if earliest < self._followers[position].heartbeat_at < due:
@@ -1024,7 +1228,7 @@ cdef class CommitLoop:
         self.commit_index = max(self.commit_index, <int64_t> quorum_value(matches, self._follower_count + 1))
 
     cdef bint _has_confirmed_read(self) noexcept nogil:
-        """Return whether a majority has confirmed the oldest read, which the engine then serves (thesis §6.4)."""
+        """Return whether a majority has confirmed the oldest read that waits in the engine (thesis §6.4)."""
         return 0 < self._oldest_read <= self._confirmed_read()
 
     cdef int64_t _confirmed_read(self) noexcept nogil:
@@ -1052,12 +1256,16 @@ cdef class CommitLoop:
     # --- the log ------------------------------------------------------------------------------------------------------
 
     cdef inline const uint64_t *_offsets(self, int64_t index) noexcept nogil:
+        """Return the address of an entry's start offset in the tail. The next item is the entry's end offset."""
         return self._tail.offsets + (index - self._tail_index)
 
     cdef Span _entries(self, int64_t first, int64_t last) noexcept nogil:
+        """Return the bytes of the entries from ``first`` to ``last``. They are valid until the tail grows."""
         if first > last:
             return Span(NULL, 0)
-        return Span(self._tail.data + self._offsets(first)[0], self._offsets(last)[1] - self._offsets(first)[0])
+        cdef uint64_t start = self._offsets(first)[0]
+        cdef uint64_t end = self._offsets(last)[1]
+        return Span(self._tail.data + start, end - start)
 
     cdef EntryBatch _copy_entries(self, int64_t first, int64_t last):
         if first > last:
@@ -1071,12 +1279,17 @@ cdef class CommitLoop:
             if grown is NULL:
                 with gil:
                     raise MemoryError()
-            self._scratch, self._scratch_size = grown, 2 * size
+            self._scratch = grown
+            self._scratch_size = 2 * size
         return 0
 
     cdef Span _offset_table(self, int64_t first, int64_t last, int64_t base) noexcept nogil:
-        """Return the end offsets of entries that begin at ``base``. They are in the scratch, which must be reserved."""
-        cdef Py_ssize_t position, count = last + 1 - first
+        """Return the table of the end offsets of entries, if the first entry starts at the offset ``base``.
+
+        The table is in the scratch buffer, so call `_reserve_scratch` first.
+        """
+        cdef Py_ssize_t count = last + 1 - first
+        cdef Py_ssize_t position
         cdef const uint64_t *offsets = self._offsets(first)
         cdef uint8_t *table = self._scratch
         for position in range(count):
@@ -1084,8 +1297,12 @@ cdef class CommitLoop:
         return Span(table, 4 * count)
 
     cdef Span _checksums(self, int64_t first, int64_t last, int64_t end, uint32_t mark) noexcept nogil:
-        """Return the checksums of entries that follow the offset ``end``, in the scratch. The first has the mark."""
-        cdef Py_ssize_t position, count = last + 1 - first
+        """Return the table of the checksums of entries, for a file whose data so far ends at the offset ``end``.
+
+        Only the first entry gets the sync mark. The table is in the scratch buffer, so call `_reserve_scratch` first.
+        """
+        cdef Py_ssize_t count = last + 1 - first
+        cdef Py_ssize_t position
         cdef uint8_t *table = self._scratch
         cdef Span entry
         for position in range(count):
@@ -1095,34 +1312,50 @@ cdef class CommitLoop:
             mark = MARK_NONE
         return Span(table, 4 * count)
 
+    cdef inline uint32_t _sync_mark(self) noexcept nogil:
+        """Return the sync mark of the next entry, which tells crash recovery what was durable before that entry."""
+        if self._file.is_dirty:
+            return MARK_NONE
+        if self._file.is_syncing:
+            return MARK_SYNCING
+        return MARK_DURABLE
+
     cdef bint _write(self) except -1 nogil:
         """Write the new entries if they fit into the file: data, checksums, and then offsets; see `IndexFile.write`."""
-        cdef int64_t first = self._written_index + 1, last = self._last_index, count = last + 1 - first
+        cdef int64_t first = self._written_index + 1
+        cdef int64_t last = self._last_index
+        cdef int64_t count = last + 1 - first
         cdef Span data = self._entries(first, last)
         cdef TailFile *file = &self._file
         if count == 0:
             return True
         if file.entry_count + count > file.capacity or file.data_size + data.size > file.data_size_max:
             return False
-        cdef uint32_t mark = MARK_NONE if file.is_dirty else MARK_SYNCING if file.is_syncing else MARK_DURABLE
+        cdef uint32_t mark = self._sync_mark()
         self._reserve_scratch(4 * count)
-        self._is_writing = file.is_dirty = True
+        self._is_writing = True
+        file.is_dirty = True
         self._io.write(data, file.data_offset + file.data_size)
-        self._io.write(self._checksums(first, last, file.data_size, mark), file.checksums_offset + 4 * file.entry_count)
-        self._io.write(self._offset_table(first, last, file.data_size), file.table_offset + 4 * file.entry_count)
+        # Both tables use the scratch buffer, so the first must be written before the second is built.
+        cdef Span table = self._checksums(first, last, file.data_size, mark)
+        self._io.write(table, file.checksums_offset + 4 * file.entry_count)
+        table = self._offset_table(first, last, file.data_size)
+        self._io.write(table, file.table_offset + 4 * file.entry_count)
         self._is_writing = False
         file.entry_count += count
         file.data_size += data.size
         self._written_index = last
         self._write_count += 1
-        self._unsynced_size += data.size if self._is_leader else 0
+        if self._is_leader:
+            self._unsynced_size += data.size
         self.entry_count += count
         return True
 
     cdef bint _persist(self, double now) except -1 nogil:
         """Write the entries, and sync them unless a background sync is running.
 
-        The engine takes over for a full file or a large batch, which it syncs in the background, or after a slow sync.
+        Return False if the engine must take over: the file is full, the batch is so large that it must be synced in
+        the background, or the sync was slow.
         """
         if not self._write():
             return False
@@ -1132,14 +1365,17 @@ cdef class CommitLoop:
             return False
         self._is_syncing = True
         self._io.sync()
-        self._is_syncing = self._file.is_dirty = False
-        self._synced_index, self._unsynced_size = self._written_index, 0
+        self._is_syncing = False
+        self._file.is_dirty = False
+        self._synced_index = self._written_index
+        self._unsynced_size = 0
         if self._is_leader:
             self._maybe_commit()
         cdef double synced_at = self._io.now()
-        self._record(Event(SYNCED, synced_at, synced_at - now, 0, 0))
-        if synced_at - self._started_at > self._config.election_min / 2:
-            self._record(Event(SLOW_WRITE, synced_at, synced_at - self._started_at, 0, 0))
+        self._record(Event(kind=SYNCED, now=synced_at, seconds=synced_at - now, first_index=0, last_index=0))
+        cdef double busy_seconds = synced_at - self._started_at
+        if busy_seconds > self._config.election_min / 2:
+            self._record(Event(kind=SLOW_WRITE, now=synced_at, seconds=busy_seconds, first_index=0, last_index=0))
             return False
         return True
 
@@ -1147,20 +1383,26 @@ cdef class CommitLoop:
         """Return whether the log needs more space or its next file, like `FileLog.needs_preallocation`."""
         cdef TailFile *file = &self._file
         cdef int64_t available = file.allocated - file.data_size
-        return file.entry_count >= file.spare_count or (
-            available < (file.allocation_size + 3) // 4
-            and available * file.entry_count < (file.capacity - file.entry_count) * file.data_size
-        )
+        if file.entry_count >= file.spare_count:
+            return True
+        if available >= (file.allocation_size + 3) // 4:
+            return False
+        # Little space is left. Is it less than the remaining entries need, at the average size of the entries so far?
+        return available * file.entry_count < (file.capacity - file.entry_count) * file.data_size
 
     # --- applying and acknowledging -----------------------------------------------------------------------------------
 
     cdef bint _submit(self) except -1 nogil:
-        """Pass the committed entries to the state machine. Only an inline one needs the GIL."""
-        cdef int64_t first = self._submitted_index + 1, last = min(self.commit_index, self._synced_index)
+        """Pass the committed entries to the state machine. Only an inline state machine needs the GIL."""
+        cdef int64_t first = self._submitted_index + 1
+        cdef int64_t last = min(self.commit_index, self._synced_index)
         cdef Span entries = self._entries(first, last)
         cdef bint may_continue
-        if first > last or (not self._is_inline and self._applier.get_size() >= self._config.apply_queue_size_max):
+        if first > last:
             return True
+        if not self._is_inline and self._applier.get_size() >= self._config.apply_queue_size_max:
+            return True  # The applier is behind, so a later iteration submits the entries.
+        # The engine may split this many entries into several batches.
         if last > first and 2 * entries.size >= self._config.apply_size_max:
             return False
         self._submitted_index = last
@@ -1174,23 +1416,41 @@ cdef class CommitLoop:
 
     cdef int _on_applied(self, int64_t index) except -1 nogil:
         if index > self._applied_index:
-            self._reader.waiting.answer(self._applied_index + 1, index, self._replies, True)
+            self._reader.waiting.answer(self._applied_index + 1, index, self._replies, is_applied=True)
             self._applied_index = index
         return 0
 
     cdef int _send_acknowledgments(self) except -1 nogil:
         """Reply to the leader's appends, which must be durable by now, and to the updates that are applied."""
-        cdef Acknowledgement *update
+        self._acknowledge_appends()
+        self._acknowledge_updates()
+        # Python code sends the replies that contain results of the state machine.
+        if self._reader.waiting.has_due:
+            self._io.touch_router()
+            with gil:
+                self._host.send_results()
+                self._is_unread_low = self._engine.unread.is_low
+        return 0
+
+    cdef inline int _acknowledge_appends(self) except -1 nogil:
         cdef ShortFrame *message_id
-        cdef uint8_t index[9]
         cdef Span frames[4]
-        cdef Py_ssize_t position, count = self._acknowledgment_count
+        cdef Py_ssize_t count = self._acknowledgment_count
+        cdef Py_ssize_t position
         self._acknowledgment_count = 0
         for position in range(count):
             message_id = &self._acknowledgments[position]
             frames[:] = [self._leader_identity, span_in(message_id), self._term_frame, SUCCESS]
-            self._io.send(ROUTER, frames, 4, True)
-        count, self._replies.count = self._replies.count, 0
+            self._io.send(ROUTER, frames, count=4, keep=True)
+        return 0
+
+    cdef inline int _acknowledge_updates(self) except -1 nogil:
+        cdef Acknowledgement *update
+        cdef uint8_t index[9]
+        cdef Span frames[4]
+        cdef Py_ssize_t count = self._replies.count
+        cdef Py_ssize_t position
+        self._replies.count = 0
         for position in range(count):
             update = &self._replies.acknowledgements[position]
             frames[:] = [
@@ -1199,47 +1459,72 @@ cdef class CommitLoop:
                 SUCCESS,
                 Span(&index[0], pack_index(index, update.index)),
             ]
-            self._io.send(ROUTER, frames, 4, True)
-        if self._reader.waiting.has_due:
-            self._io.touch_router()
-            with gil:
-                self._host.send_results()
-                self._is_unread_low = self._engine.unread.is_low
+            self._io.send(ROUTER, frames, count=4, keep=True)
         return 0
 
     # --- from the engine ----------------------------------------------------------------------------------------------
 
     cdef bint _load(self) except -1:
         """Take over the engine's state between two iterations. Return False if the engine has to continue."""
-        host, engine, raft = self._host, self._engine, self._raft
+        host = self._host
+        engine = self._engine
+        raft = self._raft
         if not engine.is_steady:
             return False
-        self._is_leader, self._term = raft.is_leader, raft.current_term
-        self._last_index = self._written_index = self._published_index = raft.log.last_index
-        self._synced_index, self._recorded_index = raft.synced_index, raft.commit_index
-        self._submitted_index, self._applied_index = engine.submitted_index, engine.last_applied
+        self._is_leader = raft.is_leader
+        self._term = raft.current_term
+        self._last_index = raft.log.last_index
+        self._written_index = self._last_index
+        self._published_index = self._last_index
+        self._synced_index = raft.synced_index
+        self._recorded_index = raft.commit_index
+        self._submitted_index = engine.submitted_index
+        self._applied_index = engine.last_applied
         self._tail_index = self._submitted_index + 1
         self._span_owners = []
-        self._secret, self._leader_id = self._hold(engine.settings.secret), self._hold(raft.leader_id.encode())
+        self._secret = self._hold(engine.settings.secret)
+        self._leader_id = self._hold(raft.leader_id.encode())
         self._term_frame = self._hold(frame_of(self._term))
-        self._reader, self._replies = engine.clients.reader, engine.clients.replies
+        self._reader = engine.clients.reader
+        self._replies = engine.clients.replies
         self._engine_deadline = min(host.timer_deadline, engine.timer_deadline)
-        self._follower_count, self._peers, self._commands, self._reads = 0, [], None, None
-        self._sync_index = self._unsynced_size = self._unapplied_start = self._unapplied_end = 0
+        self._follower_count = 0
+        self._peers = []
+        self._commands = None
+        self._reads = None
+        self._sync_index = 0
+        self._unsynced_size = 0
+        self._unapplied_start = 0
+        self._unapplied_end = 0
+        # Without the GIL, the loop can use only the compiled index of request ids, and only clients in the ring buffer.
         if self._reader.index is None or self._reader.waiting.other_count:
             return False
-        if not (self._load_leader() if self._is_leader else self._load_follower()) or not self._load_log():
+        cdef bint is_loaded
+        if self._is_leader:
+            is_loaded = self._load_leader()
+        else:
+            is_loaded = self._load_follower()
+        if not is_loaded or not self._load_log():
             return False
-        peer_ids = [peer.id if self._followers[k].is_replicating else None for k, peer in enumerate(self._peers)]
+        peer_ids = []
+        for position, peer in enumerate(self._peers):
+            if self._followers[position].is_replicating:
+                peer_ids.append(peer.id)
+            else:
+                peer_ids.append(None)  # This follower's link stays with the engine.
         if not self._io.open(self._reader, peer_ids):
             return False
-        self._deadline, self._clock_offset = host.deadline, engine.clock.offset
+        self._deadline = host.deadline
+        self._clock_offset = engine.clock.offset
         self._expires_at = min(self._engine_deadline, host.idle_at, engine.expires_at)
-        self._maintenance_at, self._maintained_progress = host.busy_at, host.maintained_progress
-        self._timeout_extension, self._started_at = raft.timeout_extension, host.started_at
+        self._maintenance_at = host.busy_at
+        self._maintained_progress = host.maintained_progress
+        self._timeout_extension = raft.timeout_extension
+        self._started_at = host.started_at
         self._now = -INFINITY
         self._reader.unindexed = RequestIndex()
-        self.commit_index, self.is_active = raft.commit_index, True
+        self.commit_index = raft.commit_index
+        self.is_active = True
         return True
 
     cdef Span _hold(self, bytes data) except *:
@@ -1254,15 +1539,20 @@ cdef class CommitLoop:
             return False
         identity, message_id = connection
         self._leader_identity = self._hold(identity)
+        # A ShortFrame holds 8 bytes. A longer id is cut, and still differs from every id that the loop accepts.
         self._last_message_id.size = min(len(message_id), 8)
         memcpy(self._last_message_id.data, span_of(message_id).start, self._last_message_id.size)
-        self._verified_index, self._leader_contact_at = raft.verified_index, raft.leader_contact_at
-        self._election_at, self._election_timeout = raft.election_at, raft.election_timeout
+        self._verified_index = raft.verified_index
+        self._leader_contact_at = raft.leader_contact_at
+        self._election_at = raft.election_at
+        self._election_timeout = raft.election_timeout
         return True
 
     cdef bint _load_leader(self) except -1:
-        engine, raft = self._engine, self._raft
-        clients, writer = engine.clients, engine.writer
+        engine = self._engine
+        raft = self._raft
+        clients = engine.clients
+        writer = engine.writer
         self._peers = [*engine.outbound.peers.values()]
         if len(self._peers) > LINKS_MAX or len(clients.unapplied_batches) > EVENTS_MAX:
             return False
@@ -1274,56 +1564,93 @@ cdef class CommitLoop:
             self._unapplied[self._unapplied_end] = UnappliedBatch(deadline, last_index)
             self._unapplied_end += 1
         clients.open_reader()
-        self._commands, self._is_unread_low = engine.open_commands, engine.unread.is_low
-        self._reads, self._has_sent_append = engine.open_reads, raft.append_sent_since_read
-        self._newest_read, self._oldest_read = raft.newest_read, clients.oldest_read
-        self._quorum_until, self._stalled_at = raft.quorum_until, raft.stalled_at
-        self._sync_index = 0 if writer.running_sync is None else writer.running_sync.last_index
-        self._sync_deadline, self._unsynced_size = writer.sync_deadline, writer.unsynced_size
+        self._commands = engine.open_commands
+        self._is_unread_low = engine.unread.is_low
+        self._reads = engine.open_reads
+        self._has_sent_append = raft.append_sent_since_read
+        self._newest_read = raft.newest_read
+        self._oldest_read = clients.oldest_read
+        self._quorum_until = raft.quorum_until
+        self._stalled_at = raft.stalled_at
+        if writer.running_sync is None:
+            self._sync_index = 0
+        else:
+            self._sync_index = writer.running_sync.last_index
+        self._sync_deadline = writer.sync_deadline
+        self._unsynced_size = writer.unsynced_size
         return True
 
     cdef bint _load_peer(self, Follower *follower, peer) except -1:
-        cdef Append *request
+        """Copy a `RemotePeer` into ``follower``. Return False if that follower needs the engine."""
         progress = peer.progress
         if progress is None or progress.has_lost_data or peer.fragments is not None:
             return False
         follower.is_replicating = peer.is_replicating and self._raft.log.term_at(progress.match) == self._term
         if not (follower.is_replicating or peer.is_blocked):
             return False
-        follower.id, follower.has_capacity = self._hold(peer.id.encode()), peer.has_capacity
-        follower.match, follower.next, follower.commit_sent = progress.match, progress.next, progress.commit_sent
-        follower.read_sent, follower.read_acknowledged = progress.read_sent, progress.read_acknowledged
-        follower.heartbeat_at, follower.notice_at = progress.heartbeat_at, progress.notice_at
-        follower.awaited_index, follower.last_contact = progress.awaited_index, progress.last_contact
-        follower.deadline, follower.request_count = peer.deadline, 0
-        follower.has_changed = follower.has_replied = follower.was_sent_to = False
+        follower.id = self._hold(peer.id.encode())
+        follower.has_capacity = peer.has_capacity
+        follower.match = progress.match
+        follower.next = progress.next
+        follower.commit_sent = progress.commit_sent
+        follower.read_sent = progress.read_sent
+        follower.read_acknowledged = progress.read_acknowledged
+        follower.heartbeat_at = progress.heartbeat_at
+        follower.notice_at = progress.notice_at
+        follower.awaited_index = progress.awaited_index
+        follower.last_contact = progress.last_contact
+        follower.deadline = peer.deadline
+        follower.request_count = 0
+        follower.has_changed = False
+        follower.has_replied = False
+        follower.was_sent_to = False
         self._engine_deadline = min(self._engine_deadline, <double> peer.snapshot_at)
-        if not follower.is_replicating:
-            return True
-        follower.message_count, follower.send_seq = peer.message_counts[peer.id], peer.send_seq
-        follower.append_size, follower.append_size_max = peer.append_size, peer.append_size_max
-        follower.measure_at, follower.round_trip, follower.latency = peer.measure_at, -1, peer.latency
-        follower.replied_at, follower.large_reply_at = peer.replied_at, peer.large_reply_at
-        for sent, pending in zip(peer.outstanding, progress.pending):
-            request = &follower.requests[follower.request_count]
-            request.prev_index, request.last_index, request.commit_index, request.read = pending
-            request.message_id, request.size = decode(span_of(sent.message_id)), sent.size
-            request.timeout, request.sent_at = sent.timeout, sent.sent_at
-            follower.request_count += 1
-        self._tail_index = min(self._tail_index, follower.next)
+        if follower.is_replicating:
+            self._load_replication(follower, peer)
         return True
 
+    cdef int _load_replication(self, Follower *follower, peer) except -1:
+        """Copy what the loop needs to send appends to a follower, including the appends in flight."""
+        cdef Append *request
+        follower.message_count = peer.message_counts[peer.id]
+        follower.send_seq = peer.send_seq
+        follower.append_size = peer.append_size
+        follower.append_size_max = peer.append_size_max
+        follower.measure_at = peer.measure_at
+        follower.round_trip = -1  # Negative until the loop has measured it.
+        follower.latency = peer.latency
+        follower.replied_at = peer.replied_at
+        follower.large_reply_at = peer.large_reply_at
+        for sent, pending in zip(peer.outstanding, peer.progress.pending):
+            request = &follower.requests[follower.request_count]
+            request.prev_index, request.last_index, request.commit_index, request.read = pending
+            request.message_id = decode(span_of(sent.message_id))
+            request.size = sent.size
+            request.timeout = sent.timeout
+            request.sent_at = sent.sent_at
+            follower.request_count += 1
+        self._tail_index = min(self._tail_index, follower.next)
+        return 0
+
     cdef bint _load_log(self) except -1:
+        """Copy the tail and the state of the newest file. Return False if the engine has to continue."""
         cdef EntryBatch entries
         tail = self._engine.log.open_tail(self._tail_index, LOADED_SIZE_MAX)
-        # A sync that the engine has abandoned must end before the next one.
-        if tail is None or (tail.is_syncing and not self._sync_index):
+        if tail is None:
+            return False
+        # A sync that the engine has abandoned must end before the loop may start the next sync.
+        if tail.is_syncing and not self._sync_index:
             return False
         self._file = tail._asdict()
-        self._io.file, self._io.descriptor = tail.file, tail.descriptor
-        if self._host.is_preallocating:  # Then `_needs_preallocation` must stay false.
-            self._file.spare_count, self._file.allocation_size, self._file.allocated = INTEGER_MAX, 0, 1LL << 40
-        self._tail, self._write_count = BatchBuilder(), 0
+        self._io.file = tail.file
+        self._io.descriptor = tail.descriptor
+        if self._host.is_preallocating:
+            # The host is already preallocating, so choose values for which `_needs_preallocation` stays false.
+            self._file.spare_count = INTEGER_MAX
+            self._file.allocation_size = 0
+            self._file.allocated = 1LL << 40
+        self._tail = BatchBuilder()
+        self._write_count = 0
         for entries in tail.batches:
             self._tail.extend(entries.start, entries.offsets, entries.count)
         return True
@@ -1332,8 +1659,6 @@ cdef class CommitLoop:
 
     def leave(self):
         """Return the state to the engine, together with the unfinished part of the iteration. Idempotent."""
-        cdef ShortFrame *message_id
-        cdef IndexRead *item
         if not self.is_active:
             return
         self.publish()
@@ -1341,6 +1666,17 @@ cdef class CommitLoop:
         self._io.close()
         if self._last_index > self._written_index:
             self._engine.writer.adopt_unwritten(self._copy_entries(self._written_index + 1, self._last_index))
+        self._hand_over_replies()
+        self._reader.unindexed = None
+        self._tail = None
+        self._commands = None
+        self._reads = None
+        self._io.file = None
+
+    cdef int _hand_over_replies(self) except -1:
+        """Pass the unsent acknowledgments and the unconfirmed ReadIndex requests to the engine."""
+        cdef ShortFrame *message_id
+        cdef IndexRead *item
         for position in range(self._acknowledgment_count):
             message_id = &self._acknowledgments[position]
             route = [bytes_of(self._leader_identity), bytes_of(span_in(message_id))]
@@ -1349,37 +1685,48 @@ cdef class CommitLoop:
             item = &self._index_reads[position]
             route = [bytes_of(span_in(&item.identity)), bytes_of(span_in(&item.message_id))]
             self._engine.clients.adopt_read(*route, item.number, item.index)
-        self._acknowledgment_count = self._index_read_count = 0
-        self._reader.unindexed = self._tail = self._commands = self._reads = self._io.file = None
+        self._acknowledgment_count = 0
+        self._index_read_count = 0
+        return 0
 
     def publish(self):
         """Bring the engine's state up to date, while the loop keeps running."""
         if not self.is_active:
             return
-        host, engine, raft = self._host, self._engine, self._raft
-        host.deadline, host.started_at = self._deadline, self._started_at
+        host = self._host
+        engine = self._engine
+        raft = self._raft
+        host.deadline = self._deadline
+        host.started_at = self._started_at
         if self._now > -INFINITY:
             engine.clock.update(self._now, self._wall_seconds)
         self._publish_events()
         if self._written_index > self._published_index:
-            first, self._published_index = self._published_index + 1, self._written_index
-            write_count, self._write_count = self._write_count, 0
+            first = self._published_index + 1
+            write_count = self._write_count
+            self._published_index = self._written_index
+            self._write_count = 0
             engine.log.adopt(self._copy_entries(first, self._written_index), write_count)
         engine.log.adopt_sync(not self._file.is_dirty)
-        raft.log.last_index, raft.synced_index = self._last_index, self._synced_index
-        raft.commit_index, engine.submitted_index = self.commit_index, self._submitted_index
+        raft.log.last_index = self._last_index
+        raft.synced_index = self._synced_index
+        raft.commit_index = self.commit_index
+        engine.submitted_index = self._submitted_index
         engine.on_apply(self._applied_index)
         if self._is_leader:
             self._publish_leader()
         else:
-            raft.verified_index, raft.election_at = self._verified_index, self._election_at
+            raft.verified_index = self._verified_index
+            raft.election_at = self._election_at
             raft.leader_contact_at = self._leader_contact_at
             engine.inbound.adopt(bytes_of(span_in(&self._last_message_id)))
 
     cdef int _publish_events(self) except -1:
         cdef Event event
-        cdef int position, count = self._event_count
-        self._event_count, counters = 0, self._engine.counters
+        cdef int count = self._event_count
+        cdef int position
+        self._event_count = 0
+        counters = self._engine.counters
         for position in range(count):
             event = self._events[position]
             if event.kind == PROPOSED:
@@ -1395,12 +1742,16 @@ cdef class CommitLoop:
 
     cdef int _publish_leader(self) except -1:
         cdef int position
-        engine, raft = self._engine, self._raft
-        raft.quorum_until, engine.writer.unsynced_size = self._quorum_until, self._unsynced_size
-        raft.newest_read, raft.append_sent_since_read = self._newest_read, self._has_sent_append
+        engine = self._engine
+        raft = self._raft
+        raft.quorum_until = self._quorum_until
+        engine.writer.unsynced_size = self._unsynced_size
+        raft.newest_read = self._newest_read
+        raft.append_sent_since_read = self._has_sent_append
         engine.clients.read_count += self._read_count
         self._read_count = 0
-        engine.outbound.adopt([peer.id for k, peer in enumerate(self._peers) if self._followers[k].was_sent_to])
+        sent_to = [peer.id for number, peer in enumerate(self._peers) if self._followers[number].was_sent_to]
+        engine.outbound.adopt(sent_to)
         for position, peer in enumerate(self._peers):
             if self._followers[position].has_changed:
                 self._publish_peer(&self._followers[position], peer)
@@ -1409,18 +1760,27 @@ cdef class CommitLoop:
     cdef int _publish_peer(self, Follower *follower, peer) except -1:
         progress = peer.progress
         if follower.is_replicating:
-            # First, because `Progress.record_sent` also sets some of the fields below.
+            # The requests go first, because `Progress.record_sent` also sets some of the fields below.
             self._publish_requests(follower, peer)
-        progress.awaited_index, progress.notice_at = follower.awaited_index, follower.notice_at
+        progress.awaited_index = follower.awaited_index
+        progress.notice_at = follower.notice_at
         follower.has_changed = False
         if not follower.is_replicating:
             return 0
-        progress.match, progress.next, progress.commit_sent = follower.match, follower.next, follower.commit_sent
-        progress.read_sent, progress.read_acknowledged = follower.read_sent, follower.read_acknowledged
-        progress.heartbeat_at, progress.last_contact = follower.heartbeat_at, follower.last_contact
-        peer.message_counts[peer.id], peer.send_seq = follower.message_count, follower.send_seq
-        peer.deadline, peer.append_size, peer.measure_at = follower.deadline, follower.append_size, follower.measure_at
-        peer.replied_at, peer.large_reply_at = follower.replied_at, follower.large_reply_at
+        progress.match = follower.match
+        progress.next = follower.next
+        progress.commit_sent = follower.commit_sent
+        progress.read_sent = follower.read_sent
+        progress.read_acknowledged = follower.read_acknowledged
+        progress.heartbeat_at = follower.heartbeat_at
+        progress.last_contact = follower.last_contact
+        peer.message_counts[peer.id] = follower.message_count
+        peer.send_seq = follower.send_seq
+        peer.deadline = follower.deadline
+        peer.append_size = follower.append_size
+        peer.measure_at = follower.measure_at
+        peer.replied_at = follower.replied_at
+        peer.large_reply_at = follower.large_reply_at
         if follower.round_trip >= 0:
             peer.round_trip = follower.round_trip
         if follower.has_replied:
@@ -1428,8 +1788,9 @@ cdef class CommitLoop:
         return 0
 
     cdef int _publish_requests(self, Follower *follower, peer) except -1:
+        """Replace the appends in flight of a `RemotePeer` and its `Progress` with those of ``follower``."""
         cdef Append *request
-        # The entries of a request from before `_load` need not be in the tail.
+        # Reuse the messages that the engine has. The entries of an append from before `_load` may not be in the tail.
         known = {sent.message_id: sent.message for sent in peer.outstanding}
         peer.outstanding.clear()
         peer.progress.pending.clear()
@@ -1443,7 +1804,9 @@ cdef class CommitLoop:
 
     cdef tuple _message_of(self, Append *request):
         """Return the header frames and the entries of an append, so that the engine can retransmit it."""
-        secret, leader_id, term = bytes_of(self._secret), bytes_of(self._leader_id), bytes_of(self._term_frame)
+        secret = bytes_of(self._secret)
+        leader_id = bytes_of(self._leader_id)
+        term = bytes_of(self._term_frame)
         header = [bytes_of(APPEND), secret, leader_id, term, frame_of(request.prev_index), term]
         frames = [frame_of(request.message_id), *header, frame_of(request.commit_index)]
         return frames, self._copy_entries(request.prev_index + 1, request.last_index)

@@ -24,6 +24,13 @@ cdef uint64_t INTEGER_MAX = _constants.INTEGER_MAX
 if (_constants.REQUEST_ID_SIZE, _constants.ENTRY_HEADER_SIZE) != (REQUEST_ID_SIZE, ENTRY_HEADER_SIZE):
     raise ImportError("zmqraft._speedups.frames was compiled for another layout of log entries: build it again")
 
+# The tags of MessagePack. An integer below 0x80 is its own tag, and larger integers follow in big-endian order.
+cdef enum:
+    NIL = 0xC0
+    UINT8 = 0xCC
+    UINT16 = 0xCD
+    UINT32 = 0xCE
+
 cdef bytes _EMPTY = b""
 cdef bytes _ONE = b"\x01"
 cdef bytes _NIL = b"\xc0"
@@ -45,10 +52,19 @@ cdef inline bint is_integer(object value):
 
 
 cdef int64_t to_integer(object value):
-    """Return the value, or -1 if it is outside 0 to INTEGER_MAX."""
+    """Return an int as a C integer, or -1 if it is outside 0 to INTEGER_MAX."""
     cdef int overflow
     cdef int64_t number = PyLong_AsLongLongAndOverflow(value, &overflow)
-    return number if not overflow and 0 <= number <= <int64_t> INTEGER_MAX else -1
+    if overflow or not 0 <= number <= <int64_t> INTEGER_MAX:
+        return -1
+    return number
+
+
+cdef inline int64_t checked_integer(object value):
+    """Like `to_integer`, but also return -1 if the value is not an int."""
+    if not is_integer(value):
+        return -1
+    return to_integer(value)
 
 
 cdef bytes to_bytes(object frame):
@@ -164,13 +180,17 @@ cpdef decode_uint(frame):
 
 cpdef bytes encode_nuint(value):
     """Like `encode_uint`, but encode None as an empty frame."""
-    return _EMPTY if value is None else encode_uint(value)
+    if value is None:
+        return _EMPTY
+    return encode_uint(value)
 
 
 cpdef decode_nuint(frame):
     """Like `decode_uint`, but return None for an empty frame."""
     cdef bytes data = to_bytes(frame)
-    return decode_uint(data) if PyBytes_GET_SIZE(data) else None
+    if PyBytes_GET_SIZE(data) == 0:
+        return None
+    return decode_uint(data)
 
 
 cpdef bytes encode_bool(value):
@@ -201,7 +221,7 @@ cpdef bytes encode_json(value):
         LocalProtocolError: JSON cannot represent the value, or it exceeds a size or nesting limit.
     """
     cdef int64_t number
-    # Fast path for the most common json values.
+    # The most common values take a fast path: None, a MessagePack fixint, and a MessagePack uint32.
     if value is None:
         return _NIL
     if type(value) is int:
@@ -210,7 +230,7 @@ cpdef bytes encode_json(value):
             return PyBytes_FromStringAndSize([<char> number], 1)
         if 0x10000 <= number < 0x80000000:
             return PyBytes_FromStringAndSize(
-                [<char> 0xCE, <char> (number >> 24), <char> (number >> 16), <char> (number >> 8), <char> number], 5
+                [<char> UINT32, <char> (number >> 24), <char> (number >> 16), <char> (number >> 8), <char> number], 5
             )
     return _msgpack.pack(value)
 
@@ -230,17 +250,17 @@ cpdef decode_json(frame):
     cdef bytes data = to_bytes(frame)
     cdef const uint8_t *packed = <const uint8_t *> PyBytes_AS_STRING(data)
     cdef Py_ssize_t size = PyBytes_GET_SIZE(data)
-    # Fast path for the most common json values, mostly indexes.
+    # The most common values take a fast path: None, and unsigned integers such as indexes.
     if size == 1:
         if packed[0] < 0x80:
             return packed[0]
-        if packed[0] == 0xC0:
+        if packed[0] == NIL:
             return None
-    if size == 2 and packed[0] == 0xCC:
+    if size == 2 and packed[0] == UINT8:
         return packed[1]
-    if size == 3 and packed[0] == 0xCD:
+    if size == 3 and packed[0] == UINT16:
         return packed[1] << 8 | packed[2]
-    if size == 5 and packed[0] == 0xCE:
+    if size == 5 and packed[0] == UINT32:
         return <uint32_t> packed[1] << 24 | <uint32_t> packed[2] << 16 | <uint32_t> packed[3] << 8 | packed[4]
     return _msgpack.unpack(data)
 
@@ -283,13 +303,14 @@ cpdef bytes encode_entry(request_id, entry_type, term, data):
     cdef uint8_t *target
     if not (is_frame(request_id) and is_frame(data)):
         raise LocalProtocolError("the request id and the data of a log entry must be bytes")
-    id_bytes, data_bytes = encode_bytes(request_id), encode_bytes(data)
+    id_bytes = encode_bytes(request_id)
+    data_bytes = encode_bytes(data)
     if PyBytes_GET_SIZE(id_bytes) != REQUEST_ID_SIZE:
         raise LocalProtocolError(f"a request id must have {REQUEST_ID_SIZE} bytes, not {PyBytes_GET_SIZE(id_bytes)}")
-    type_number = to_integer(entry_type) if is_integer(entry_type) else -1
+    type_number = checked_integer(entry_type)
     if not 0 <= type_number <= ENTRY_TYPE_MAX:
         raise LocalProtocolError(f"a log entry's type must be 0 to {ENTRY_TYPE_MAX}, not {shown(entry_type)}")
-    term_number = to_integer(term) if is_integer(term) else -1
+    term_number = checked_integer(term)
     if term_number < 0:
         raise LocalProtocolError(f"a term must be 0 to {_integer_max}, not {shown(term)}")
     if PyBytes_GET_SIZE(data_bytes) == 0:
@@ -333,13 +354,14 @@ cpdef check_entry(frame):
 cpdef check_entries(data, ends):
     """Raise RemoteProtocolError unless the data consists of log entries that end at these offsets."""
     cdef Py_buffer buffer
-    cdef int64_t start = 0, end
+    cdef int64_t start = 0
+    cdef int64_t end
     if not is_frame(data):
         raise RemoteProtocolError(f"a frame must be bytes, not {type(data).__name__}")
     PyObject_GetBuffer(data, &buffer, PyBUF_SIMPLE)
     try:
         for item in ends:
-            end = to_integer(item) if is_integer(item) else -1
+            end = checked_integer(item)
             if not start < end <= buffer.len:
                 raise RemoteProtocolError(f"a log entry ends at {shown(item)}, outside of {start} to {buffer.len}")
             check_header(<const uint8_t *> buffer.buf + start, end - start)
@@ -405,10 +427,16 @@ cdef object decode_kind(int kind, object frame):
 cdef class MessageCodec:
     """Converts between the frames of a message and a tuple of values. `FramesProtocol` builds it from a schema.
 
-    ``kinds`` has one letter per field. Fields from position ``required`` on are optional. With ``repeated``, the last
-    field matches any number of frames. If ``first`` is given, the first field must be required, of type bytes, and
-    equal to it.
+    Args:
+        name: The name of the message, for error messages.
+        fields: The names of the fields, for error messages.
+        kinds: One letter per field, which selects its encoding in `_KINDS`.
+        required: The number of leading fields that must be present. The other fields are optional.
+        repeated: Whether the last field is a list, which matches any number of frames.
+        first: The value that the first frame must have, or None for any. That field must be required, and be bytes.
     """
+
+    # `_KINDS` is the fallback's table. In this module, `encode_kind` and `decode_kind` take its place.
 
     def __init__(self, str name not None, fields, str kinds not None, Py_ssize_t required, bint repeated, bytes first):
         if len(fields) != len(kinds):
@@ -416,7 +444,7 @@ cdef class MessageCodec:
         if first is not None and not (kinds.startswith("b") and required > 0):
             raise ValueError(f"{name}: the first field is not bytes, or not required")
         for kind in kinds:
-            if kind not in "besjnrtu":
+            if kind not in "besjnrtu":  # The letters of `FrameKind`.
                 raise KeyError(kind)
         self.name = name
         self.fields = tuple(fields)
@@ -428,32 +456,38 @@ cdef class MessageCodec:
 
     def encode(self, values):
         """Return the frames. Raises LocalProtocolError if the values do not match the schema."""
-        cdef Py_ssize_t count, position = 0
-        cdef object last = ()
-        cdef list frames
+        cdef Py_ssize_t count
+        cdef object repeated_values = ()
         if not isinstance(values, (list, tuple)):
             raise LocalProtocolError(f"{self.name}: expected a tuple of values, not {type(values).__name__}")
         if len(values) > self.count:
             raise LocalProtocolError(f"{self.name} can have at most {self.count} fields, not {len(values)}")
         if self.repeated and len(values) == self.count:
-            last = values[self.count - 1]
+            repeated_values = values[self.count - 1]
             values = values[:self.count - 1]
-            if not isinstance(last, (list, tuple)):
+            if not isinstance(repeated_values, (list, tuple)):
                 field = self.fields[self.count - 1]
-                raise LocalProtocolError(f"{self.name}: {field}: expected a list, not {type(last).__name__}")
+                raise LocalProtocolError(f"{self.name}: {field}: expected a list, not {type(repeated_values).__name__}")
         count = self.present(values)
-        if count < self.required or (last and count < self.count - 1):
+        # Frames are identified by position, so repeated values need every field before them, even an optional one.
+        if count < self.required or (repeated_values and count < self.count - 1):
             raise LocalProtocolError(f"{self.name}: {self.fields[count]} is missing")
-        frames = []
+        return self.encode_fields(values, count, repeated_values)
+
+    cdef list encode_fields(self, values, Py_ssize_t count, repeated_values):
+        """Return the frames for the first ``count`` values, followed by those for the repeated field."""
+        cdef list frames = []
+        # The field that is being encoded, which an error message names.
+        cdef Py_ssize_t position = 0
         try:
             if self.first is not None and encode_bytes(values[0]) != self.first:
                 raise LocalProtocolError(f"expected {self.first!r}, not {shown(values[0])}")
             while position < count:
                 frames.append(encode_kind(self.kinds[position], values[position]))
                 position += 1
-            if last:
+            if repeated_values:
                 position = self.count - 1
-                for value in last:
+                for value in repeated_values:
                     frames.append(encode_kind(self.kinds[position], value))
         except LocalProtocolError as error:
             raise LocalProtocolError(f"{self.name}: {self.fields[position]}: {error}") from None
@@ -461,28 +495,33 @@ cdef class MessageCodec:
 
     def decode(self, frames):
         """Return the values. Raises RemoteProtocolError if the frames do not match the schema."""
-        cdef Py_ssize_t total, single, present, position = 0
-        cdef list values = [], last = []
+        cdef Py_ssize_t total, single_count, present_count
+        # The field that is being decoded, which an error message names.
+        cdef Py_ssize_t position = 0
+        cdef list values = []
+        cdef list repeated_values = []
         if not isinstance(frames, (list, tuple)):
             raise RemoteProtocolError(f"{self.name}: expected a list of frames, not {type(frames).__name__}")
         total = len(frames)
         if total < self.required:
             raise RemoteProtocolError(f"{self.name} must have at least {self.required} frames, not {total}")
-        single = self.count - self.repeated
-        present = min(total, single)
+        # The number of fields that take one frame each, and how many of those fields have their frame.
+        single_count = self.count - 1 if self.repeated else self.count
+        present_count = min(total, single_count)
         try:
             if self.first is not None and to_bytes(frames[0]) != self.first:
                 raise RemoteProtocolError(f"expected {self.first!r}, not {shown(frames[0])}")
-            while position < present:
+            while position < present_count:
                 values.append(decode_kind(self.kinds[position], frames[position]))
                 position += 1
-            while position < single:
+            # A missing field becomes None. A missing JSON field becomes ABSENT, because None is a valid JSON value.
+            while position < single_count:
                 values.append(_absent if self.kinds[position] == KIND_JSON else None)
                 position += 1
             if self.repeated:
-                for frame in frames[single:]:
-                    last.append(decode_kind(self.kinds[single], frame))
-                values.append(last)
+                for frame in frames[single_count:]:
+                    repeated_values.append(decode_kind(self.kinds[single_count], frame))
+                values.append(repeated_values)
         except RemoteProtocolError as error:
             raise RemoteProtocolError(f"{self.name}: {self.fields[position]}: {error}") from None
         return tuple(values)
@@ -490,10 +529,11 @@ cdef class MessageCodec:
     cdef Py_ssize_t present(self, values) except -1:
         """Return the number of values, ignoring trailing ones that represent missing frames."""
         cdef Py_ssize_t count = len(values)
+        cdef bint is_missing
         while count > self.required:
             value = values[count - 1]
-            if value is _absent or (value is None and self.kinds[count - 1] != KIND_JSON):
-                count -= 1
-            else:
+            is_missing = value is _absent or (value is None and self.kinds[count - 1] != KIND_JSON)
+            if not is_missing:
                 break
+            count -= 1
         return count

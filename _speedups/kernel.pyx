@@ -1,6 +1,11 @@
 # cython: language_level=3, binding=True, auto_pickle=False
 """The code that runs for every call and every record. See the pure-Python fallback, replicated/store/_kernel.py.
 
+The state of replicated objects consists of *spaces*. A space (`Space` in records.py) is an immutable map from keys to
+*records*, which are encoded values. Each object has a space with one record per attribute, and each `Table` or `Queue`
+has a space with one record per item. A command runs in a transaction, on a *draft*: a private instance of its object
+that decodes each attribute on first access. Afterward, the transaction encodes those values again to find the changes.
+
 Import it through `zmqraft.replicated.store.kernel`.
 """
 
@@ -33,12 +38,41 @@ cdef enum:
     # Compiled code never releases the GIL by itself, so a loop runs Python code after this many items.
     CHUNK = 256
 
+# The positions of the fields of a `Space`, which is a named tuple, and their number.
+cdef enum:
+    SPACE_RECORDS
+    SPACE_ORDER
+    SPACE_NEXT_NUMBER
+    SPACE_LENGTH
+    SPACE_SIZE
+    SPACE_CHECKSUM
+    SPACE_REVISION
+    SPACE_FIELDS
+
+# The tags of MessagePack.
+cdef enum:
+    MSGPACK_FIXARRAY = 0x90
+    MSGPACK_FIXSTR = 0xA0
+    MSGPACK_NIL = 0xC0
+    MSGPACK_FALSE = 0xC2
+    MSGPACK_TRUE = 0xC3
+    MSGPACK_BIN8 = 0xC4
+    MSGPACK_UINT8 = 0xCC
+    MSGPACK_STR8 = 0xD9
+    MSGPACK_ARRAY16 = 0xDC
+    MSGPACK_ARRAY32 = 0xDD
+
+# A *marker* is the record of an attribute that has a space of its own. No encoded value starts with its first byte.
 cdef bytes TABLE = b"\xc1table"
 cdef bytes NESTED = b"\xc1object"
+# Stands for the record of a new item until the transaction ends and encodes the item.
 cdef bytes UNWRITTEN = b""
 cdef object crc32 = zlib.crc32
-cdef object tree_get = tree.get, tree_put = tree.put, tree_delete = tree.delete
-cdef object new_object = object.__new__, new_tuple = tuple.__new__
+cdef object tree_get = tree.get
+cdef object tree_put = tree.put
+cdef object tree_delete = tree.delete
+cdef object new_object = object.__new__
+cdef object new_tuple = tuple.__new__
 cdef object missing = object()
 
 
@@ -56,77 +90,97 @@ def checksum_of(dict spaces not None):
     """Return the checksum of a store with these spaces."""
     cdef uint32_t total = 0
     for name, space in spaces.items():
-        total += <uint32_t> crc32(encoded(name), fields_of(space)[5])
+        total += <uint32_t> crc32(encoded(name), fields_of(space)[SPACE_CHECKSUM])
     return total
 
 
 cpdef bytes pack_tuple(tuple value):
     """Return ``msgpack.packb(value)``, for nested tuples of str, bytes, unsigned int, bool and None."""
-    cdef bytes data = PyBytes_FromStringAndSize(NULL, pack_value(value, NULL))
+    # The first pass only measures the size, and the second pass writes.
+    cdef Py_ssize_t size = pack_value(value, target=NULL)
+    cdef bytes data = PyBytes_FromStringAndSize(NULL, size)
     pack_value(value, PyBytes_AsString(data))
     return data
 
 
 def simple_key(key):
     """Return the encoding of a short str or a 64-bit int, as `encode_key` does. For any other key, return None."""
-    cdef Py_ssize_t size = 0
-    cdef int overflow = 0
-    cdef int64_t number
-    cdef uint64_t magnitude
-    cdef const char *text
-    cdef char[10] digits
-    cdef bytes data
     if type(key) is str and len(<str> key) <= SIMPLE_LENGTH_MAX:
-        try:
-            text = PyUnicode_AsUTF8AndSize(key, &size)
-        except UnicodeEncodeError:
-            return bytes([STR_KEY]) + key.encode("utf-8", "surrogatepass")
-        data = PyBytes_FromStringAndSize(NULL, 1 + size)
-        PyBytes_AsString(data)[0] = STR_KEY
-        memcpy(PyBytes_AsString(data) + 1, text, size)
-        return data
-    if type(key) is not int:
-        return None
-    number = PyLong_AsLongLongAndOverflow(key, &overflow)
+        return str_key(key)
+    if type(key) is int:
+        return int_key(key)
+    return None
+
+
+cdef inline bytes str_key(key):
+    cdef Py_ssize_t size = 0
+    cdef const char *text
+    try:
+        text = PyUnicode_AsUTF8AndSize(key, &size)
+    except UnicodeEncodeError:
+        return bytes([STR_KEY]) + key.encode("utf-8", "surrogatepass")
+    cdef bytes data = PyBytes_FromStringAndSize(NULL, 1 + size)
+    PyBytes_AsString(data)[0] = STR_KEY
+    memcpy(PyBytes_AsString(data) + 1, text, size)
+    return data
+
+
+cdef inline bytes int_key(key):
+    """Return the encoding of an int, or None if the int needs more than 64 bits."""
+    cdef char[10] digits
+    cdef int overflow = 0
+    cdef int64_t number = PyLong_AsLongLongAndOverflow(key, &overflow)
     if overflow:
         return None
-    magnitude = ~number if number < 0 else number
+    cdef uint64_t magnitude = ~number if number < 0 else number
+    cdef Py_ssize_t size = 0
     while magnitude:
-        size, magnitude = size + 1, magnitude >> 8
+        size += 1
+        magnitude >>= 8
+    # One byte holds the sign and the size, so that the encodings sort like the numbers.
+    cdef int sign_and_size = 0x7F - size if number < 0 else 0x80 + size
     digits[0] = INT_KEY
-    pack_head(&digits[1], 0x7F - size if number < 0 else 0x80 + size, number, size)
+    pack_head(&digits[1], sign_and_size, number, size)
     return PyBytes_FromStringAndSize(digits, 2 + size)
 
 
 cdef inline bytes encoded(name):
-    return (<str> name).encode() if type(name) is str else name.encode()
+    """Return a name in UTF-8. The cast lets Cython skip the method lookup for an exact str."""
+    if type(name) is str:
+        return (<str> name).encode()
+    return name.encode()
 
 
 cdef inline tuple fields_of(space):
-    if not isinstance(space, tuple) or len(<tuple> space) != 7:
+    if not isinstance(space, tuple) or len(<tuple> space) != SPACE_FIELDS:
         raise TypeError("expected a Space")
     return <tuple> space
 
 
 cdef bytes read(space, bytes key):
     cdef tuple fields = fields_of(space)
-    cdef bytes record = tree_get(fields[0], key)
-    if record is None or fields[1] is None:
+    cdef bytes record = tree_get(fields[SPACE_RECORDS], key)
+    if record is None or fields[SPACE_ORDER] is None:
         return record
+    # In a space that keeps the insertion order, each record ends with its sequence number.
     return PyBytes_FromStringAndSize(record, max(len(record) - NUMBER_SIZE, 0))
 
 
 cdef write(space, bytes key, bytes data, revision):
     cdef tuple fields = fields_of(space)
     cdef bytes old
-    cdef Py_ssize_t count = 0, growth = 0
-    cdef uint32_t checksum = fields[5]
-    records, order, next_number = fields[0], fields[1], fields[2]
+    cdef Py_ssize_t length_change = 0
+    cdef Py_ssize_t size_change = 0
+    cdef uint32_t checksum = fields[SPACE_CHECKSUM]
+    records = fields[SPACE_RECORDS]
+    # The keys by sequence number, or None if the space does not keep the insertion order.
+    order = fields[SPACE_ORDER]
+    next_number = fields[SPACE_NEXT_NUMBER]
     seed = crc32(key)
     if data is None:
         records, old = tree_delete(records, key)
         if order is not None and old is not None:
-            order = tree_delete(order, old[-NUMBER_SIZE:])[0]
+            order, _ = tree_delete(order, old[-NUMBER_SIZE:])
     else:
         if order is not None:
             old = tree_get(records, key)
@@ -134,16 +188,24 @@ cdef write(space, bytes key, bytes data, revision):
                 data = with_number(data, old)
             else:
                 number = next_number.to_bytes(<int> NUMBER_SIZE)
-                order = tree_put(order, number, key)[0]
+                order, _ = tree_put(order, number, key)
                 data = with_number(data, number)
                 next_number += 1
         records, old = tree_put(records, key, data)
-        count, growth = 1, len(key) + len(data)
+        length_change += 1
+        size_change += len(key) + len(data)
         checksum += <uint32_t> crc32(data, seed)
     if old is not None:
-        count, growth = count - 1, growth - len(key) - len(old)
+        length_change -= 1
+        size_change -= len(key) + len(old)
         checksum -= <uint32_t> crc32(old, seed)
-    length, size = fields[3] + count if count else fields[3], fields[4] + growth if growth else fields[4]
+    length = fields[SPACE_LENGTH]
+    size = fields[SPACE_SIZE]
+    # Adding 0 would create a new int object for nothing.
+    if length_change:
+        length = length + length_change
+    if size_change:
+        size = size + size_change
     return new_tuple(type(space), (records, order, next_number, length, size, checksum, revision))
 
 
@@ -166,14 +228,20 @@ cdef class Items:
     """The items of a collection by encoded key: a stored space, and the changes to it."""
 
     cdef public object owner, path
+    # The decoded values of the items that were read or assigned, by key.
     cdef readonly dict touched
+    # The `Space`. It lacks the keys in `added`.
     cdef object stored
+    # A cache of the stored records of touched items, by key.
     cdef dict records
+    # The new keys that `space` has not written to `stored` yet, and the deleted keys. None stands for an empty list.
     cdef list added, deleted
+    # Whether values may be changed in place, so that `get` must keep them in `touched`.
     cdef bint is_private
 
     def __cinit__(self):
-        self.touched, self.records = {}, {}
+        self.touched = {}
+        self.records = {}
 
     def __init__(self, space, owner=None, path='', is_private=True):
         self.stored = space
@@ -187,12 +255,16 @@ cdef class Items:
         if self.added is not None:
             space = self.stored
             for key in self.added:
-                space = space.write(key, UNWRITTEN)  # Python code, which lets other threads run
-            self.stored, self.added = space, None
+                # Use the Python method, because other threads can get the GIL only while Python code runs.
+                space = space.write(key, UNWRITTEN)
+            self.stored = space
+            self.added = None
         return self.stored
 
     def __len__(self):
-        return self.stored.length + (0 if self.added is None else len(self.added))
+        if self.added is None:
+            return self.stored.length
+        return self.stored.length + len(self.added)
 
     def __contains__(self, bytes key not None):
         return key in self.touched or read(self.stored, key) is not None
@@ -223,7 +295,7 @@ cdef class Items:
         if data is None:
             data = UNWRITTEN
             if self.owner is None:
-                self.stored = write(self.space, key, UNWRITTEN, 0)
+                self.stored = write(self.space, key, UNWRITTEN, revision=0)
             elif self.added is None:
                 self.added = [key]
             else:
@@ -235,13 +307,13 @@ cdef class Items:
         cdef bytes data = self.record_to_change(key)
         if data is None:
             return False
-        if data:
+        if data:  # An UNWRITTEN item was never stored, so the log needs no delete for it.
             if self.deleted is None:
                 self.deleted = []
             self.deleted.append(key)
         self.touched.pop(key, None)
         self.records.pop(key, None)
-        self.stored = write(self.space, key, None, 0)
+        self.stored = write(self.space, key, data=None, revision=0)
         return True
 
     cdef inline int touch(self, bytes key, value, bytes data) except -1:
@@ -251,10 +323,14 @@ cdef class Items:
         return 0
 
     cdef inline bytes touched_record(self, bytes key):
+        """Return the stored record of a touched item, or UNWRITTEN if the item is new."""
         data = self.records.get(key)
-        return read(self.stored, key) or UNWRITTEN if data is None else data
+        if data is not None:
+            return data
+        return read(self.stored, key) or UNWRITTEN
 
     cdef bytes record_to_change(self, bytes key):
+        """Raise unless the caller may change the collection. Return the record of a key, or None if it is missing."""
         owner = self.owner
         if isinstance(owner, TransactionBase):
             (<TransactionBase> owner).check(self.path)
@@ -278,7 +354,8 @@ cdef class TransactionBase:
 
     def __init__(self, definition, dict spaces not None, context, revision=0):
         versioning = context.versioning
-        self.spaces_before, self.spaces = spaces, spaces.copy()
+        self.spaces_before = spaces
+        self.spaces = spaces.copy()
         self.revision = revision
         self.writes = []
         self.definition = definition
@@ -286,22 +363,27 @@ cdef class TransactionBase:
         self.scope = definition.codec.scope(versioning)
         self.is_upgrade = versioning.is_upgrade
         self.is_open = True
-        self.drafts, self._loaded = {}, {}
+        self.drafts = {}
+        self._loaded = {}
 
     def run(self, function, args=()):
         """Call ``function(self, *args)``, and add its changes to ``writes``. After an exception, discard all of it."""
+        # The path of each collection that has been written, by the collection's id.
         cdef dict placed = {}
         running = self._running
-        running.source, self.thread_id = self, PyThread_get_thread_ident()
+        running.source = self
+        self.thread_id = PyThread_get_thread_ident()
         try:
             result = function(self, *args)
             for path, draft in self.drafts.items():
                 for name, value in PyObject_GenericGetDict(draft, NULL).items():
+                    # Try the compiled fast path first. An upgrade always needs the general method of the subclass.
                     if self.is_upgrade or not self.write_loaded(path, name, value, placed):
                         self._write_attribute(path, name, value, placed)
             return result
         finally:
-            running.source, self.is_open = None, False
+            running.source = None
+            self.is_open = False
 
     def invoke(self, target, arguments):
         """Call a command with encoded arguments, and return its result. Pass this to `run`."""
@@ -309,11 +391,13 @@ cdef class TransactionBase:
         draft = self.draft_of(path)
         for name, full_path in <tuple?> target.tables:
             space = self.spaces.get(full_path)
-            # Of the spaces of attributes, only those of tables keep the insertion order.
-            if space is not None and fields_of(space)[1] is not None:
+            # Load the command's tables in advance. Among the spaces of attributes, only a table's space has an order.
+            if space is not None and fields_of(space)[SPACE_ORDER] is not None:
                 self.keep(draft, path, name, full_path, TABLE, self.table(full_path, space))
         result = target.function(draft, **self.scope.decode(arguments))
-        return result if result is None or type(result) is int else self._as_result(result)
+        if result is None or type(result) is int:
+            return result
+        return self._as_result(result)
 
     def successor(self):
         """Close the transaction, and return one that continues from it in the same context."""
@@ -334,7 +418,8 @@ cdef class TransactionBase:
     cdef draft_of(self, path):
         draft = self.drafts.get(path)
         if draft is None:
-            draft = self.drafts[path] = new_object(self.definition.classes[path])
+            draft = new_object(self.definition.classes[path])
+            self.drafts[path] = draft
             PyObject_GenericSetAttr(draft, "_zmqraft_source", self)
             PyObject_GenericSetAttr(draft, "_zmqraft_path", path)
         return draft
@@ -345,6 +430,7 @@ cdef class TransactionBase:
         return self
 
     cdef inline int check(self, path) except -1:
+        """Raise unless the transaction is open, and the caller is the thread that runs its command."""
         if not self.is_open or self.thread_id != <unsigned long> PyThread_get_thread_ident():
             self._raise_closed(path)
         return 0
@@ -352,28 +438,39 @@ cdef class TransactionBase:
     def load(self, instance, path, name):
         """Read an attribute into a draft, and return it. Raises AttributeError."""
         self.check(path)
-        full_path, space = f"{path}.{name}", self.spaces.get(path)
-        cdef bytes data = None if space is None else read(space, encoded(name))
-        if data == TABLE and (space := self.spaces.get(full_path)) is not None:
-            value = self.table(full_path, space)
+        full_path = f"{path}.{name}"
+        space = self.spaces.get(path)
+        cdef bytes data = None
+        if space is not None:
+            data = read(space, encoded(name))
+        table_space = None
+        if data == TABLE:
+            table_space = self.spaces.get(full_path)
+        if table_space is not None:
+            value = self.table(full_path, table_space)
         elif data is None or is_marker(data):
             value = self._load_marked(instance, path, name, data)
         else:
-            value = self.decode(full_path, None, data)
+            value = self.decode(full_path, key=None, data=data)
             if self.is_upgrade:
                 value = self._convert(value, path, encoded(name))
         return self.keep(instance, path, name, full_path, data, value)
 
     @cython.final
     cdef table(self, path, space):
+        """Return a `Table` with the items of a space."""
         cdef Items items = Items.__new__(Items)
-        items.stored, items.owner, items.path, items.is_private = space, self, path, True
+        items.stored = space
+        items.owner = self
+        items.path = path
+        items.is_private = True
         table = new_object(self._table_class)
         table._items = items
         return table
 
     @cython.final
     cdef keep(self, instance, path, name, full_path, bytes data, value):
+        """Set an attribute of a draft, and remember its record and value, so that `run` can detect a change."""
         self._loaded[path, name] = (full_path, data, value)
         PyObject_GenericGetDict(instance, NULL)[name] = value
         return value
@@ -392,7 +489,7 @@ cdef class TransactionBase:
 
     def pack(self, name):
         """Return the transaction as the log records it. ``name`` is that of its command."""
-        # The copy keeps the size right, whatever other threads do.
+        # `pack_tuple` measures before it writes, so it needs a copy of the writes that no other thread can change.
         return pack_tuple((self.revision, self.context.caller_name, name, tuple(self.writes)))
 
     def _encode(self, value, old, path, key):
@@ -422,15 +519,20 @@ cdef class TransactionBase:
             if value is not original or old == NESTED or identity in placed:
                 return False
             items = value._items
-            if type(items) is not Items or (<Items> items).owner is not self or (<Items> items).path != full_path:
+            if type(items) is not Items:
+                return False
+            if (<Items> items).owner is not self or (<Items> items).path != full_path:
                 return False
             placed[identity] = full_path
             self.write_changes(<Items> items)
             return True
-        # A decoded value is never a collection.
-        if type(value) is not type(original) or len(old) >= SPLICE_SIZE_MIN or full_path in self.definition.classes:
+        # The original was decoded from a record, so it is not a collection, and neither is a value of the same type.
+        if type(value) is not type(original):
             return False
-        data = self.encode(value, old, full_path, None)
+        # The subclass handles a large record, whose change it may log as a splice, and the path of a nested object.
+        if len(old) >= SPLICE_SIZE_MIN or full_path in self.definition.classes:
+            return False
+        data = self.encode(value, old, full_path, key=None)
         if data != old:
             self.write(path, encoded(name), data)
         return True
@@ -440,11 +542,13 @@ cdef class TransactionBase:
 
     @cython.final
     cdef int write_changes(self, Items items) except -1:
+        """Write the deletions of a collection, and each touched item whose encoding has changed."""
         cdef bytes old, data
         cdef Py_ssize_t count = 0
         path = items.path
-        for key in items.deleted or ():
-            self.put(path, key, None)
+        if items.deleted is not None:
+            for key in items.deleted:
+                self.put(path, key, None)
         for key, value in items.touched.items():
             old = items.touched_record(key)
             data = self.encode(value, old or None, path, key)
@@ -452,12 +556,13 @@ cdef class TransactionBase:
                 self.write(path, key, data)
             count += 1
             if count % CHUNK == 0:
-                self.space(path)  # only because it is Python code
+                # The result is not needed. This calls Python code, so that other threads can get the GIL.
+                self.space(path)
         return 0
 
     @cython.final
     cdef int write(self, name, bytes key, bytes data) except -1:
-        """Like ``put``."""
+        """Write a record, like the subclass's ``put``, but without a Python call if the space exists."""
         space = self.spaces.get(name)
         if space is None:
             self.put(name, key, data)
@@ -468,40 +573,63 @@ cdef class TransactionBase:
 
 
 cdef Py_ssize_t pack_value(value, char *target) except -1:
-    """Write immutable MessagePack values as ``msgpack.packb`` does, unless ``target`` is NULL. Return their size."""
-    cdef Py_ssize_t size = 0, head
+    """Write an immutable value as ``msgpack.packb`` does, and return its size. If ``target`` is NULL, only measure."""
+    cdef Py_ssize_t size = 0
+    cdef Py_ssize_t head_size
     cdef const char *data
     cdef uint64_t number
     if type(value) is bytes:
-        data, size = <bytes> value, len(<bytes> value)
-        head = pack_head(target, 0xC4 + width_of(size), size, 1 << width_of(size))
+        data = <bytes> value
+        size = len(<bytes> value)
+        head_size = pack_number(target, MSGPACK_BIN8, size)
     elif isinstance(value, str):
         data = PyUnicode_AsUTF8AndSize(value, &size)
         if size < 32:
-            head = pack_head(target, 0xA0 + size, 0, 0)
+            head_size = pack_tag(target, MSGPACK_FIXSTR + size)
         else:
-            head = pack_head(target, 0xD9 + width_of(size), size, 1 << width_of(size))
+            head_size = pack_number(target, MSGPACK_STR8, size)
     elif type(value) is tuple:
-        size = len(<tuple> value)
-        if size < 16:
-            head = pack_head(target, 0x90 + size, 0, 0)
-        else:
-            head = pack_head(target, 0xDC + (size > 0xFFFF), size, 4 if size > 0xFFFF else 2)
-        for item in <tuple> value:
-            head += pack_value(item, target + head if target else NULL)
-        return head
-    elif value is None or value is True or value is False:
-        return pack_head(target, 0xC0 if value is None else 0xC2 + (value is True), 0, 0)
+        return pack_array(<tuple> value, target)
+    elif value is None:
+        return pack_tag(target, MSGPACK_NIL)
+    elif value is True:
+        return pack_tag(target, MSGPACK_TRUE)
+    elif value is False:
+        return pack_tag(target, MSGPACK_FALSE)
     elif type(value) is int:
         number = value
         if number < 128:
-            return pack_head(target, number, 0, 0)
-        return pack_head(target, 0xCC + width_of(number), number, 1 << width_of(number))
+            return pack_tag(target, number)
+        return pack_number(target, MSGPACK_UINT8, number)
     else:
         raise TypeError(f"can not serialize {type(value).__name__!r} object")
     if target:
-        memcpy(target + head, data, size)
-    return head + size
+        memcpy(target + head_size, data, size)
+    return head_size + size
+
+
+cdef inline Py_ssize_t pack_array(tuple items, char *target) except -1:
+    cdef Py_ssize_t count = len(items)
+    cdef Py_ssize_t size
+    if count < 16:
+        size = pack_tag(target, MSGPACK_FIXARRAY + count)
+    elif count <= 0xFFFF:
+        size = pack_head(target, MSGPACK_ARRAY16, count, size=2)
+    else:
+        size = pack_head(target, MSGPACK_ARRAY32, count, size=4)
+    for item in items:
+        size += pack_value(item, target + size if target else NULL)
+    return size
+
+
+cdef inline int pack_tag(char *target, int tag) noexcept:
+    return pack_head(target, tag, number=0, size=0)
+
+
+cdef inline int pack_number(char *target, int first_tag, uint64_t number) noexcept:
+    """Write a number in its shortest form. The tags for 1, 2, 4 and 8 bytes are consecutive, from ``first_tag`` on."""
+    cdef int width = width_of(number)
+    return pack_head(target, first_tag + width, number, size=1 << width)
 
 
 cdef inline int width_of(uint64_t number) noexcept:
@@ -510,9 +638,10 @@ cdef inline int width_of(uint64_t number) noexcept:
 
 
 cdef inline int pack_head(char *target, int tag, uint64_t number, int size) noexcept:
+    """Write a tag, and then a big-endian number of ``size`` bytes, unless ``target`` is NULL. Return the total size."""
     cdef int i
     if target:
         target[0] = tag
         for i in range(size):
-            target[size - i] = number >> 8 * i & 0xFF
+            target[size - i] = (number >> (8 * i)) & 0xFF
     return 1 + size

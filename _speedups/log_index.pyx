@@ -25,19 +25,23 @@ cdef enum:
     # The initial capacity of a builder. It is small, because an idle peer adds at most one entry per iteration.
     _BUILDER_DATA_SIZE = 4096
     _BUILDER_OFFSETS = 32
+    # `EntryType.CONFIG`.
+    _CONFIG = 1
 
 # An empty batch may follow the last entry of the longest possible log.
 cdef object _index_max = _constants.INTEGER_MAX + 1
 cdef uint64_t INTEGER_MAX = _constants.INTEGER_MAX
 cdef int64_t OFFSET_MAX = 0xFFFFFFFF
+# The bound of `clipped`, as a C integer and as a Python int.
 cdef int64_t FAR = 1 << 62
 cdef object _far = 1 << 62
+# An empty batch points here for both its data and its single offset.
 cdef uint64_t _zero_offset = 0
 cdef object _decode_entry = None
 
 
 cdef object entry_from(bytes frame, index):
-    """Return a LogEntry. That class exists only in Python, and its module is imported after this one."""
+    """Return a `LogEntry`. Its module is imported at the first call, because that module is loaded after this one."""
     global _decode_entry
     if _decode_entry is None:
         from zmqraft.protocol.log_entry import decode_checked_entry
@@ -48,7 +52,8 @@ cdef object entry_from(bytes frame, index):
 
 
 cdef long long to_entry_index(index) except -1:
-    if not isinstance(index, int) or isinstance(index, bool) or not 0 <= index <= _index_max:
+    cdef bint is_integer = isinstance(index, int) and not isinstance(index, bool)
+    if not is_integer or not 0 <= index <= _index_max:
         raise LocalProtocolError(f"the first index of a batch must be 0 to {_index_max}, not {shown(index)}")
     return index
 
@@ -70,9 +75,17 @@ cdef EntryFault entry_fault(const unsigned char *entry, Py_ssize_t size) noexcep
     return ENTRY_GOOD
 
 
+cdef inline bint is_good_entry(bytes frame) noexcept:
+    return entry_fault(<const unsigned char *> PyBytes_AS_STRING(frame), PyBytes_GET_SIZE(frame)) == ENTRY_GOOD
+
+
 cdef frozen(data):
     """Return a copy of a mutable frame, and anything else as it is."""
-    return bytes(data) if type(data) is not bytes and is_frame(data) and not memoryview(data).readonly else data
+    if type(data) is bytes or not is_frame(data):
+        return data
+    if memoryview(data).readonly:
+        return data
+    return bytes(data)
 
 
 # --- memory ---------------------------------------------------------------------------------------------------------
@@ -82,7 +95,7 @@ cdef frozen(data):
 cdef class _Memory:
     """The memory that batches point into.
 
-    It owns the offsets. The data belongs either to it or to a Python object.
+    This object owns the offsets. It either owns the data as well, or holds the buffer of a Python object in ``source``.
     """
 
     cdef unsigned char *data
@@ -146,8 +159,8 @@ cdef EntryBatch copy_batch(
 cdef class EntryBatch:
     """An immutable sequence of consecutive log entries in one contiguous buffer.
 
-    Iterating yields `LogEntry` objects. An *index* is a log index. A *position* counts from 0 within the batch, and an
-    invalid one raises `IndexError`.
+    Iterating yields `LogEntry` objects. An *index* is a log index. A *position* counts from 0 within the batch. An
+    invalid position raises `IndexError`.
 
     Args:
         first_index: The log index of the first entry.
@@ -167,7 +180,8 @@ cdef class EntryBatch:
         if self.owner is not None:
             raise TypeError("an EntryBatch is immutable")
         self.first_index = to_entry_index(first_index)
-        data, numbers = frozen(data), [*ends]
+        data = frozen(data)
+        numbers = [*ends]
         check_entries(data, numbers)
         memory.hold(data)
         memory.allocate_offsets(len(numbers))
@@ -179,12 +193,13 @@ cdef class EntryBatch:
         self.owner = memory
 
     def __getbuffer__(self, Py_buffer *buffer, int flags):
-        PyBuffer_FillInfo(buffer, self, <void *> self.start, batch_size(self), True, flags)
+        PyBuffer_FillInfo(buffer, self, <void *> self.start, batch_size(self), readonly=True, flags=flags)
 
     @classmethod
     def empty(cls, first_index):
         """Return an empty batch whose next entry would have ``first_index``."""
-        return new_batch(to_entry_index(first_index), <const unsigned char *> &_zero_offset, &_zero_offset, 0, None)
+        cdef const unsigned char *no_data = <const unsigned char *> &_zero_offset
+        return new_batch(to_entry_index(first_index), no_data, &_zero_offset, count=0, owner=None)
 
     @classmethod
     def from_frames(cls, first_index, frames):
@@ -192,9 +207,8 @@ cdef class EntryBatch:
         cdef long long first = to_entry_index(first_index)
         cdef list parts = list(frames)
         for frame in parts:
-            if type(frame) is not bytes or entry_fault(
-                <const unsigned char *> PyBytes_AS_STRING(<bytes> frame), PyBytes_GET_SIZE(<bytes> frame)
-            ):
+            # `check_entry` handles the other types of frames, and raises the precise exception.
+            if type(frame) is not bytes or not is_good_entry(<bytes> frame):
                 check_entry(frame)
         return joined_frames(first, parts)
 
@@ -220,14 +234,15 @@ cdef class EntryBatch:
         cdef EntryBatch batch
         if not isinstance(table, array) or table.typecode != "I":
             raise LocalProtocolError(f"the table of offsets must be an array of type I, not {shown(table)}")
-        low, high = PyNumber_Index(low), PyNumber_Index(high)
+        low = PyNumber_Index(low)
+        high = PyNumber_Index(high)
         if not 0 <= low <= high <= len(table):
             raise LocalProtocolError(f"positions {low} to {high} are not in a table of {len(table)} entries")
         if is_frame(data):
             batch = batch_by_table(first, frozen(data), table, low, high)
             if batch is not None:
                 return batch
-        # Invalid input. The slow path raises the precise exception.
+        # The input is invalid. The constructor is slower, but raises the precise exception.
         base = table[low - 1] if low else 0
         return cls(first_index, data, [end - base for end in table[low:high]])
 
@@ -245,9 +260,9 @@ cdef class EntryBatch:
     @classmethod
     def join(cls, batches):
         """Concatenate one or more consecutive batches."""
-        cdef _Memory memory
         cdef EntryBatch batch
-        cdef Py_ssize_t count = 0, size = 0, position
+        cdef Py_ssize_t count = 0
+        cdef Py_ssize_t size = 0
         cdef list parts = list(batches)
         cdef long long next_index
         if not parts:
@@ -264,17 +279,7 @@ cdef class EntryBatch:
             next_index += batch.count
             count += batch.count
             size += batch_size(batch)
-        memory = _Memory.__new__(_Memory)
-        memory.allocate_data(size)
-        memory.allocate_offsets(count)
-        count = size = 0
-        for batch in parts:
-            memcpy(memory.data + size, batch.start, batch_size(batch))
-            for position in range(batch.count):
-                memory.offsets[count + position + 1] = size + batch.offsets[position + 1] - batch.offsets[0]
-            count += batch.count
-            size += batch_size(batch)
-        return new_batch((<EntryBatch> parts[0]).first_index, memory.data, memory.offsets, count, memory)
+        return joined_batches(parts, count, size)
 
     @property
     def data(self):
@@ -340,21 +345,24 @@ cdef class EntryBatch:
         cdef tuple scanned
         cdef list runs, configs
         cdef Py_ssize_t position
-        cdef uint64_t term, last = 0
+        cdef uint64_t last_term = 0
+        cdef uint64_t term
         cdef const unsigned char *entry
-        # Threads share batches. In free-threaded Python, one could otherwise free the result while another reads it.
+        # Threads share batches. Without a critical section, a thread of free-threaded Python could replace and free the
+        # cached result while another thread reads it.
         with cython.critical_section(self):
             scanned = self.scanned
         if scanned is not None:
             return scanned
-        runs, configs = [], []
+        runs = []
+        configs = []
         for position in range(self.count):
             entry = bytes_at(self, position)
             term = entry_term(entry)
-            if term != last or position == 0:
+            if term != last_term or position == 0:
                 runs.append((self.first_index + position, term))
-                last = term
-            if entry[ENTRY_TYPE_OFFSET] == 1:
+                last_term = term
+            if entry[ENTRY_TYPE_OFFSET] == _CONFIG:
                 configs.append(position)
         scanned = runs, configs
         with cython.critical_section(self):
@@ -363,11 +371,13 @@ cdef class EntryBatch:
 
     def term_runs(self):
         """Return ``(index, term)`` for the first entry of each run of equal terms."""
-        return list(self.scan()[0])
+        runs, _ = self.scan()
+        return list(runs)
 
     def config_positions(self):
         """Return the positions of the CONFIG entries."""
-        return list(self.scan()[1])
+        _, configs = self.scan()
+        return list(configs)
 
     cdef EntryBatch part(self, Py_ssize_t position, Py_ssize_t count):
         return new_batch(
@@ -387,7 +397,8 @@ cdef class EntryBatch:
     def slice(self, first, last):
         """Return the entries with indexes ``first`` to ``last`` inclusive, clamped to the batch, without copying."""
         cdef int64_t low, high
-        first, last = PyNumber_Index(first), PyNumber_Index(last)
+        first = PyNumber_Index(first)
+        last = PyNumber_Index(last)
         low = max(clipped(first) - self.first_index, 0)
         high = min(clipped(last) - self.first_index + 1, <int64_t> self.count)
         if low >= high:
@@ -399,7 +410,9 @@ cdef class EntryBatch:
     def count_within(self, size_max):
         """Return how many of the first entries fit in ``size_max`` bytes, possibly 0."""
         cdef int64_t limit = clipped(PyNumber_Index(size_max))
-        cdef Py_ssize_t low = 0, high = self.count, middle
+        cdef Py_ssize_t low = 0
+        cdef Py_ssize_t high = self.count
+        cdef Py_ssize_t middle
         while low < high:
             middle = low + (high - low + 1) // 2
             if <int64_t> (self.offsets[middle] - self.offsets[0]) <= limit:
@@ -411,7 +424,9 @@ cdef class EntryBatch:
     def prefix_of_size(self, size_max):
         """Return the longest prefix that fits in ``size_max`` bytes, but at least one entry if there is any."""
         cdef Py_ssize_t count = max(self.count_within(size_max), 1)
-        return self if count >= self.count else self.part(0, count)
+        if count >= self.count:
+            return self
+        return self.part(0, count)
 
     def __eq__(self, other):
         cdef EntryBatch batch
@@ -449,10 +464,29 @@ cdef Py_ssize_t position_in(EntryBatch batch, position) except -1:
     return position
 
 
+cdef EntryBatch joined_batches(list batches, Py_ssize_t total_count, Py_ssize_t total_size):
+    """Return a copy of consecutive batches, which have ``total_count`` entries and ``total_size`` bytes in all."""
+    cdef _Memory memory = _Memory.__new__(_Memory)
+    cdef EntryBatch batch
+    cdef Py_ssize_t count = 0
+    cdef Py_ssize_t size = 0
+    cdef Py_ssize_t position
+    memory.allocate_data(total_size)
+    memory.allocate_offsets(total_count)
+    for batch in batches:
+        memcpy(memory.data + size, batch.start, batch_size(batch))
+        for position in range(batch.count):
+            memory.offsets[count + position + 1] = size + batch.offsets[position + 1] - batch.offsets[0]
+        count += batch.count
+        size += batch_size(batch)
+    return new_batch((<EntryBatch> batches[0]).first_index, memory.data, memory.offsets, count, memory)
+
+
 cdef EntryBatch joined_frames(long long first_index, list frames):
     """Return a batch of frames. Each must be longer than the header of an entry."""
     cdef _Memory memory = _Memory.__new__(_Memory)
-    cdef Py_ssize_t size = 0, position = 0
+    cdef Py_ssize_t size = 0
+    cdef Py_ssize_t position = 0
     cdef Py_buffer view
     for frame in frames:
         size += len(frame)
@@ -478,7 +512,8 @@ cdef EntryBatch batch_by_table(long long first_index, data, table, Py_ssize_t lo
     cdef _Memory memory = _Memory.__new__(_Memory)
     cdef Py_buffer view
     cdef const uint32_t *ends
-    cdef int64_t start = 0, end, base
+    cdef int64_t start = 0
+    cdef int64_t end, base
     cdef Py_ssize_t position
     memory.hold(data)
     memory.allocate_offsets(high - low)
@@ -521,10 +556,13 @@ cdef class BatchBuilder:
         return self.used()
 
     cdef Py_ssize_t used(self) noexcept nogil:
-        return <Py_ssize_t> self.offsets[self.count] if self.offsets != NULL else 0
+        if self.offsets == NULL:
+            return 0
+        return <Py_ssize_t> self.offsets[self.count]
 
     cdef unsigned char *reserve(self, Py_ssize_t size) except NULL nogil:
-        cdef Py_ssize_t used = self.used(), capacity
+        cdef Py_ssize_t used = self.used()
+        cdef Py_ssize_t capacity
         cdef unsigned char *data
         cdef uint64_t *offsets
         if self.count + 1 >= self.offsets_capacity:
@@ -533,7 +571,7 @@ cdef class BatchBuilder:
             if offsets == NULL:
                 with gil:
                     raise MemoryError()
-            offsets[self.count] = used
+            offsets[self.count] = used  # After the first allocation, this sets the initial offset, 0.
             self.offsets = offsets
             self.offsets_capacity = capacity
         if size > self.data_capacity - used:
@@ -593,20 +631,24 @@ cdef class BatchBuilder:
     def append_entry(self, request_id, entry_type, term, data):
         """Add an entry. If a value is invalid (see `encode_entry`), raise LocalProtocolError and add nothing."""
         cdef bytes frame = encode_entry(request_id, entry_type, term, data)
-        if self.add_frame(<const unsigned char *> PyBytes_AS_STRING(frame), PyBytes_GET_SIZE(frame)):
+        cdef const unsigned char *start = <const unsigned char *> PyBytes_AS_STRING(frame)
+        # `encode_entry` has validated the entry, so the only possible fault is a decreasing term.
+        if self.add_frame(start, PyBytes_GET_SIZE(frame)) != ENTRY_GOOD:
             raise LocalProtocolError(self.term_goes_back(term))
 
     def append_frame(self, frame):
         """Add a frame of a message. If it is not a log entry, raise RemoteProtocolError and add nothing."""
         cdef bytes entry
-        if type(frame) is not bytes:
+        if type(frame) is bytes:
+            entry = frame
+        else:
             check_entry(frame)
-        entry = frame if type(frame) is bytes else bytes(frame)
-        if self.add_frame(<const unsigned char *> PyBytes_AS_STRING(entry), PyBytes_GET_SIZE(entry)):
+            entry = bytes(frame)
+        cdef const unsigned char *start = <const unsigned char *> PyBytes_AS_STRING(entry)
+        if self.add_frame(start, PyBytes_GET_SIZE(entry)) != ENTRY_GOOD:
+            # `check_entry` raises for every fault except a decreasing term.
             check_entry(entry)
-            raise RemoteProtocolError(
-                self.term_goes_back(entry_term(<const unsigned char *> PyBytes_AS_STRING(entry)))
-            )
+            raise RemoteProtocolError(self.term_goes_back(entry_term(start)))
 
     cdef str term_goes_back(self, term):
         return f"the term decreases from {self.last_term} to {term} at position {self.count}"
@@ -614,24 +656,31 @@ cdef class BatchBuilder:
     cdef EntryBatch take(self, long long first_index):
         cdef _Memory memory
         cdef Py_ssize_t count = self.count
-        cdef void *shrunk
+
         if count == 0:
             return EntryBatch.empty(first_index)
         memory = _Memory.__new__(_Memory)
-        # Release unused memory. If that fails, keep the larger block.
-        shrunk = realloc(self.data, self.used())
-        memory.data = <unsigned char *> shrunk if shrunk != NULL else self.data
-        shrunk = realloc(self.offsets, (count + 1) * sizeof(uint64_t))
-        memory.offsets = <uint64_t *> shrunk if shrunk != NULL else self.offsets
+        memory.data = <unsigned char *> shrunk(self.data, self.used())
+        memory.offsets = <uint64_t *> shrunk(self.offsets, (count + 1) * sizeof(uint64_t))
         self.data = NULL
         self.offsets = NULL
-        self.data_capacity = self.offsets_capacity = self.count = 0
+        self.data_capacity = 0
+        self.offsets_capacity = 0
+        self.count = 0
         self.last_term = 0
         return new_batch(first_index, memory.data, memory.offsets, count, memory)
 
     def finish(self, first_index):
         """Return the entries so far as a batch with this first index, and empty the builder."""
         return self.take(to_entry_index(first_index))
+
+
+cdef inline void *shrunk(void *block, size_t size) noexcept:
+    """Release the memory of a block beyond ``size`` bytes, and return the block. If that fails, keep all of it."""
+    cdef void *smaller = realloc(block, size)
+    if smaller == NULL:
+        return block
+    return smaller
 
 
 def table_bytes(batch, base):
@@ -644,18 +693,18 @@ def table_bytes(batch, base):
     cdef bytes table
     cdef unsigned char *slot
     cdef Py_ssize_t position
-    cdef uint64_t shift, end
+    cdef uint64_t base_offset, end
     if not isinstance(batch, EntryBatch):
         raise LocalProtocolError(f"expected an EntryBatch, not {type(batch).__name__}")
     entries = batch
     base = PyNumber_Index(base)
     if not 0 <= base <= OFFSET_MAX - batch_size(entries):
         raise LocalProtocolError(f"{batch_size(entries)} bytes after offset {shown(base)} end beyond {OFFSET_MAX}")
-    shift = base
+    base_offset = base
     table = PyBytes_FromStringAndSize(NULL, 4 * entries.count)
     slot = <unsigned char *> PyBytes_AS_STRING(table)
     for position in range(1, entries.count + 1):
-        end = entries.offsets[position] - entries.offsets[0] + shift
+        end = entries.offsets[position] - entries.offsets[0] + base_offset
         slot[0] = end & 0xFF
         slot[1] = (end >> 8) & 0xFF
         slot[2] = (end >> 16) & 0xFF

@@ -1,6 +1,9 @@
 # cython: language_level=3
 """The clocks, sockets and file of the commit loop. A real peer uses `SocketIo`, and the simulator `SimulatedIo`.
 
+The commit loop (commit_loop.pyx) handles a steady cluster in place of the Python *engine*. A *run* of the loop lasts
+from `open` to `close`. Requests arrive on the peer's ROUTER socket, and a *link* is the DEALER socket to another peer.
+
 There is no pure-Python fallback, because without the loop, the engine does its own I/O.
 """
 
@@ -77,9 +80,9 @@ cdef enum:
     REPLY_FRAMES = 3
     # The number of replies that an iteration reads from one link, as in `ZmqRpcSocket.receive`.
     REPLIES_MAX = 16
-    # The ROUTER and the links, including those to peers that are not members.
+    # The number of sockets: the ROUTER and the links, including links to peers that are not members.
     SOCKETS_MAX = 32
-    # Also their monitors, and two wake-ups.
+    # The number of descriptors to poll: one for each socket, one for its monitor, and one for each of two `Wakeup`s.
     DESCRIPTORS_MAX = 2 * SOCKETS_MAX + 2
     TIMEOUT_MS_MAX = 60000
     # `zmq.FD`.
@@ -104,10 +107,10 @@ cdef class LoopIo:
         return 0
 
     cdef double now(self) except? -1 nogil:
-        return zr_seconds(True)
+        return zr_seconds(is_monotonic=True)
 
     cdef double wall_seconds(self) except? -1 nogil:
-        return zr_seconds(False)
+        return zr_seconds(is_monotonic=False)
 
     cdef bint wait(self, double deadline) except -1 nogil:
         return False
@@ -133,9 +136,12 @@ cdef class LoopIo:
         while data.size:
             written = pwrite(self.descriptor, data.start, data.size, offset)
             if written > 0:
-                data, offset = Span(data.start + written, data.size - written), offset + written
-            elif written == 0 or errno != EINTR:
-                raise_os_error(EIO if written == 0 else errno)
+                data = Span(data.start + written, data.size - written)
+                offset = offset + written
+            elif written == 0:
+                raise_os_error(EIO)
+            elif errno != EINTR:
+                raise_os_error(errno)
         return 0
 
     cdef int sync(self) except -1 nogil:
@@ -146,6 +152,7 @@ cdef class LoopIo:
         while zr_sync(self.descriptor) < 0:
             if errno != EINTR:
                 raise_os_error(errno)
+        # A sync also succeeds on a deleted file, but the data is then lost at the next start.
         if not zr_is_linked(self.descriptor):
             with gil:
                 self.file.check_in_place()
@@ -154,17 +161,26 @@ cdef class LoopIo:
 
 cdef struct Socket:
     void *handle
-    # The events that matter, and the link's number if the loop handles them, or else ENGINE.
-    int events, source
+    # The ZMQ_POLLIN and ZMQ_POLLOUT flags to wait for.
+    int events
+    # ROUTER, the number of a link that the loop handles, or ENGINE.
+    int source
     # libzmq's descriptors are edge-triggered, and any call on a socket may consume the edge. So a socket that was used
     # has to be asked for its events before the next poll.
     bint was_used, is_readable
     # The messages that this iteration may still read.
     Py_ssize_t budget
+    # Whether a link has received a reply during this run.
     bint has_received
 
 cdef enum:
+    # The source of a link that stays with the engine. Any event on such a link ends the run.
     ENGINE = -2
+
+
+cdef inline bint has_events(Socket *socket) except -1 nogil:
+    """Ask libzmq whether a socket has one of the events that the loop waits for. This also rearms its descriptor."""
+    return (events_of(socket.handle) & socket.events) != 0
 
 
 @cython.final
@@ -180,15 +196,19 @@ cdef class SocketIo(LoopIo):
     cdef object _owner
     cdef Wakeup _queues, _engine
     cdef RequestReader _reader
-    # Socket k has descriptor k. The ROUTER is last, so that replies are read first. The next descriptor belongs to the
-    # queues, and the rest to the engine.
+    # The sockets are the links, and then the ROUTER, so that replies are read before requests. The descriptors are
+    # those of the sockets in the same order, then that of _queues, and then those whose events the engine must handle.
     cdef Socket _sockets[SOCKETS_MAX]
     cdef pollfd _descriptors[DESCRIPTORS_MAX]
-    cdef int _socket_count, _descriptor_count, _position
+    cdef int _socket_count, _descriptor_count
+    # The position in _sockets from which `receive` reads.
+    cdef int _position
     cdef Py_ssize_t _request_count_max
     cdef double _deadline
-    # The `ZmqRpcSocket` of each socket, and the socket of each of the loop's links.
-    cdef list _links, _peer_ids
+    # The `ZmqRpcSocket` of each link in _sockets.
+    cdef list _links
+    # By the loop's number for a link: the id of its peer, and its position in _sockets.
+    cdef list _peer_ids
     cdef int _positions[LINKS_MAX]
     # The reply that is being handled.
     cdef zmqraft_msg_t _reply[REPLY_FRAMES]
@@ -197,12 +217,14 @@ cdef class SocketIo(LoopIo):
     cdef public object unhandled_reply
     #: Set at the end of a run, so that the engine does not wait for what the loop has already seen.
     cdef public bint has_left
-    # `Access.roles`, and a copy of it: the keys in ascending order, each followed by a byte with its role.
+    # `Access.roles`, and a copy that needs no GIL: the keys in ascending order, each followed by a byte with its role.
     cdef object _roles
     cdef Frames *_keys
 
     def __init__(self, sockets, Wakeup queues not None, Wakeup engine not None):
-        self._owner, self._queues, self._engine = sockets, queues, engine
+        self._owner = sockets
+        self._queues = queues
+        self._engine = engine
 
     def __dealloc__(self):
         free(self._keys)
@@ -210,47 +232,73 @@ cdef class SocketIo(LoopIo):
     cdef bint open(self, RequestReader reader, list peer_ids) except -1:
         owner = self._owner
         cdef dict links = owner.links
-        cdef int number
         if reader.is_skipping or not owner.is_steady or len(links) >= SOCKETS_MAX:
             return False
-        self._reader, self._peer_ids, self._links = reader, peer_ids, []
+        self._reader = reader
+        self._peer_ids = peer_ids
+        self._links = []
         self._socket_count = 0
         for peer_id in peer_ids:
-            if peer_id is not None and (peer_id not in links or not links[peer_id].can_send):
+            if peer_id is None:
+                continue
+            if peer_id not in links or not links[peer_id].can_send:
                 return False
         for peer_id, link in links.items():
-            if link.socket is None:
-                continue
-            number = peer_ids.index(peer_id) if peer_id in peer_ids else ENGINE
-            if number != ENGINE:
-                self._positions[number] = self._socket_count
-            self._add_socket(link.socket, ZMQ_POLLIN | (ZMQ_POLLOUT if link.has_pending else 0), number)
-            self._links.append(link)
+            if link.socket is not None:
+                self._add_link(peer_id, link)
         self._add_socket(owner.router, ZMQ_POLLIN, ROUTER)
         self._descriptor_count = self._socket_count
-        for descriptor in (self._queues.fileno(), self._engine.fileno(), *[link.monitor_fd for link in self._links]):
-            self._descriptors[self._descriptor_count] = pollfd(descriptor, POLLIN, 0)
-            self._descriptor_count += 1
-        self._request_count_max, self._deadline = owner.request_count_max, owner.link_deadline
+        self._add_descriptor(self._queues.fileno())
+        self._add_descriptor(self._engine.fileno())
+        for link in self._links:
+            self._add_descriptor(link.monitor_fd)
+        self._request_count_max = owner.request_count_max
+        self._deadline = owner.link_deadline
         self._copy_roles(owner.roles)
         self.has_waiting_reads = owner.has_waiting_reads
-        self.is_interrupted = self.has_left = False
+        self.is_interrupted = False
+        self.has_left = False
         return True
 
+    cdef int _add_link(self, peer_id, link) except -1:
+        cdef int source = ENGINE
+        cdef int events = ZMQ_POLLIN
+        if peer_id in self._peer_ids:
+            source = self._peer_ids.index(peer_id)
+            self._positions[source] = self._socket_count
+        if link.has_pending:
+            events |= ZMQ_POLLOUT
+        self._add_socket(link.socket, events, source)
+        self._links.append(link)
+        return 0
+
+    cdef void _add_descriptor(self, int descriptor) noexcept:
+        self._descriptors[self._descriptor_count] = pollfd(fd=descriptor, events=POLLIN, revents=0)
+        self._descriptor_count += 1
+
     cdef int _add_socket(self, socket, int events, int source) except -1:
-        self._sockets[self._socket_count] = Socket(handle_of(socket), events, source, True, False, 0, False)
-        self._descriptors[self._socket_count] = pollfd(socket.getsockopt(ZMQ_FD), POLLIN, 0)
+        self._sockets[self._socket_count] = Socket(
+            handle=handle_of(socket),
+            events=events,
+            source=source,
+            was_used=True,
+            is_readable=False,
+            budget=0,
+            has_received=False,
+        )
+        self._descriptors[self._socket_count] = pollfd(fd=socket.getsockopt(ZMQ_FD), events=POLLIN, revents=0)
         self._socket_count += 1
         return 0
 
     cdef int _copy_roles(self, roles) except -1:
         cdef Frames *keys
         if roles is not self._roles:
-            # Ordered like `compare_keys`.
-            pairs = sorted([(len(key.encode()), key.encode(), role) for key, (role, _) in roles.items()])
-            keys = frames_of([key + bytes([role]) for _, key, role in pairs])
+            # Sort by size and then by content, like `compare_keys`.
+            ordered = sorted([(len(key.encode()), key.encode(), role) for key, (role, _) in roles.items()])
+            keys = frames_of([key + bytes([role]) for _, key, role in ordered])
             free(self._keys)
-            self._keys, self._roles = keys, roles
+            self._keys = keys
+            self._roles = roles
         return 0
 
     cdef int close(self) except -1:
@@ -260,46 +308,65 @@ cdef class SocketIo(LoopIo):
             if self._sockets[position].has_received:
                 link.record_response()
         if self._reply_count:
+            # The loop has left without consuming this reply, so the engine must handle it.
             frames = list_of(self.message.frames, self._reply_count)
             more = msg_more(&self._reply[self._reply_count - 1])
             self._close_reply()
             if more:
                 frames += self._links[self._position].socket.recv_multipart()
             self.unhandled_reply = (self._peer_ids[self.message.source], frames)
-        self._links = self._reader = None
+        self._links = None
+        self._reader = None
         self.has_left = True
         return 0
 
     cdef bint wait(self, double deadline) except -1 nogil:
-        cdef Socket *socket
-        cdef int position
-        cdef bint has_input = False
+        cdef double seconds = 0
         if self.is_interrupted:
             return False
-        for position in range(self._socket_count):
-            socket = &self._sockets[position]
-            if socket.was_used and not socket.is_readable:
-                socket.is_readable = events_of(socket.handle) & socket.events != 0
-            socket.was_used = False
-            socket.budget = self._request_count_max if socket.source == ROUTER else REPLIES_MAX
-            has_input |= socket.is_readable
-        cdef double seconds = 0 if has_input else max(min(deadline, self._deadline) - zr_seconds(True), 0.0)
+        if not self._prepare_sockets():
+            seconds = max(min(deadline, self._deadline) - zr_seconds(is_monotonic=True), 0.0)
         cdef int timeout_ms = <int> min(ceil(seconds * 1000), <double> TIMEOUT_MS_MAX)
         if poll(self._descriptors, self._descriptor_count, timeout_ms) < 0:
             return False
         self._position = 0
-        for position in range(self._socket_count + 1, self._descriptor_count):
+        if not self._on_polled():
+            return False
+        return zr_seconds(is_monotonic=True) < self._deadline
+
+    cdef inline bint _prepare_sockets(self) except -1 nogil:
+        """Renew the budget of each socket for the next iteration, and return whether any socket is already readable."""
+        cdef Socket *socket
+        cdef int position
+        cdef bint has_input = False
+        for position in range(self._socket_count):
+            socket = &self._sockets[position]
+            if socket.was_used and not socket.is_readable:
+                socket.is_readable = has_events(socket)
+            socket.was_used = False
+            socket.budget = self._request_count_max if socket.source == ROUTER else REPLIES_MAX
+            has_input |= socket.is_readable
+        return has_input
+
+    cdef inline bint _on_polled(self) except -1 nogil:
+        """Mark the sockets that the poll has found readable. Return False if there is an event for the engine."""
+        cdef Socket *socket
+        cdef int position
+        cdef int queues_position = self._socket_count
+        for position in range(queues_position + 1, self._descriptor_count):
             if self._descriptors[position].revents:
                 return False
-        if self._descriptors[self._socket_count].revents:
+        if self._descriptors[queues_position].revents:
             self._queues.reset()
         for position in range(self._socket_count):
             socket = &self._sockets[position]
             if self._descriptors[position].revents:
-                socket.is_readable = socket.source != ENGINE or events_of(socket.handle) & socket.events != 0
+                # A descriptor may fire without a message. The loop simply tries to read its own sockets, but it checks
+                # the engine's sockets, so that it does not leave for nothing.
+                socket.is_readable = socket.source != ENGINE or has_events(socket)
             if socket.is_readable and socket.source == ENGINE:
                 return False
-        return zr_seconds(True) < self._deadline
+        return True
 
     cdef bint receive(self) except -1 nogil:
         cdef Socket *socket
@@ -308,7 +375,10 @@ cdef class SocketIo(LoopIo):
             if socket.is_readable and socket.budget > 0:
                 socket.budget -= 1
                 self.message.source = socket.source
-                socket.is_readable = self._read_request(socket) if socket.source == ROUTER else self._read_reply(socket)
+                if socket.source == ROUTER:
+                    socket.is_readable = self._read_request(socket)
+                else:
+                    socket.is_readable = self._read_reply(socket)
                 if socket.is_readable:
                     return True
             self._position += 1
@@ -316,14 +386,18 @@ cdef class SocketIo(LoopIo):
 
     cdef int _read(self, Socket *socket, zmqraft_msg_t *parts, int count_max) except -1 nogil:
         """Read the first frames of a message into ``parts`` and `message`, and return their number."""
-        cdef int count = receive_first(socket.handle, &parts[0]), position
+        cdef int count = receive_first(socket.handle, &parts[0])
+        cdef int position
         if count == 0:
             return 0
         while count < count_max and msg_more(&parts[count - 1]):
             count += receive_next(socket.handle, &parts[count])
         for position in range(count):
             self.message.frames[position] = content_of(&parts[position])
-        self.message.count = 0 if msg_more(&parts[count - 1]) else count
+        if msg_more(&parts[count - 1]):
+            self.message.count = 0  # The message is too long for the loop, and no step accepts it without frames.
+        else:
+            self.message.count = count
         return count
 
     cdef bint _read_reply(self, Socket *socket) except -1 nogil:
@@ -334,16 +408,22 @@ cdef class SocketIo(LoopIo):
     cdef bint _read_request(self, Socket *socket) except -1 nogil:
         cdef Message *message = &self.message
         cdef const char *key
+        # The frames go into the reader, so that `RequestReader.drain` finds them if the loop leaves at this request.
         self._reader.held_count = self._read(socket, self._reader.held, HELD_FRAMES_MAX)
         if self._reader.held_count == 0:
             return False
         message.is_from_known_client = self._reader.is_known(message.frames[0])
         message.is_reported = self._reader.is_reported(message.frames[0])
         if self._keys is NULL:
-            message.key, message.role = Span(NULL, 0), INT_MAX
+            # Without keys, every sender has every permission.
+            message.key = Span(NULL, 0)
+            message.role = INT_MAX
         else:
             key = msg_gets(&self._reader.held[0], "User-Id")
-            message.key = Span(<const uint8_t *> key, 0 if key is NULL else strlen(key))
+            if key is NULL:
+                message.key = Span(NULL, 0)
+            else:
+                message.key = Span(<const uint8_t *> key, strlen(key))
             message.role = role_of(self._keys, message.key)
         return True
 
@@ -369,12 +449,14 @@ cdef class SocketIo(LoopIo):
         if target == ROUTER:
             # A ROUTER never blocks. It drops the message if the client is gone or too slow.
             return send_frames(socket.handle, frames, count)
-        # A full link may only seem full, because it has not processed the latest events of its I/O thread yet.
-        if not self.is_interrupted and (
-            send_frames(socket.handle, frames, count)
-            or (events_of(socket.handle) & ZMQ_POLLOUT and send_frames(socket.handle, frames, count))
-        ):
-            return 0
+        if not self.is_interrupted:
+            if send_frames(socket.handle, frames, count):
+                return 0
+            # The link may only seem full, because it has not processed the latest events of its I/O thread yet.
+            if events_of(socket.handle) & ZMQ_POLLOUT:
+                if send_frames(socket.handle, frames, count):
+                    return 0
+        # The link is full, or an earlier link was. Python code takes the message, and the next `wait` ends the run.
         self.is_interrupted = True
         with gil:
             self._owner.send_to(self._links[position], (list_of(frames, count), None), keep)
@@ -382,9 +464,10 @@ cdef class SocketIo(LoopIo):
 
 
 cdef bint send_frames(void *socket, const Span *frames, int count) except -1 nogil:
+    """Send a message, and return False if that would block."""
     cdef int position
     for position in range(count):
-        if not send_frame(socket, frames[position].start, frames[position].size, position + 1 < count):
+        if not send_frame(socket, frames[position].start, frames[position].size, more=position + 1 < count):
             return False
     return True
 
@@ -393,12 +476,16 @@ cdef int compare_keys(Span first, Span second) noexcept nogil:
     """Order keys by size, and then by content."""
     if first.size != second.size:
         return -1 if first.size < second.size else 1
-    return memcmp(first.start, second.start, first.size) if first.size else 0
+    if first.size == 0:
+        return 0  # An empty key may be NULL, which memcmp does not allow.
+    return memcmp(first.start, second.start, first.size)
 
 
 cdef int role_of(Frames *keys, Span key) noexcept nogil:
-    """Return the role of a key, or 0 if it has none."""
-    cdef Py_ssize_t low = 0, high = keys.count, middle
+    """Return the role of a key, or 0 if it has none. Each frame of ``keys`` is a key, and a last byte with its role."""
+    cdef Py_ssize_t low = 0
+    cdef Py_ssize_t high = keys.count
+    cdef Py_ssize_t middle
     cdef Span found
     cdef int order
     while low < high:
@@ -407,7 +494,10 @@ cdef int role_of(Frames *keys, Span key) noexcept nogil:
         order = compare_keys(Span(found.start, found.size - 1), key)
         if order == 0:
             return found.start[found.size - 1]
-        low, high = (middle + 1, high) if order < 0 else (low, middle)
+        if order < 0:
+            low = middle + 1
+        else:
+            high = middle
     return 0
 
 
@@ -450,11 +540,17 @@ cdef class SimulatedIo(LoopIo):
             peer_id, frames = self._peer.inbox[0]
             is_link = peer_id in self._peer_ids
             message.source = self._peer_ids.index(peer_id) if is_link else ROUTER
-            message.count = len(frames) if len(frames) <= HELD_FRAMES_MAX and (is_link or not peer_id) else 0
+            is_for_engine = peer_id and not is_link
+            if is_for_engine or len(frames) > HELD_FRAMES_MAX:
+                message.count = 0
+            else:
+                message.count = len(frames)
             for position in range(message.count):
                 message.frames[position] = span_of(frames[position])
-            message.key, message.role, message.is_reported = Span(NULL, 0), INT_MAX, True
-            # The routing ids of peers begin with this byte.
+            message.key = Span(NULL, 0)
+            message.role = INT_MAX
+            message.is_reported = True
+            # The first frame is the sender's identity. The identities of peers begin with 0xFF.
             message.is_from_known_client = message.count > 0 and frames[0][:1] not in (b"", b"\xff")
             return True
 
@@ -465,5 +561,6 @@ cdef class SimulatedIo(LoopIo):
 
     cdef int send(self, int target, const Span *frames, int count, bint keep) except -1 nogil:
         with gil:
-            self._peer.send_frames("" if target == ROUTER else self._peer_ids[target], list_of(frames, count), keep)
+            peer_id = "" if target == ROUTER else self._peer_ids[target]
+            self._peer.send_frames(peer_id, list_of(frames, count), keep)
         return 0

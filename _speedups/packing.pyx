@@ -1,8 +1,12 @@
 # cython: language_level=3, binding=True, auto_pickle=False
 """The loops that write and read values. zmqraft/replicated/store/codec/layout.py describes the format.
 
-Built-in types, plain dataclasses, enum members, and naive and UTC datetimes are handled here. Everything else goes to
-the registry, as in the fallback.
+A value is encoded as a *tag* byte, then a size or count if it needs one, and then its bytes or items. An instance is a
+*header*, which is a string with the names of its class and fields, followed by its *parts*, the values of those fields.
+The `Registry` has a `Kind` for each class, which splits an instance into parts and joins them again.
+
+This module handles built-in types, plain dataclasses, enum members, and naive and UTC datetimes. It passes everything
+else to the registry, as the pure-Python fallback, codec/_packing.py, does.
 """
 
 cimport cython
@@ -40,16 +44,29 @@ cdef enum:
     INT_SIZE_MAX = 128
     # The loops call `Registry.pause` after this many values, because compiled code never releases the GIL by itself.
     PAUSE_INTERVAL = 256
+    # Up to this many keys with distinct hashes are quick to insert, whatever the hashes are.
     SMALL_TABLE = 1024
     PROBES_PER_KEY_MAX = 100
+    # The size of the cache `_Plans.recent`.
     RECENT_COUNT = 64
+    # Beyond this many values, ``seen`` is sharded by address. Resizing a huge dict would hold the GIL for too long.
     SHARD_SIZE = 65536
+
+cdef enum:
+    # The parts of a datetime are its text in ISO format, its fold, its UTC offset, and the name of its time zone.
+    DATETIME_PARTS = 4
+    # The size of that text with and without microseconds.
+    ISO_SIZE = 26
+    ISO_SECONDS_SIZE = 19
+    # The character "0".
+    DIGIT_ZERO = 48
 
 cdef struct ItemCounter:
     Py_ssize_t items, containers
 
 # The error handler that layout.py registers.
 cdef const char *SURROGATES = b"zmqraft.surrogatepass"
+# The attribute in which an instance *carries* the stored fields that its class does not have, so that they survive.
 cdef str UNKNOWN = "__zmqraft_unknown__"
 cdef object new_object = object.__new__
 cdef object missing = object()
@@ -73,7 +90,7 @@ def unpack(data, registry, adapt, is_frozen):
 
     ``adapt`` builds those that were stored with other fields than their class has.
     """
-    return read_value(as_bytes(data), plans_of(registry), registry, adapt, None, is_frozen)
+    return read_value(as_bytes(data), plans_of(registry), registry, adapt, scope=None, is_frozen=is_frozen)
 
 
 cdef class ScopeBase:
@@ -97,7 +114,7 @@ cdef class ScopeBase:
     def decode(self, data):
         """Decode a record, or the arguments of a call. Raises `DecodeError`."""
         try:
-            return read_value(as_bytes(data), self.plans, self._registry, None, self, False)
+            return read_value(as_bytes(data), self.plans, self._registry, adapt=None, scope=self, is_frozen=False)
         except Exception as error:
             self._raise_decode_error(error)
 
@@ -114,18 +131,23 @@ cdef class ScopeBase:
             new = write_value(value, self.plans, self._registry, self._seen, self._uncarried)
         except Exception as error:
             self._raise_encode_error(error, value)
-        if old is not None and (new == old or (self._has_adapted and self._is_equivalent(old, new))):
+        if old is None:
+            return new
+        if new == old:
+            return old
+        if self._has_adapted and self._is_equivalent(old, new):
             return old
         return new
 
     def encode_result(self, result):
         """Encode a result. If it may lack fields that the caller has, also return their defaults."""
         try:
-            data = write_value(result, self.plans, self._registry, None, self._uncarried)
+            data = write_value(result, self.plans, self._registry, seen=None, unknown=self._uncarried)
         except Exception as error:
             self._raise_encode_error(error, result)
-        is_mixed = self._carriers or self._versioning.is_mixed
-        return data, self._defaults_of(data) if is_mixed else None
+        if self._carriers or self._versioning.is_mixed:
+            return data, self._defaults_of(data)
+        return data, None
 
     def claim(self, container):
         """Count a container as encoded, because its items are stored separately. Return False if it already was."""
@@ -133,7 +155,8 @@ cdef class ScopeBase:
 
 
 cdef inline bint add_new(dict seen, value) except -1:
-    # The low bits of an address are 0, so whole addresses would collide.
+    """Add a value by its address, and return whether it is new. The negative keys of ``seen`` hold its shards."""
+    # The low 4 bits of an address are 0. They are dropped, because keys that share their low bits collide in a dict.
     key = <size_t> <void *> value >> 4
     if len(seen) >= SHARD_SIZE:
         if key in seen:
@@ -152,7 +175,9 @@ cdef class _Plan:
 
     cdef object kind, cls
     cdef bytes header
+    # The names of the fields of a plain dataclass, or else None.
     cdef tuple names
+    # The members of an enum by name, or else None.
     cdef dict members
     cdef bint is_mutable, is_datetime, can_carry
     # Whether reading a field is the same as looking it up in the instance's dict.
@@ -170,28 +195,47 @@ cdef class _Plans:
 
 
 cdef _Plans plans_of(registry):
+    """Return the plans of a registry. They are built at the first call, and cached in the registry."""
     cdef _Plans plans = registry.compiled
-    cdef _Plan plan
     if plans is None:
         plans = _Plans.__new__(_Plans)
-        plans.by_class, plans.by_header, plans.recent = {}, {}, [None] * RECENT_COUNT
-        for kinds, target in ((registry.by_class, plans.by_class), (registry.by_header, plans.by_header)):
-            for key, kind in kinds.items():
-                target[key] = plan = _Plan.__new__(_Plan)
-                plan.kind, plan.cls, plan.header = kind, kind.cls, kind.header.encode("utf-8", "surrogatepass")
-                plan.names, plan.members = kind.plain_names, dict(kind.members) or None
-                plan.is_mutable, plan.is_datetime = kind.is_mutable, kind.cls is datetime
-                plan.can_carry = kind.can_carry
-                plan.is_direct = plan.names is not None and kind.cls.__getattribute__ is object.__getattribute__
-                for base in kind.cls.__mro__:
-                    for name in plan.names or ():
-                        plan.is_direct &= not hasattr(type(vars(base).get(name)), "__get__")
+        plans.by_class = {cls: new_plan(kind) for cls, kind in registry.by_class.items()}
+        plans.by_header = {header: new_plan(kind) for header, kind in registry.by_header.items()}
+        plans.recent = [None] * RECENT_COUNT
         registry.compiled = plans
     return plans
 
 
+cdef _Plan new_plan(kind):
+    cdef _Plan plan = _Plan.__new__(_Plan)
+    plan.kind = kind
+    plan.cls = kind.cls
+    plan.header = kind.header.encode("utf-8", "surrogatepass")
+    plan.names = kind.plain_names
+    plan.members = dict(kind.members) or None
+    plan.is_mutable = kind.is_mutable
+    plan.is_datetime = kind.cls is datetime
+    plan.can_carry = kind.can_carry
+    plan.is_direct = plan.names is not None and has_direct_fields(kind.cls, plan.names)
+    return plan
+
+
+cdef bint has_direct_fields(cls, tuple names) except -1:
+    """Return whether a class has neither its own ``__getattribute__`` nor a descriptor for one of these fields."""
+    if cls.__getattribute__ is not object.__getattribute__:
+        return False
+    for base in cls.__mro__:
+        for name in names:
+            attribute = vars(base).get(name)
+            if hasattr(type(attribute), "__get__"):
+                return False
+    return True
+
+
 cdef inline bytes as_bytes(data):
-    return data if type(data) is bytes else bytes(memoryview(data))
+    if type(data) is bytes:
+        return data
+    return bytes(memoryview(data))
 
 
 cdef bytes write_value(value, _Plans plans, registry, dict seen, dict unknown):
@@ -205,7 +249,10 @@ cdef bytes write_value(value, _Plans plans, registry, dict seen, dict unknown):
 
 
 cdef read_value(bytes data, _Plans plans, registry, adapt, scope, bint is_frozen):
-    """Without ``adapt``, use the method of ``scope``, which is then only looked up if it is needed."""
+    """Decode a value, like `unpack`.
+
+    If ``adapt`` is None, ``scope._adapt`` takes its place. Passing the scope saves a method lookup for most values.
+    """
     cdef _Decoder decoder = _Decoder.__new__(_Decoder)
     decoder.data = <const unsigned char *> PyBytes_AsString(data)
     decoder.size = len(data)
@@ -223,10 +270,10 @@ cdef read_value(bytes data, _Plans plans, registry, adapt, scope, bint is_frozen
 
 
 cdef inline void put_digits(char *text, int end, unsigned int number) noexcept:
-    """Overwrite the zeros before ``end``."""
+    """Write a decimal number that ends before the position ``end``. The text must already have the leading zeros."""
     while number:
         end -= 1
-        text[end] = 48 + number % 10
+        text[end] = DIGIT_ZERO + number % 10
         number //= 10
 
 
@@ -239,14 +286,16 @@ cdef too_many(subject, limit, unit):
 
 
 cdef inline int charge(ItemCounter *counter, int tag, Py_ssize_t count) except -1:
-    """Count a container with ``count`` values."""
+    """Count a container with ``count`` values, and raise ValueError if that exceeds a limit."""
     counter.items += count
     counter.containers += 1
     if counter.items > ITEMS_MAX:
         raise too_many("the value", ITEMS_MAX, "items")
     if counter.containers > CONTAINERS_MAX:
         raise too_many("the value", CONTAINERS_MAX, "containers and instances")
-    if tag >= SET and count > (2 * KEYS_MAX if tag == DICT else KEYS_MAX):
+    # The count of a dict includes both its keys and its values.
+    cdef Py_ssize_t count_max = 2 * KEYS_MAX if tag == DICT else KEYS_MAX
+    if tag >= SET and count > count_max:
         raise too_many("a dict or set", KEYS_MAX, "keys")
     return 0
 
@@ -259,19 +308,8 @@ cdef int check_integer(Py_ssize_t size) except -1:
 
 cdef int check_keys(registry, keys, container, bint is_set) except -1:
     """Refuse keys that would take quadratic time to insert in this order."""
-    cdef int overflow = 0
     cdef bint is_large = len(keys) > SMALL_TABLE
-    if len(keys) < 2:
-        return 0
-    for key in keys:
-        if type(key) is str:
-            continue
-        if is_large or type(key) is not int:
-            break
-        PyLong_AsLongLongAndOverflow(key, &overflow)
-        if overflow:
-            break
-    else:
+    if len(keys) < 2 or are_harmless(keys, is_large):
         return 0
     registry.check_keys(container)
     if is_large and is_clustered([hash(key) for key in keys], is_set):
@@ -279,31 +317,68 @@ cdef int check_keys(registry, keys, container, bint is_set) except -1:
     return 0
 
 
+cdef inline bint are_harmless(keys, bint is_large) except -1:
+    """Return whether keys need no check: each is a str or, in a small table, an int of at most 64 bits."""
+    cdef int overflow = 0
+    for key in keys:
+        if type(key) is str:
+            continue
+        if is_large or type(key) is not int:
+            return False
+        PyLong_AsLongLongAndOverflow(key, &overflow)
+        if overflow:
+            return False
+    return True
+
+
 cdef bint is_clustered(list hashes, bint is_set) except -1:
-    """Replay CPython's open addressing, as in the fallback. Slots hold inverted hashes, because no hash is -1."""
-    cdef size_t total = len(hashes), size = 8, old_size = 0, count = 0, capacity, code, i
+    """Return whether inserting keys with these hashes into a set or dict would take too many probes.
+
+    This replays CPython's open addressing for each size that the table goes through. A slot holds the inverted hash,
+    so that 0 can mean "empty": no hash is -1.
+    """
+    cdef size_t total = len(hashes)
+    cdef size_t size = 8
+    cdef size_t old_size = 0
+    # The number of keys in the old table.
+    cdef size_t count = 0
+    cdef size_t capacity, first_key, growth, code, i
+    cdef bint is_final_size
     cdef Py_ssize_t budget = PROBES_PER_KEY_MAX * total
     cdef size_t *table = NULL
     cdef size_t *old = NULL
     try:
         while True:
-            capacity = (3 * (size - 1) + 4) // 5 if is_set else 2 * size // 3
             PyMem_Free(old)
-            old, table = table, <size_t *> PyMem_Calloc(size, sizeof(size_t))
+            old = table
+            table = <size_t *> PyMem_Calloc(size, sizeof(size_t))
             if table == NULL:
                 raise MemoryError
-            for i in range(old_size if is_set else 0):
-                if old[i] and not place(table, size - 1, ~old[i], is_set, &budget):
-                    return True
-            for i in range(count if is_set else 0, min(capacity, total)):
+            if is_set:
+                # A set moves its keys to the new table in the order of their old slots.
+                for i in range(old_size):
+                    if old[i] and not place(table, size - 1, ~old[i], is_set, &budget):
+                        return True
+                first_key = count
+                capacity = (3 * (size - 1) + 4) // 5
+                is_final_size = capacity > total
+            else:
+                # A dict inserts all keys again, in their original order.
+                first_key = 0
+                capacity = 2 * size // 3
+                # A dict grows one step early when it gets its first key that is not a string.
+                is_final_size = size >= 3 * total
+            for i in range(first_key, min(capacity, total)):
                 code = <Py_ssize_t> hashes[i]
                 if not place(table, size - 1, code, is_set, &budget):
                     return True
-            if capacity > total if is_set else size >= 3 * total:
+            if is_final_size:
                 return False
-            count, old_size = capacity, size
+            count = capacity
+            old_size = size
             size *= 2
-            while is_set and size <= count * (2 if count > 50000 else 4):
+            growth = 2 if count > 50000 else 4
+            while is_set and size <= count * growth:
                 size *= 2
     finally:
         PyMem_Free(old)
@@ -311,9 +386,14 @@ cdef bint is_clustered(list hashes, bint is_set) except -1:
 
 
 cdef inline bint place(size_t *table, size_t mask, size_t code, bint is_set, Py_ssize_t *budget) noexcept:
-    cdef size_t slot = code & mask, perturb = code, i
+    """Insert a hash as CPython does, and lower ``budget`` for each failed probe. Return False if it runs out."""
+    cdef size_t slot = code & mask
+    cdef size_t perturb = code
+    cdef size_t run_length, i
     while True:
-        for i in range(slot, slot + (10 if is_set and slot + 9 <= mask else 1)):
+        # A set also tries the next 9 slots before it jumps.
+        run_length = 10 if is_set and slot + 9 <= mask else 1
+        for i in range(slot, slot + run_length):
             if not table[i]:
                 table[i] = ~code
                 return True
@@ -325,13 +405,14 @@ cdef inline bint place(size_t *table, size_t mask, size_t code, bint is_set, Py_
 
 
 cdef list plain_parts(value, _Plan plan):
-    """Return the attributes of an instance, or None if it may have others than its fields, or lacks one."""
+    """Return the values of an instance's fields. Return None if it lacks a field, or may have other attributes."""
     cdef tuple names = plan.names
     cdef Py_ssize_t i = 0
     attributes = getattr(value, "__dict__", None)
     if attributes is not None and len(attributes) != len(names):
         return None
     cdef list parts = [None] * len(names)
+    # The fast path takes the values from the instance's dict, for as long as that has the order of the fields.
     if plan.is_direct and type(attributes) is dict:
         for name, part in (<dict> attributes).items():
             if name is not names[i]:
@@ -340,7 +421,9 @@ cdef list plain_parts(value, _Plan plan):
             i += 1
     for i in range(i, len(names)):
         part = getattr(value, names[i], missing)
-        if part is missing or (attributes is not None and names[i] not in attributes):
+        if part is missing:
+            return None
+        if attributes is not None and names[i] not in attributes:
             return None
         parts[i] = part
     return parts
@@ -393,11 +476,12 @@ cdef class _Encoder:
         return 0
 
     cdef int head(self, int tag, Py_ssize_t number) except -1:
+        """Write a tag, and a size or count as a varint. The tags from LIST on are containers, which are counted."""
         if tag >= LIST:
             charge(&self.counter, tag, number)
         self.byte(tag)
         while number >= 0x80:
-            self.byte(number & 0x7F | 0x80)
+            self.byte((number & 0x7F) | 0x80)
             number >>= 7
         return self.byte(number)
 
@@ -412,7 +496,7 @@ cdef class _Encoder:
         cdef unsigned char *target = self.extend(size)
         cdef int i
         for i in range(size):
-            target[i] = bits >> 8 * i & 0xFF
+            target[i] = (bits >> (8 * i)) & 0xFF
         return 0
 
     cdef int text(self, value) except -1:
@@ -427,16 +511,19 @@ cdef class _Encoder:
         return self.blob(STR, data, size)
 
     cdef int integer(self, value) except -1:
-        cdef int overflow = 0, size = 1
+        cdef int overflow = 0
+        cdef int size = 1
         cdef int64_t number = PyLong_AsLongLongAndOverflow(value, &overflow)
         cdef uint64_t magnitude = ~number if number < 0 else number
         cdef bytes encoded
         if overflow:
-            encoded = value.to_bytes((~value if overflow < 0 else value).bit_length() // 8 + 1, "little", signed=True)
+            bit_count = (~value if overflow < 0 else value).bit_length()
+            encoded = value.to_bytes(bit_count // 8 + 1, "little", signed=True)
             check_integer(len(encoded))
             return self.blob(INT, encoded, len(encoded))
         if 0 <= number < 128:
-            return self.byte(number)
+            return self.byte(number)  # A small number is its own tag.
+        # Find the fewest bytes that also leave a bit for the sign.
         while magnitude >> (8 * size - 1):
             size += 1
         self.head(INT, size)
@@ -465,6 +552,10 @@ cdef class _Encoder:
             return self.blob(BYTES, <bytes> value, len(<bytes> value))
         if depth <= 0:
             raise self.registry.too_deep(value)
+        return self.container(value, depth)
+
+    cdef inline int container(self, value, int depth) except -1:
+        """Write a built-in container or an instance."""
         if type(value) is dict:
             return self.mapping(<dict> value, depth - 1)
         if type(value) is list:
@@ -484,12 +575,14 @@ cdef class _Encoder:
         return self.instance(<_Plan> plan, value, value, depth - 1)
 
     cdef int read_only(self, value, int depth) except -1:
+        """Write a read-only value by way of a mutable copy. The registry raises if the type is not supported at all."""
         thawed = self.registry.thaw(value)
         if self.unknown and PyLong_FromVoidPtr(<void *> value) in self.unknown:
             return self.instance(self.plans.by_class[type(thawed)], thawed, value, depth - 1)
         return self.write(thawed, depth)
 
     cdef int claim(self, value) except -1:
+        """Add a mutable value to ``seen``. Raise if it is already there, because decoding would not keep the alias."""
         if self.seen is not None and not add_new(self.seen, value):
             raise self.registry.aliased(value)
         return 0
@@ -512,56 +605,59 @@ cdef class _Encoder:
             count -= 1
         if count:
             raise RuntimeError("dictionary changed during iteration")
-        return check_keys(self.registry, value, value, False) if has_other_keys else 0
+        if has_other_keys:
+            check_keys(self.registry, keys=value, container=value, is_set=False)
+        return 0
 
     cdef int sorted_items(self, int tag, value, int depth) except -1:
+        """Write a set, sorted by the encodings of its items, so that equal sets get equal encodings."""
         cdef tuple items = tuple(value)
         cdef list encodings = []
         cdef bytes encoded
         self.head(tag, len(items))
-        cdef Py_ssize_t position, start = self.size
+        cdef Py_ssize_t start = self.size
+        cdef Py_ssize_t position
         for item in items:
             position = self.size
             self.write(item, depth)
             encodings.append(self.since(position))
-        if len(items) > SMALL_TABLE:  # otherwise, the order does not matter for the check
-            items = tuple([items[index] for index in sorted(range(len(items)), key=encodings.__getitem__)])
+        if len(items) > SMALL_TABLE:
+            # For a large set, `check_keys` needs the items in the order in which the decoder will insert them.
+            order = sorted(range(len(items)), key=encodings.__getitem__)
+            items = tuple([items[index] for index in order])
             self.registry.pause()
         encodings.sort()
-        self.size = start
+        self.size = start  # Overwrite the unsorted items.
         for encoded in encodings:
             self.append(encoded, len(encoded))
-        return check_keys(self.registry, items, value, True)
+        return check_keys(self.registry, keys=items, container=value, is_set=True)
 
     cdef int instance(self, _Plan plan, value, original, int depth) except -1:
         """Write an instance, which is ``original`` or a mutable copy of it."""
-        cdef bytes data
         if plan.is_mutable:
             self.claim(value)
-        parts = None if plan.names is None else plain_parts(value, plan)
+        parts = None
+        if plan.names is not None:
+            parts = plain_parts(value, plan)
+        # The `UnknownFields` of the instance are either in one of its attributes, or in ``self.unknown``.
+        unknown = None
         if plan.can_carry:
-            unknown = value.__dict__.get(UNKNOWN) if parts is None else None
-        else:
-            unknown = self.unknown.get(PyLong_FromVoidPtr(<void *> original)) if self.unknown else None
+            if parts is None:  # If there are plain parts, the instance has no attributes besides its fields.
+                unknown = value.__dict__.get(UNKNOWN)
+        elif self.unknown:
+            unknown = self.unknown.get(PyLong_FromVoidPtr(<void *> original))
         if unknown is not None:
-            header, parts, encoded = unknown.split(plan.kind, value)
-            self.head(OBJECT, 1 + len(parts) + len(encoded))
-            self.text(header)
-            for part in parts:
-                self.write(part, depth)
-            for data in encoded:
-                self.encoded(data, depth)
-            return 0
+            return self.instance_with_unknown(plan, value, unknown, depth)
         if plan.members is not None:
             name = value._name_
             if plan.members.get(name) is value:
-                self.header(plan, 1)
+                self.header(plan, count=1)
                 return self.write(name, depth)
         elif plan.is_datetime:
             zone = value.tzinfo
             if zone is None or zone is utc:
-                self.header(plan, 4)
-                return self.datetime_parts(value, zone is utc)
+                self.header(plan, DATETIME_PARTS)
+                return self.datetime_parts(value, is_utc=zone is utc)
         if parts is None:
             parts = plan.kind.split(value)
         self.header(plan, len(parts))
@@ -569,15 +665,29 @@ cdef class _Encoder:
             self.write(part, depth)
         return 0
 
+    cdef int instance_with_unknown(self, _Plan plan, value, unknown, int depth) except -1:
+        """Write an instance, followed by the stored fields that its class does not have. Those are still encoded."""
+        cdef bytes data
+        header, parts, encoded = unknown.split(plan.kind, value)
+        self.head(OBJECT, 1 + len(parts) + len(encoded))
+        self.text(header)
+        for part in parts:
+            self.write(part, depth)
+        for data in encoded:
+            self.encoded(data, depth)
+        return 0
+
     cdef int encoded(self, bytes data, int depth) except -1:
-        """Append an encoded value, which counts toward the limits."""
+        """Append a value that is already encoded. A decoder walks through it, to count its items toward the limits."""
         cdef _Decoder decoder = _Decoder.__new__(_Decoder)
         decoder.data = <const unsigned char *> PyBytes_AsString(data)
         decoder.size = len(data)
         decoder.registry = self.registry
-        decoder.counter, decoder.steps = self.counter, self.steps
+        decoder.counter = self.counter
+        decoder.steps = self.steps
         decoder.skip(depth)
-        self.counter, self.steps = decoder.counter, decoder.steps
+        self.counter = decoder.counter
+        self.steps = decoder.steps
         return self.append(data, len(data))
 
     cdef inline int header(self, _Plan plan, Py_ssize_t count) except -1:
@@ -585,27 +695,28 @@ cdef class _Encoder:
         return self.blob(STR, plan.header, len(plan.header))
 
     cdef int datetime_parts(self, value, bint is_utc) except -1:
-        cdef char[26] text
+        """Write the parts of a naive or UTC datetime, as `_time_kind` in kinds.py would."""
+        cdef char[ISO_SIZE] text
         cdef unsigned int microsecond = value.microsecond
-        memcpy(text, ISO_PATTERN, 26)
-        put_digits(text, 4, value.year)
-        put_digits(text, 7, value.month)
-        put_digits(text, 10, value.day)
-        put_digits(text, 13, value.hour)
-        put_digits(text, 16, value.minute)
-        put_digits(text, 19, value.second)
-        put_digits(text, 26, microsecond)
-        self.blob(STR, text, 26 if microsecond else 19)
+        memcpy(text, ISO_PATTERN, ISO_SIZE)
+        put_digits(text, end=4, number=value.year)
+        put_digits(text, end=7, number=value.month)
+        put_digits(text, end=10, number=value.day)
+        put_digits(text, end=13, number=value.hour)
+        put_digits(text, end=16, number=value.minute)
+        put_digits(text, end=19, number=value.second)
+        put_digits(text, end=26, number=microsecond)
+        self.blob(STR, text, ISO_SIZE if microsecond else ISO_SECONDS_SIZE)
         self.integer(value.fold)
-        self.byte(0 if is_utc else NONE)
-        return self.byte(NONE)
+        self.byte(0 if is_utc else NONE)  # The UTC offset.
+        return self.byte(NONE)  # The name of the time zone.
 
 
 @cython.final
 @cython.internal
 @cython.no_gc
 cdef class _Decoder:
-    """Builds one value from untrusted bytes. `unpack` describes its inputs, and `_Encoder` its ``depth``."""
+    """Builds one value from untrusted bytes. `read_value` sets its fields, and ``depth`` is as in `_Encoder`."""
 
     cdef const unsigned char *data
     cdef Py_ssize_t size, position
@@ -623,7 +734,8 @@ cdef class _Decoder:
 
     cdef inline int head(self, Py_ssize_t *count) except -1:
         """Return a tag, and set the number of bytes or values that follow it."""
-        cdef int tag = self.take(1)[0], byte, i
+        cdef int tag = self.take(1)[0]
+        cdef int byte, i
         self.steps += 1
         if self.steps % PAUSE_INTERVAL == 0:
             self.registry.pause()
@@ -634,9 +746,10 @@ cdef class _Decoder:
             return tag
         if tag > OBJECT:
             raise ValueError(f"unknown tag {tag}")
+        # The count is a varint of up to 4 bytes. Each value takes at least a byte, so it cannot exceed the bytes left.
         for i in range(4):
             byte = self.take(1)[0]
-            count[0] |= (byte & 0x7F) << 7 * i
+            count[0] |= (byte & 0x7F) << (7 * i)
             if byte < 0x80:
                 if count[0] > self.size - self.position:
                     break
@@ -646,7 +759,8 @@ cdef class _Decoder:
     cdef uint64_t little_endian(self, Py_ssize_t size) except? 1:
         """Read up to eight bytes, and extend the sign."""
         cdef const unsigned char *source = self.take(size)
-        cdef uint64_t bits = <uint64_t> -1 if size and source[size - 1] & 0x80 else 0
+        cdef bint is_negative = size > 0 and source[size - 1] >= 0x80
+        cdef uint64_t bits = <uint64_t> -1 if is_negative else 0
         while size:
             size -= 1
             bits = bits << 8 | source[size]
@@ -656,7 +770,7 @@ cdef class _Decoder:
         cdef double real = 0
         cdef uint64_t bits
         if tag < SHORT_STR:
-            return tag
+            return tag  # A small number is its own tag.
         if tag < NONE or tag == STR:
             return PyUnicode_DecodeUTF8(<char *> self.take(size), size, SURROGATES)
         if tag == NONE:
@@ -672,7 +786,9 @@ cdef class _Decoder:
         if tag == INT:
             check_integer(size)
         data = PyBytes_FromStringAndSize(<char *> self.take(size), size)
-        return data if tag == BYTES else int.from_bytes(data, "little", signed=True)
+        if tag == BYTES:
+            return data
+        return int.from_bytes(data, "little", signed=True)
 
     cdef int check_container(self, int tag, Py_ssize_t count, int depth) except -1:
         if depth <= 0:
@@ -691,7 +807,7 @@ cdef class _Decoder:
             for i in range(count):
                 items[i] = self.read(depth)
             return items
-        # The list grows as it is read, because nested containers could each claim the rest of the data.
+        # A long list is not allocated in advance, because nested containers could each claim the rest of the data.
         items = []
         for i in range(count):
             items.append(self.read(depth))
@@ -714,55 +830,73 @@ cdef class _Decoder:
             value = self.mapping(self.items(count, depth - 1))
         else:
             keys = self.items(count, depth - 1)
-            check_keys(self.registry, keys, keys, True)
+            check_keys(self.registry, keys, container=keys, is_set=True)
             if tag == FROZENSET:
                 return frozenset(keys)
             value = set(keys)
-        return self.registry.freeze(value) if self.is_frozen else value
+        if self.is_frozen:
+            return self.registry.freeze(value)
+        return value
 
     cdef dict mapping(self, list items):
+        """Return a dict from a list of alternating keys and values."""
         cdef Py_ssize_t i
         for i in range(0, len(items), 2):
             if type(items[i]) is not str:
                 keys = items[::2]
-                check_keys(self.registry, keys, keys, False)
+                check_keys(self.registry, keys, container=keys, is_set=False)
                 break
         return {items[i]: items[i + 1] for i in range(0, len(items), 2)}
 
     cdef instance(self, Py_ssize_t count, int depth):
-        cdef list parts
-        cdef Py_ssize_t start = self.position, size = 0
+        """Read a header and ``count`` parts, and return the instance."""
+        cdef Py_ssize_t start = self.position
+        cdef Py_ssize_t size = 0
         cdef int tag = self.head(&size)
-        if not (SHORT_STR <= tag < NONE or tag == STR):
+        if not is_str_tag(tag):
+            # Read the value anyway, so that an error inside it takes precedence.
             self.position = start
             self.read(depth)
             raise ValueError("an object has no header")
         cdef const unsigned char *text = self.take(size)
-        cdef Py_ssize_t slot = (size + 5 * text[size >> 1] + 11 * text[size - 1]) % RECENT_COUNT if size else 0
+        cdef Py_ssize_t slot = recent_slot(text, size)
         cdef _Plan plan = self.plans.recent[slot]
-        if plan is None or len(plan.header) != size or memcmp(<const char *> plan.header, text, size):
+        if plan is None or not has_header(plan, text, size):
             header = PyUnicode_DecodeUTF8(<char *> text, size, SURROGATES)
             plan = self.plans.by_header.get(header)
             if plan is None:
                 return self.adapted(header, count, depth)
             self.plans.recent[slot] = plan
-        if plan.is_datetime and count == 4 and (value := self.plain_datetime()) is not None:
-            return value
+        return self.planned(plan, count, depth)
+
+    cdef inline planned(self, _Plan plan, Py_ssize_t count, int depth):
+        """Read the ``count`` parts of an instance whose header is that of ``plan``, and return the instance."""
+        cdef list parts
+        if plan.is_datetime and count == DATETIME_PARTS:
+            value = self.plain_datetime()
+            if value is not None:
+                return value
         if plan.members is not None and count == 1:
             name = self.read(depth)
-            if type(name) is str and (value := plan.members.get(name)) is not None:
-                return value
+            if type(name) is str:
+                value = plan.members.get(name)
+                if value is not None:
+                    return value
             parts = [name]
         elif plan.names is not None and len(plan.names) == count:
-            value = new_object(plan.kind.frozen_class if self.is_frozen else plan.cls)
+            cls = plan.kind.frozen_class if self.is_frozen else plan.cls
+            value = new_object(cls)
             for name in plan.names:
                 PyObject_GenericSetAttr(value, name, self.read(depth))
             return value
         else:
             parts = self.items(count, depth)
-        return plan.kind.join_frozen(parts) if self.is_frozen else plan.kind.join(parts)
+        if self.is_frozen:
+            return plan.kind.join_frozen(parts)
+        return plan.kind.join(parts)
 
     cdef adapted(self, header, Py_ssize_t count, int depth):
+        """Read an instance that was stored with other fields than its class has. Unknown fields stay encoded."""
         cdef list parts = []
         cdef Py_ssize_t start
         shape, names = self.registry.parse_header(header, count)
@@ -773,35 +907,73 @@ cdef class _Decoder:
                 start = self.position
                 self.skip(depth)
                 parts.append(PyBytes_FromStringAndSize(<char *> self.data + start, self.position - start))
-        return (self.adapt or self.scope._adapt)(shape, names, parts, self.is_frozen)
+        adapt = self.adapt or self.scope._adapt
+        return adapt(shape, names, parts, self.is_frozen)
 
     cdef plain_datetime(self):
         """Read the parts of a naive or UTC datetime without a fold. For anything else, read nothing and return None."""
         cdef const unsigned char *data = self.data + self.position
-        cdef Py_ssize_t left = self.size - self.position, size = data[0] - SHORT_STR if left else 0, i
-        cdef char[27] text
-        if size not in (19, 26) or left < size + 4:
+        cdef Py_ssize_t left = self.size - self.position
+        cdef char[ISO_SIZE + 1] text
+        if left == 0:
             return None
-        if data[size + 1] != 0 or data[size + 2] not in (0, NONE) or data[size + 3] != NONE:
+        # The parts take one byte for the tag of the text, the text itself, and one byte for each of the other three.
+        cdef Py_ssize_t size = data[0] - SHORT_STR
+        if size not in (ISO_SECONDS_SIZE, ISO_SIZE) or left < size + 4:
             return None
-        for i in range(size):
-            text[i] = data[1 + i]
-            if not (48 <= text[i] <= 57 if ISO_PATTERN[i] == 48 else text[i] == ISO_PATTERN[i]):
-                return None
-        text[size] = b"Z"
+        cdef unsigned char fold = data[size + 1]
+        cdef unsigned char utc_offset = data[size + 2]
+        cdef unsigned char zone_name = data[size + 3]
+        if fold != 0 or utc_offset not in (0, NONE) or zone_name != NONE:
+            return None
+        memcpy(text, data + 1, size)
+        if not matches_iso_pattern(text, size):
+            return None
         self.position += size + 4
-        return parse_datetime(PyUnicode_DecodeUTF8(text, size + (data[size + 2] == 0), NULL))
+        if utc_offset == 0:
+            text[size] = b"Z"
+            size += 1
+        return parse_datetime(PyUnicode_DecodeUTF8(text, size, NULL))
 
     cdef int skip(self, int depth) except -1:
         """Validate a value without building any instance, and return its tag."""
-        cdef Py_ssize_t count = 0, i
-        cdef int tag = self.head(&count), child
+        cdef Py_ssize_t count = 0
+        cdef Py_ssize_t i
+        cdef int tag = self.head(&count)
+        cdef int child
         if tag < LIST:
             self.scalar(tag, count)
             return tag
         self.check_container(tag, count, depth)
         for i in range(count):
             child = self.skip(depth - 1)
-            if tag == OBJECT and i == 0 and not (SHORT_STR <= child < NONE or child == STR):
+            if tag == OBJECT and i == 0 and not is_str_tag(child):
                 raise ValueError("an object has no header")
         return tag
+
+
+cdef inline bint is_str_tag(int tag) noexcept:
+    return SHORT_STR <= tag < NONE or tag == STR
+
+
+cdef inline Py_ssize_t recent_slot(const unsigned char *header, Py_ssize_t size) noexcept:
+    """Return the position of a header in `_Plans.recent`: a hash of its size, its middle byte and its last byte."""
+    if size == 0:
+        return 0
+    return (size + 5 * header[size >> 1] + 11 * header[size - 1]) % RECENT_COUNT
+
+
+cdef inline bint has_header(_Plan plan, const unsigned char *header, Py_ssize_t size) except -1:
+    return len(plan.header) == size and memcmp(<const char *> plan.header, header, size) == 0
+
+
+cdef inline bint matches_iso_pattern(const char *text, Py_ssize_t size) noexcept:
+    """Return whether a text has a digit wherever ISO_PATTERN has a zero, and the same separators."""
+    cdef Py_ssize_t i
+    for i in range(size):
+        if ISO_PATTERN[i] == DIGIT_ZERO:
+            if not DIGIT_ZERO <= text[i] <= DIGIT_ZERO + 9:
+                return False
+        elif text[i] != ISO_PATTERN[i]:
+            return False
+    return True

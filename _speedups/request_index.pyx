@@ -1,6 +1,9 @@
 # cython: language_level=3
 """Map request ids to log indexes for deduplication. See the pure-Python fallback, storage/_request_index.py.
 
+Each id has a *record*, which holds the id and its log index. The records are in log order, and a hash table of *slots*
+points to them. An id begins with a timestamp, by which it expires.
+
 An id takes at most 64 bytes: 20 for its record, plus 8 per slot of a hash table with a load factor of 1/4 to 3/4.
 Import it through `zmqraft.storage.request_index`.
 """
@@ -32,19 +35,24 @@ cdef extern from *:
 
 cdef enum:
     _ID_SIZE = 12
+    # `EntryType.CHECKPOINT`. In an entry, the type is the byte after the request id.
     _CHECKPOINT = 2
     # Size of a `RequestIndex.packed` record: the id, then the little-endian index.
     _RECORD_SIZE = 20
     _RECORDS_IN_BLOCK = 512
     _SLOTS_MIN = 64
     _DIRECTORY_MIN = 8
-    # Same as in the pure-Python fallback.
+    # The number of entries between two calls of `forget`, and the number of newest ids whose timestamps it uses. This
+    # and the next two values are the same as in the fallback.
     _RECENT_COUNT = 16
+    # The most ids that one call of `forget` removes, which bounds the pause.
     _FORGOTTEN_MAX = 65536
+    # The seconds for which an id is kept even if there are more than ``count_max`` ids.
     _WINDOW_MIN = 60
     # Prefetch distance, in entries.
     _AHEAD_COUNT = 16
 
+# The number of distinct tags; see `tag_of`.
 cdef uint64_t TAG_COUNT = 0xFFFFFFFF
 cdef unsigned char[12] _NO_ID = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]
 cdef object _far = 1 << 62
@@ -70,12 +78,14 @@ cdef uint32_t hash_of(const unsigned char *request_id) noexcept nogil:
 
 
 cdef inline uint64_t seconds_of(const unsigned char *request_id) noexcept:
+    """Return the timestamp of an id, in seconds since the epoch."""
     return (
         <uint64_t> request_id[0] << 24 | <uint64_t> request_id[1] << 16 | <uint64_t> request_id[2] << 8 | request_id[3]
     )
 
 
 cdef inline uint64_t packed_index(const unsigned char *record) noexcept:
+    """Return the log index in a record from `RequestIndex.packed`."""
     cdef uint64_t index = 0
     cdef int position
     for position in range(8):
@@ -84,7 +94,7 @@ cdef inline uint64_t packed_index(const unsigned char *record) noexcept:
 
 
 cdef inline uint32_t tag_of(uint64_t sequence) noexcept nogil:
-    """Return the tag of a record, which is never 0."""
+    """Return the *tag* of a record: its sequence number, shortened to 32 bits. It is never 0, the empty slot."""
     return <uint32_t> (sequence % TAG_COUNT) + 1
 
 
@@ -99,7 +109,9 @@ cdef int64_t clipped(number) except? -1:
 
 
 cdef checked_limit(limit, str name):
-    if limit is not None and (not isinstance(limit, int) or isinstance(limit, bool) or limit < 1):
+    if limit is None:
+        return None
+    if not isinstance(limit, int) or isinstance(limit, bool) or limit < 1:
         raise ValueError(f"{name} must be 1 or more, or None, not {shown(limit)}")
     return limit
 
@@ -111,20 +123,21 @@ cdef class RequestIndex:
     Args:
         ttl_s: An id expires when ids that are this many seconds newer are added. None disables expiry.
         count_max: Above this many ids, the oldest are evicted early. None means no limit.
-        clock: Returns seconds since the epoch. Timestamps ahead of it do not age other ids.
+        clock: Returns seconds since the epoch. Ids with timestamps ahead of this clock do not make other ids expire.
     """
 
     def __cinit__(self):
         # Start near the limit, so that every test exercises tag wraparound.
-        self.head = self.tail = TAG_COUNT - 700
+        self.head = TAG_COUNT - 700
+        self.tail = self.head
 
     def __init__(self, ttl_s=None, count_max=None, clock=None):
         self.clock = clock or time.time
-        # In whole seconds, like the times in the ids.
-        ttl_s = math.ceil(ttl_s) if isinstance(ttl_s, float) and math.isfinite(ttl_s) else ttl_s
+        if isinstance(ttl_s, float) and math.isfinite(ttl_s):
+            ttl_s = math.ceil(ttl_s)  # The timestamps in the ids are whole seconds, too.
         self.ttl_s = checked_limit(ttl_s, "the time to live of request ids")
         self.count_max = checked_limit(count_max, "the number of request ids")
-        # Both are clamped far beyond any realistic value.
+        # The C copies of both limits are clamped to TAG_COUNT, which is far beyond any realistic value.
         self.ttl = 0 if ttl_s is None else min(ttl_s, TAG_COUNT)
         self.bound = TAG_COUNT if count_max is None else min(count_max, TAG_COUNT)
 
@@ -136,7 +149,10 @@ cdef class RequestIndex:
         free(self.slots)
 
     def __len__(self):
-        return self.tail - self.head + (0 if self.ahead is None else len(self.ahead))
+        cdef uint64_t count = self.tail - self.head
+        if self.ahead is not None:
+            count += len(self.ahead)
+        return count
 
     @property
     def expired_until(self):
@@ -151,18 +167,23 @@ cdef class RequestIndex:
         """The timestamp of the last indexed id, in seconds since the epoch, or None if the index is empty."""
         if self.tail > self.head:
             return seconds_of(self.record(self.tail - 1).request_id)
-        return None if self.ahead is None else self.ahead.newest_seconds
+        if self.ahead is not None:
+            return self.ahead.newest_seconds
+        return None
 
     @property
     def memory_size(self):
         """Memory usage in bytes (an estimate in the pure-Python fallback)."""
-        cdef uint64_t blocks = (self.tail + _RECORDS_IN_BLOCK - 1) // _RECORDS_IN_BLOCK - self.head // _RECORDS_IN_BLOCK
-        return (
-            blocks * _RECORDS_IN_BLOCK * sizeof(IdRecord)
+        cdef uint64_t first_block = self.head // _RECORDS_IN_BLOCK
+        cdef uint64_t end_block = (self.tail + _RECORDS_IN_BLOCK - 1) // _RECORDS_IN_BLOCK
+        cdef uint64_t size = (
+            (end_block - first_block) * _RECORDS_IN_BLOCK * sizeof(IdRecord)
             + self.directory_size * sizeof(IdRecord *)
             + self.slot_count * sizeof(uint64_t)
-            + (0 if self.ahead is None else self.ahead.memory_size)
         )
+        if self.ahead is not None:
+            size += self.ahead.memory_size
+        return size
 
     def add(self, EntryBatch batch not None):
         """Index the ids of newly appended entries and expire old ids. A duplicate id keeps its first index."""
@@ -181,7 +202,8 @@ cdef class RequestIndex:
         """Return the minimum and maximum timestamps of the newest ids. The index must not be empty."""
         cdef uint64_t sequence, seconds
         cdef Range times
-        times.earliest = times.latest = seconds_of(self.record(self.tail - 1).request_id)
+        times.earliest = seconds_of(self.record(self.tail - 1).request_id)
+        times.latest = times.earliest
         for sequence in range(max(self.head, self.tail - _RECENT_COUNT), self.tail):
             seconds = seconds_of(self.record(sequence).request_id)
             times.earliest = min(times.earliest, seconds)
@@ -189,7 +211,11 @@ cdef class RequestIndex:
         return times
 
     cdef int forget(self) except -1:
-        """Expire old ids."""
+        """Remove the oldest ids for as long as they have expired, or are so far in the future that they go to `ahead`.
+
+        An id expires only if it is old relative to both the newest ids and the local clock.
+        """
+        cdef bint is_expired, is_evicted
         cdef int count
         cdef IdRecord *oldest
         cdef uint64_t seconds
@@ -204,9 +230,9 @@ cdef class RequestIndex:
         for count in range(_FORGOTTEN_MAX):
             oldest = self.record(self.head)
             seconds = seconds_of(oldest.request_id)
-            if seconds + self.ttl < recent.earliest or (
-                self.tail - self.head > self.bound and seconds + _WINDOW_MIN < recent.earliest
-            ):
+            is_expired = seconds + self.ttl < recent.earliest
+            is_evicted = self.tail - self.head > self.bound and seconds + _WINDOW_MIN < recent.earliest
+            if is_expired or is_evicted:
                 # At least 1, because 0 means that nothing has expired.
                 self.forgotten = max(self.forgotten, seconds, <uint64_t> 1)
             elif seconds > recent.latest + self.ttl:
@@ -221,9 +247,11 @@ cdef class RequestIndex:
     def latest_seconds(self, last_index):
         """Return the latest timestamp among the ids up to ``last_index``, or 0. Far-future ids are ignored."""
         cdef int64_t last = clipped(last_index)
-        cdef uint64_t sequence, seconds, end, latest = 0
+        cdef uint64_t latest = 0
+        cdef uint64_t sequence, seconds, end
         if self.tail == self.head:
             return 0
+        # Timestamps after `end` are far in the future. Without expiry, no timestamp is.
         end = self.recent_seconds().latest + (self.ttl if self.ttl else TAG_COUNT)
         for sequence in range(self.head, self.tail):
             if index_of(self.record(sequence)) > last:
@@ -239,30 +267,41 @@ cdef class RequestIndex:
         Returns:
             20-byte records in log order: the id, then its log index as 8 little-endian bytes.
         """
-        cdef int64_t last = clipped(last_index), after = clipped(after_seconds), first = clipped(first_index)
-        cdef uint64_t low = self.first_above(first - 1), high = self.first_above(last), sequence, index, count = 0
+        cdef int64_t last = clipped(last_index)
+        cdef int64_t after = clipped(after_seconds)
+        cdef int64_t first = clipped(first_index)
+        cdef uint64_t low = self.first_above(first - 1)
+        cdef uint64_t high = self.first_above(last)
+        cdef uint64_t count = 0
+        cdef uint64_t sequence, index
         cdef bytes packed
         cdef unsigned char *out
         cdef int position
         for sequence in range(low, high):
-            count += <int64_t> seconds_of(self.record(sequence).request_id) > after
+            if <int64_t> seconds_of(self.record(sequence).request_id) > after:
+                count += 1
         packed = PyBytes_FromStringAndSize(NULL, count * _RECORD_SIZE)
         out = <unsigned char *> PyBytes_AS_STRING(packed)
         for sequence in range(low, high):
             if <int64_t> seconds_of(self.record(sequence).request_id) <= after:
                 continue
-            # The index is stored in two halves. On a big-endian machine, it has to be written byte by byte.
+            # On a little-endian machine, an IdRecord already has the packed layout.
             memcpy(out, self.record(sequence), _RECORD_SIZE)
             if not _IS_LITTLE_ENDIAN:
                 index = <uint64_t> index_of(self.record(sequence))
                 for position in range(8):
-                    out[_ID_SIZE + position] = <unsigned char> (index >> (8 * position) & 0xFF)
+                    out[_ID_SIZE + position] = <unsigned char> ((index >> (8 * position)) & 0xFF)
             out += _RECORD_SIZE
-        return packed if self.ahead is None else self.ahead.packed(last_index, after_seconds, first_index) + packed
+        if self.ahead is None:
+            return packed
+        # The ids in `ahead` were moved there from the head, so they come first in the log.
+        return self.ahead.packed(last_index, after_seconds, first_index) + packed
 
     cdef uint64_t first_above(self, int64_t index) noexcept:
         """Return the sequence number of the first record whose entry is above ``index``."""
-        cdef uint64_t low = self.head, high = self.tail, middle
+        cdef uint64_t low = self.head
+        cdef uint64_t high = self.tail
+        cdef uint64_t middle
         while low < high:
             middle = low + (high - low) // 2
             if index_of(self.record(middle)) > index:
@@ -305,7 +344,9 @@ cdef class RequestIndex:
         """Return the log index of the last indexed id, or 0."""
         if self.tail > self.head:
             return <uint64_t> index_of(self.record(self.tail - 1))
-        return 0 if self.ahead is None else self.ahead.last_index()
+        if self.ahead is not None:
+            return self.ahead.last_index()
+        return 0
 
     def expire_until(self, seconds):
         """Advance `expired_until` to at least ``seconds``, for ids that expired elsewhere."""
@@ -331,12 +372,14 @@ cdef class RequestIndex:
     def prune_index(self, last_index):
         """Return the index before the first indexed entry, or ``last_index`` if there is none.
 
-        Far-future ids are ignored, because snapshots carry them.
+        Far-future ids are ignored, because they are stored in snapshots.
 
         Returns:
             The highest log index whose entry is no longer needed for deduplication.
         """
-        return last_index if self.tail == self.head else index_of(self.record(self.head)) - 1
+        if self.tail == self.head:
+            return last_index
+        return index_of(self.record(self.head)) - 1
 
     cdef void prefetch(self, const unsigned char *request_id) noexcept nogil:
         if self.slot_count:
@@ -348,15 +391,17 @@ cdef class RequestIndex:
             slot = self.slot_of(request_id, hash_of(request_id))
             if slot[0]:
                 return index_of(self.record(self.sequence_of(<uint32_t> slot[0])))
-        return 0 if self.ahead is None else self.ahead.find_c(request_id)
+        if self.ahead is not None:
+            return self.ahead.find_c(request_id)
+        return 0
 
     cdef int insert_c(self, const unsigned char *request_id, long long index) except -1 nogil:
         cdef uint32_t hash
         cdef uint64_t *slot
         cdef IdRecord *record
-        if memcmp(request_id, _NO_ID, _ID_SIZE) == 0 or (
-            self.ahead is not None and self.ahead.find_c(request_id)
-        ):
+        if memcmp(request_id, _NO_ID, _ID_SIZE) == 0:
+            return 0
+        if self.ahead is not None and self.ahead.find_c(request_id):
             return 0
         self.reserve()
         hash = hash_of(request_id)
@@ -374,30 +419,40 @@ cdef class RequestIndex:
     # --- records ----------------------------------------------------------------------------------------------------
 
     cdef IdRecord *record(self, uint64_t sequence) noexcept nogil:
-        cdef uint64_t number = sequence // _RECORDS_IN_BLOCK
-        return &self.blocks[number & (self.directory_size - 1)][sequence % _RECORDS_IN_BLOCK]
+        cdef IdRecord *block = self.directory_entry(sequence // _RECORDS_IN_BLOCK)[0]
+        return &block[sequence % _RECORDS_IN_BLOCK]
+
+    cdef IdRecord **directory_entry(self, uint64_t block_number) noexcept nogil:
+        """Return the place in the directory that holds the address of a block."""
+        return &self.blocks[block_number & (self.directory_size - 1)]
+
+    cdef bint needs_block(self) noexcept nogil:
+        """Return whether the block for the next record is missing."""
+        cdef uint64_t number = self.tail // _RECORDS_IN_BLOCK
+        if self.directory_size == 0 or self.directory_entry(number)[0] == NULL:
+            return True
+        # If the directory is full, the place for a new block still holds the oldest block.
+        cdef bint is_directory_full = number - self.head // _RECORDS_IN_BLOCK >= self.directory_size
+        return self.tail % _RECORDS_IN_BLOCK == 0 and is_directory_full
 
     cdef int reserve(self) except -1 nogil:
         """Reserve capacity for one more record and its slot."""
         if self.tail - self.head >= TAG_COUNT - 1:
             with gil:
                 raise MemoryError()
+        # Keep the load factor of the hash table at 3/4 or less.
         if 4 * (self.tail - self.head + 1) > 3 * self.slot_count:
             if self.resize(max(2 * self.slot_count, <uint64_t> _SLOTS_MIN)) < 0:
                 with gil:
                     raise MemoryError()
-        if self.directory_size == 0 or self.blocks[
-            (self.tail // _RECORDS_IN_BLOCK) & (self.directory_size - 1)
-        ] == NULL or (
-            self.tail % _RECORDS_IN_BLOCK == 0
-            and self.tail // _RECORDS_IN_BLOCK - self.head // _RECORDS_IN_BLOCK >= self.directory_size
-        ):
+        if self.needs_block():
             self.add_block()
         return 0
 
     cdef int add_block(self) except -1 nogil:
         """Add the block that contains `tail`."""
-        cdef uint64_t first = self.head // _RECORDS_IN_BLOCK, number = self.tail // _RECORDS_IN_BLOCK
+        cdef uint64_t first = self.head // _RECORDS_IN_BLOCK
+        cdef uint64_t number = self.tail // _RECORDS_IN_BLOCK
         cdef uint64_t size, old
         cdef IdRecord **blocks
         if number - first >= self.directory_size:
@@ -407,14 +462,13 @@ cdef class RequestIndex:
                 with gil:
                     raise MemoryError()
             for old in range(first, number):
-                blocks[old & (size - 1)] = self.blocks[old & (self.directory_size - 1)]
+                blocks[old & (size - 1)] = self.directory_entry(old)[0]
             free(self.blocks)
             self.blocks = blocks
             self.directory_size = size
-        self.blocks[number & (self.directory_size - 1)] = <IdRecord *> malloc(
-            _RECORDS_IN_BLOCK * sizeof(IdRecord)
-        )
-        if self.blocks[number & (self.directory_size - 1)] == NULL:
+        cdef IdRecord *block = <IdRecord *> malloc(_RECORDS_IN_BLOCK * sizeof(IdRecord))
+        self.directory_entry(number)[0] = block
+        if block == NULL:
             with gil:
                 raise MemoryError()
         return 0
@@ -424,39 +478,44 @@ cdef class RequestIndex:
         self.remove_slot(self.record(self.head).request_id)
         self.head += 1
         if self.head % _RECORDS_IN_BLOCK == 0:
-            free(self.blocks[number & (self.directory_size - 1)])
-            self.blocks[number & (self.directory_size - 1)] = NULL
+            free(self.directory_entry(number)[0])
+            self.directory_entry(number)[0] = NULL
 
     cdef void forget_last(self) noexcept:
         cdef uint64_t number = (self.tail - 1) // _RECORDS_IN_BLOCK
         self.remove_slot(self.record(self.tail - 1).request_id)
         self.tail -= 1
         if self.tail % _RECORDS_IN_BLOCK == 0:
-            free(self.blocks[number & (self.directory_size - 1)])
-            self.blocks[number & (self.directory_size - 1)] = NULL
+            free(self.directory_entry(number)[0])
+            self.directory_entry(number)[0] = NULL
 
     # --- the hash table ---------------------------------------------------------------------------------------------
 
     cdef uint64_t sequence_of(self, uint32_t tag) noexcept nogil:
         """Return the sequence number of the record with a tag. There are fewer records than tags, so it is unique."""
-        cdef uint64_t ahead = (<uint64_t> tag - 1 + TAG_COUNT - self.head % TAG_COUNT) % TAG_COUNT
-        return self.head + ahead
+        cdef uint64_t distance = (<uint64_t> tag - 1 + TAG_COUNT - self.head % TAG_COUNT) % TAG_COUNT
+        return self.head + distance
 
     cdef uint64_t *slot_of(self, const unsigned char *request_id, uint32_t hash) noexcept nogil:
         """Return the slot of an id, or the empty slot where it belongs."""
-        cdef uint64_t mask = self.slot_count - 1, position = hash & mask, slot
+        cdef uint64_t mask = self.slot_count - 1
+        cdef uint64_t position = hash & mask
+        cdef uint64_t slot
+        cdef IdRecord *record
         while True:
             slot = self.slots[position]
-            if slot == 0 or (
-                slot >> 32 == hash
-                and memcmp(self.record(self.sequence_of(<uint32_t> slot)).request_id, request_id, _ID_SIZE) == 0
-            ):
+            if slot == 0:
                 return &self.slots[position]
+            if slot >> 32 == hash:
+                record = self.record(self.sequence_of(<uint32_t> slot))
+                if memcmp(record.request_id, request_id, _ID_SIZE) == 0:
+                    return &self.slots[position]
             position = (position + 1) & mask
 
     cdef int resize(self, uint64_t slot_count) noexcept nogil:
-        """Return 0, or -1 without any change if there is not enough memory."""
-        cdef uint64_t mask = slot_count - 1, position, old
+        """Move the slots to a table of another size, and return 0. Without memory, change nothing and return -1."""
+        cdef uint64_t mask = slot_count - 1
+        cdef uint64_t position, old
         cdef uint64_t *slots = <uint64_t *> calloc(slot_count, sizeof(uint64_t))
         if slots == NULL:
             return -1
@@ -475,17 +534,19 @@ cdef class RequestIndex:
         """Remove the slot of an indexed id, using backward-shift deletion."""
         cdef uint64_t mask = self.slot_count - 1
         cdef uint64_t hole = self.slot_of(request_id, hash_of(request_id)) - self.slots
-        cdef uint64_t position = hole, home
+        cdef uint64_t position = hole
+        cdef uint64_t home
         while True:
             position = (position + 1) & mask
             if self.slots[position] == 0:
                 break
             home = (self.slots[position] >> 32) & mask
-            # Whether the hole is between the slot's home and its current position.
+            # A slot's home is where a search for it begins. Move the slot if the hole is between its home and itself.
             if ((position - home) & mask) >= ((position - hole) & mask):
                 self.slots[hole] = self.slots[position]
                 hole = position
         self.slots[hole] = 0
-        # The count still includes the removed record. If shrinking fails for lack of memory, the large table stays.
+        # Shrink the table if it is less than a quarter full. The caller has not removed the record yet, hence the - 1.
+        # If shrinking fails for lack of memory, the large table stays.
         if self.slot_count > _SLOTS_MIN and 4 * (self.tail - self.head - 1) < self.slot_count:
             self.resize(self.slot_count // 2)

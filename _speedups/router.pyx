@@ -4,8 +4,12 @@
 The pure-Python fallback, _router.py, documents the interface in full. Import either module through
 `zmqraft.server.engine.clients.router`.
 
+An *update* is a client's data for a new log entry. The leader collects updates in a *batch*, which it proposes as a
+whole. A *route* says where the reply goes: the identity of the client's connection, and the id of its request.
+
 An update allocates no Python object. Its frames are read from libzmq's memory, its data is copied once into the batch,
-and the route to its client is stored in a ring buffer by entry index.
+and its route is stored in a ring buffer by entry index. The commit loop (commit_loop.pyx) uses these classes without
+the GIL.
 """
 
 cimport cython
@@ -23,7 +27,7 @@ from zmqraft._speedups.frames cimport (
     span_of,
     table_item,
 )
-from zmqraft._speedups.log_index cimport BatchBuilder, EntryBatch
+from zmqraft._speedups.log_index cimport ENTRY_GOOD, BatchBuilder, EntryBatch
 from zmqraft._speedups.request_index cimport RequestIndex, hash_of
 from zmqraft._speedups.zmq_io cimport (
     clipped_count,
@@ -46,7 +50,13 @@ from zmqraft.errors import LocalProtocolError
 
 cdef enum:
     REQUEST_ID_SIZE = 12
+    # `EntryType.STATE`.
     STATE = 0
+    # The bytes of the message types of RequestUpdate and AppendEntries.
+    UPDATE_TYPE = 61  # "="
+    APPEND_TYPE = 43  # "+"
+    # The size of an identity that libzmq generates. Its first byte is 0.
+    GENERATED_IDENTITY_SIZE = 5
     # Identity, message id, type, secret, data.
     UPDATE_FRAMES = 5
     # Identity, message id, type, secret, table, data.
@@ -70,12 +80,23 @@ cdef enum:
     # `drain` skips at most this many frames (about 25 ms), so that a huge message cannot delay heartbeats.
     SKIPPED_FRAMES_MAX = 256 * 1024
 
+# The positions of the frames of a message.
+cdef enum:
+    IDENTITY
+    MESSAGE_ID
+    TYPE
+    SECRET
+    PAYLOAD
+
 cdef bytes _OK = b"\x01"
 
+# Stands for the client of an entry that needs no reply.
 cdef bytes LOCAL_IDENTITY = constants.LOCAL_IDENTITY
 cdef bytes UPDATES = constants.UPDATES
 cdef bytes APPLY = constants.APPLY
-cdef Span LOCAL = span_of(LOCAL_IDENTITY), UPDATES_TYPE = span_of(UPDATES), APPLY_TYPE = span_of(APPLY)
+cdef Span LOCAL = span_of(LOCAL_IDENTITY)
+cdef Span UPDATES_TYPE = span_of(UPDATES)
+cdef Span APPLY_TYPE = span_of(APPLY)
 cdef Py_ssize_t UPDATES_MAX = constants.UPDATES_MAX
 
 
@@ -118,7 +139,10 @@ cdef bytes packed_index(int64_t index):
 
 
 cdef inline bint is_local(Route *route) noexcept nogil:
-    """Return whether this is `LOCAL_IDENTITY`. Only libzmq generates identities that start with 0, and those have 5 bytes."""
+    """Return whether a route has `LOCAL_IDENTITY`.
+
+    No client has 4 bytes that start with 0: only libzmq generates identities that start with 0, and those have 5 bytes.
+    """
     return route.identity_size == 4 and route.identity[0] == 0
 
 
@@ -139,16 +163,17 @@ cdef class ReplyQueue:
         free(self.acknowledgements)
 
     cdef int acknowledge(self, Route *route, int64_t index) except -1 nogil:
+        """Add a reply with the index of an update, or an "accepted" reply if ``index`` is 0."""
         cdef Acknowledgement *grown
+        cdef Py_ssize_t capacity
         if self.count == self._capacity:
-            grown = <Acknowledgement *> realloc(
-                self.acknowledgements, (2 * self._capacity + 64) * sizeof(Acknowledgement)
-            )
+            capacity = 2 * self._capacity + 64
+            grown = <Acknowledgement *> realloc(self.acknowledgements, capacity * sizeof(Acknowledgement))
             if grown is NULL:
                 with gil:
                     raise MemoryError()
             self.acknowledgements = grown
-            self._capacity = 2 * self._capacity + 64
+            self._capacity = capacity
         self.acknowledgements[self.count].route = route[0]
         self.acknowledgements[self.count].index = index
         self.count += 1
@@ -167,16 +192,22 @@ cdef class ReplyQueue:
         return self.count + len(self._others)
 
     cdef list _frames(self, Py_ssize_t position):
-        cdef Acknowledgement *one = &self.acknowledgements[position]
-        return [*frames_of(&one.route), _OK, *([packed_index(one.index)] if one.index else [])]
+        cdef Acknowledgement *reply = &self.acknowledgements[position]
+        cdef list frames = [*frames_of(&reply.route), _OK]
+        if reply.index:
+            frames.append(packed_index(reply.index))
+        return frames
 
     def __iter__(self):
         cdef Py_ssize_t position = 0
-        for before, frames, entries in list(self._others):
-            while position < before:
+        for preceding_count, frames, entries in list(self._others):
+            while position < preceding_count:
                 yield self._frames(position)
                 position += 1
-            yield frames if entries is None else [*frames, *entries.frames()]
+            if entries is None:
+                yield frames
+            else:
+                yield [*frames, *entries.frames()]
         while position < self.count:
             yield self._frames(position)
             position += 1
@@ -188,27 +219,29 @@ cdef class ReplyQueue:
         the high-water mark.
         """
         cdef void *handle = handle_of(socket)
-        cdef Py_ssize_t position = 0, before
-        for before, frames, entries in self._others:
-            self._send(handle, position, before)
-            position = before
+        cdef Py_ssize_t position = 0
+        cdef Py_ssize_t preceding_count
+        for preceding_count, frames, entries in self._others:
+            self._send(handle, position, preceding_count)
+            position = preceding_count
             send(socket, frames, entries)
         self._send(handle, position, self.count)
         self.count = 0
         self._others.clear()
 
     cdef int _send(self, void *handle, Py_ssize_t position, Py_ssize_t end) except -1:
-        cdef Acknowledgement *one
+        """Send the acknowledgements from ``position`` up to, but not including, ``end``."""
+        cdef Acknowledgement *reply
         cdef uint8_t packed[9]
         while position < end:
-            one = &self.acknowledgements[position]
+            reply = &self.acknowledgements[position]
             position += 1
-            if not send_frame(handle, one.route.identity, one.route.identity_size, True):
+            if not send_frame(handle, reply.route.identity, reply.route.identity_size, more=True):
                 continue
-            send_frame(handle, one.route.request_id, REQUEST_ID_SIZE, True)
-            send_frame(handle, "\x01", 1, one.index != 0)
-            if one.index:
-                send_frame(handle, packed, pack_index(packed, one.index), False)
+            send_frame(handle, reply.route.request_id, REQUEST_ID_SIZE, more=True)
+            send_frame(handle, "\x01", size=1, more=reply.index != 0)
+            if reply.index:
+                send_frame(handle, packed, pack_index(packed, reply.index), more=False)
         return 0
 
 
@@ -234,6 +267,12 @@ cdef class WaitingUpdates:
     cdef Route *_slot(self, int64_t index) noexcept nogil:
         return &self._slots[(self._head + (index - self._base)) & (self._capacity - 1)]
 
+    cdef bint _is_in_ring(self, int64_t index) noexcept nogil:
+        """Return whether the ring has a waiting client for ``index``."""
+        if not self._base <= index < self._base + self._length:
+            return False
+        return self._slot(index).identity_size != 0
+
     cdef int _extend_to(self, int64_t index) except -1 nogil:
         """Extend the ring up to ``index`` with empty slots."""
         cdef Py_ssize_t needed, capacity, first
@@ -250,11 +289,14 @@ cdef class WaitingUpdates:
             if grown is NULL:
                 with gil:
                     raise MemoryError()
+            # Copy the slots from the head to the end of the array, and then the slots that have wrapped around.
             first = min(self._length, self._capacity - self._head)
             memcpy(grown, self._slots + self._head, first * sizeof(Route))
             memcpy(grown + first, self._slots, (self._length - first) * sizeof(Route))
             free(self._slots)
-            self._slots, self._capacity, self._head = grown, capacity, 0
+            self._slots = grown
+            self._capacity = capacity
+            self._head = 0
         while self._length < needed:
             self._length += 1
             self._slot(self._base + self._length - 1).identity_size = 0
@@ -286,11 +328,12 @@ cdef class WaitingUpdates:
     cdef int _add_other(
         self, int64_t index, bytes identity, bytes request_id, Py_ssize_t size, uint16_t result_count
     ) except -1:
+        """Register a client outside the ring. If it replaces another client, the size of that client's update stays."""
         cdef Route *slot
         known = self._others.get(index)
         if known is not None:
-            size = known[2]
-        elif self._length and self._base <= index < self._base + self._length and self._slot(index).identity_size:
+            _, _, size, _ = known
+        elif self._is_in_ring(index):
             slot = self._slot(index)
             size = slot.size
             slot.identity_size = 0
@@ -320,12 +363,12 @@ cdef class WaitingUpdates:
 
     def take_due(self):
         """Remove the clients that can get their results, and return each as (identity, message id, index, count)."""
-        cdef Acknowledgement *one
+        cdef Acknowledgement *reply
         cdef Py_ssize_t position
         cdef list due = self._other_due
         for position in range(self._due.count):
-            one = &self._due.acknowledgements[position]
-            due.append((*frames_of(&one.route), one.index, one.route.result_count))
+            reply = &self._due.acknowledgements[position]
+            due.append((*frames_of(&reply.route), reply.index, reply.route.result_count))
         self._other_due = []
         self._due.count = 0
         self.has_due = False
@@ -333,11 +376,11 @@ cdef class WaitingUpdates:
 
     def applied(self, int64_t first, int64_t last, ReplyQueue replies not None):
         """Acknowledge the applied entries from ``first`` to ``last``, and remove their clients."""
-        self.answer(first, last, replies, True)
+        self.answer(first, last, replies, is_applied=True)
 
     def accepted(self, int64_t first, int64_t last, ReplyQueue replies not None):
         """Send "accepted" to the clients of the entries from ``first`` to ``last``, which keep waiting."""
-        self.answer(first, last, replies, False)
+        self.answer(first, last, replies, is_applied=False)
 
     cdef int answer(self, int64_t first, int64_t last, ReplyQueue replies, bint is_applied) except -1 nogil:
         cdef int64_t index
@@ -348,20 +391,24 @@ cdef class WaitingUpdates:
         elif self._length:
             for index in range(max(first, self._base), min(last, self._base + self._length - 1) + 1):
                 slot = self._slot(index)
-                if slot.identity_size:
-                    if is_applied and slot.result_count:
-                        self._due.acknowledge(slot, index)
-                        self.has_due = True
-                    elif not is_local(slot):
-                        replies.acknowledge(slot, index if is_applied else 0)
-                    if is_applied:
-                        self._release(slot)
+                if slot.identity_size == 0:
+                    continue
+                if is_applied and slot.result_count:
+                    self._due.acknowledge(slot, index)
+                    self.has_due = True
+                elif not is_local(slot):
+                    # The index 0 makes the reply "accepted".
+                    replies.acknowledge(slot, index if is_applied else 0)
+                if is_applied:
+                    self._release(slot)
         self._trim()
         return 0
 
     cdef int _answer_with_others(self, int64_t first, int64_t last, ReplyQueue replies, bint is_applied) except -1:
+        """Like `answer`, but also for the clients outside the ring."""
         for index in self._indexes(first, last):
-            reply = [*self._route(index), _OK]
+            identity, request_id = self._route(index)
+            reply = [identity, request_id, _OK]
             result_count = 0
             if is_applied:
                 reply.append(packed_index(index))
@@ -373,9 +420,9 @@ cdef class WaitingUpdates:
                     result_count = self._slot(index).result_count
                     self._release(self._slot(index))
             if result_count:
-                self._other_due.append((*reply[:2], index, result_count))
+                self._other_due.append((identity, request_id, index, result_count))
                 self.has_due = True
-            elif reply[0] != LOCAL_IDENTITY:
+            elif identity != LOCAL_IDENTITY:
                 replies.append(reply)
         return 0
 
@@ -385,6 +432,7 @@ cdef class WaitingUpdates:
         slot.identity_size = 0
 
     cdef void _trim(self) noexcept nogil:
+        """Remove the empty slots at the start of the ring."""
         while self._length and self._slots[self._head].identity_size == 0:
             self._head = (self._head + 1) & (self._capacity - 1)
             self._base += 1
@@ -403,16 +451,22 @@ cdef class WaitingUpdates:
     cdef list _route(self, int64_t index):
         """Return the identity and the request id of the client that waits for an index."""
         other = self._others.get(index)
-        return frames_of(self._slot(index)) if other is None else [other[0], other[1]]
+        if other is None:
+            return frames_of(self._slot(index))
+        identity, request_id, _, _ = other
+        return [identity, request_id]
 
     def refuse_all(self, refusal, ReplyQueue replies not None):
         """Send ``refusal`` to all waiting clients in index order, and remove them."""
+        # The range covers every index. It ends below the largest int64, so that adding 1 cannot overflow.
         for index in self._indexes(0, 0x7FFFFFFFFFFFFFFE):
-            route = self._route(index)
-            if route[0] != LOCAL_IDENTITY:
-                replies.append([*route, *refusal])
+            identity, request_id = self._route(index)
+            if identity != LOCAL_IDENTITY:
+                replies.append([identity, request_id, *refusal])
         self._others.clear()
-        self._length = self.live_count = self.other_count = 0
+        self._length = 0
+        self.live_count = 0
+        self.other_count = 0
         self.size = 0
 
 
@@ -431,7 +485,7 @@ cdef class RequestReader:
         self._data_size_max = data_size_max
         self.waiting = waiting
         self._find_request = find_request
-        # Call the compiled RequestIndex directly, bypassing Python.
+        # If `find_request` is the method of a compiled RequestIndex, keep that index, to search it without the GIL.
         owner = getattr(find_request, "__self__", None)
         if type(owner) is RequestIndex and find_request == owner.find:
             self.index = owner
@@ -468,14 +522,17 @@ cdef class RequestReader:
         if term != self._term or first_index != self._first_index:
             self.close()
         self._is_open = True
-        self._term, self._first_index = term, first_index
+        self._term = term
+        self._first_index = first_index
         self.set_limits(after_seconds, before_seconds, count_max, size_max)
 
     cdef void set_limits(
         self, double after_seconds, double before_seconds, Py_ssize_t count_max, Py_ssize_t size_max
     ) noexcept nogil:
-        self._after_seconds, self._before_seconds = after_seconds, before_seconds
-        self._count_left, self._size_left = count_max, size_max
+        self._after_seconds = after_seconds
+        self._before_seconds = before_seconds
+        self._count_left = count_max
+        self._size_left = size_max
 
     def close(self):
         """Stop collecting updates, and drop those that `take` has not returned yet."""
@@ -484,20 +541,25 @@ cdef class RequestReader:
 
     def find(self, bytes request_id not None):
         """Return the index of an update in the current batch, or None."""
-        cdef uint32_t position = 0
-        if len(request_id) == REQUEST_ID_SIZE:
-            position = self._table[self._bucket_of(span_of(request_id).start)]
-        return self._first_index + position - 1 if position else None
+        if len(request_id) != REQUEST_ID_SIZE:
+            return None
+        # A bucket holds the position in the batch plus 1, or 0 if it is empty.
+        cdef uint32_t stored = self._table[self._bucket_of(span_of(request_id).start)]
+        if stored == 0:
+            return None
+        return self._first_index + stored - 1
 
     cdef int _grow(self) except -1 nogil:
-        """Double the size of the table."""
-        cdef Py_ssize_t size = max(2 * self._table_size, 2048), position
+        """Create the hash table of the batch's request ids, or double its size."""
+        cdef Py_ssize_t size = max(2 * self._table_size, 2048)
+        cdef Py_ssize_t position
         cdef uint32_t *table = <uint32_t *> calloc(size, sizeof(uint32_t))
         if table is NULL:
             with gil:
                 raise MemoryError()
         free(self._table)
-        self._table, self._table_size = table, size
+        self._table = table
+        self._table_size = size
         for position in range(self.batch.count):
             table[self._bucket_of(self._id_at(position))] = <uint32_t> (position + 1)
         return 0
@@ -515,10 +577,13 @@ cdef class RequestReader:
     # --- updates ----------------------------------------------------------------------------------------------------
 
     cdef bint _is_new(self, const uint8_t *request_id) except -1 nogil:
+        """Return whether an id has a timestamp within the limits, and is neither in the batch nor in the log."""
         cdef uint32_t seconds = (
             (<uint32_t> request_id[0] << 24) | (<uint32_t> request_id[1] << 16) | (request_id[2] << 8) | request_id[3]
         )
-        if not self._after_seconds < seconds < self._before_seconds or self._table[self._bucket_of(request_id)]:
+        if not self._after_seconds < seconds < self._before_seconds:
+            return False
+        if self._table[self._bucket_of(request_id)]:
             return False
         if self.unindexed is not None and self.unindexed.find_c(request_id):
             return False
@@ -527,73 +592,56 @@ cdef class RequestReader:
         with gil:
             return self._find_request(bytes_of(Span(request_id, REQUEST_ID_SIZE))) is None
 
+    cdef bint _has_room_for(self, Span data) noexcept nogil:
+        return data.size <= self._data_size_max and self._count_left > 0 and self._size_left > 0
+
     cdef bint offer_one(self, Span identity, Span request_id, Span secret, Span data) except -1 nogil:
-        if not (
-            self._is_open
-            and request_id.size == REQUEST_ID_SIZE
-            and is_secret(self._secret, secret)
-            and 0 < data.size <= self._data_size_max
-            and self._count_left > 0
-            and self._size_left > 0
-            and self._is_new(request_id.start)
-        ):
+        if not (self._is_open and request_id.size == REQUEST_ID_SIZE and is_secret(self._secret, secret)):
             return False
-        self._add(identity, request_id, request_id, data, 0)
+        if data.size <= 0 or not self._has_room_for(data):
+            return False
+        if not self._is_new(request_id.start):
+            return False
+        self._add(identity, message_id=request_id, request_id=request_id, data=data, result_count=0)
         return True
 
     cdef bint offer_many(self, const Span *frames, bint stops_early) except -1 nogil:
-        cdef Span identity = frames[0], message_id = frames[1], secret = frames[3], table = frames[4], data = frames[5]
-        cdef Py_ssize_t count = table.size // 4, position, start = 0, end
-        cdef const uint8_t *entry
-        cdef Span update
-        cdef uint64_t type_and_term
+        cdef Span message_id = frames[MESSAGE_ID]
+        cdef Span table = frames[PAYLOAD]
+        cdef Span data = frames[PAYLOAD + 1]
+        cdef Py_ssize_t count = table.size // 4
+        cdef Py_ssize_t start = 0
+        cdef Py_ssize_t position, end
+        cdef Span request_id, update
         cdef bint all_taken = True
-        cdef uint16_t result_count = <uint16_t> count if is_equal(frames[2], APPLY_TYPE) else 0
-        if not (
-            self._is_open
-            and message_id.size == REQUEST_ID_SIZE
-            and is_secret(self._secret, secret)
-            and table.size % 4 == 0
-            and 0 < count <= UPDATES_MAX
-        ):
+        # An Apply request also asks for the result of each update.
+        cdef uint16_t result_count = <uint16_t> count if is_equal(frames[TYPE], APPLY_TYPE) else 0
+        if not (self._is_open and message_id.size == REQUEST_ID_SIZE and is_secret(self._secret, frames[SECRET])):
+            return False
+        if not _are_valid_updates(table, data):
             return False
         for position in range(count):
             end = table_item(table, position)
-            if not start + ENTRY_HEADER_SIZE < end <= data.size:
-                return False
-            # The type STATE and the term 0 are 8 bytes of zeros.
-            memcpy(&type_and_term, data.start + start + ENTRY_TYPE_OFFSET, 8)
-            if type_and_term != 0:
-                return False
+            request_id = Span(data.start + start, REQUEST_ID_SIZE)
+            update = Span(data.start + start + ENTRY_HEADER_SIZE, end - start - ENTRY_HEADER_SIZE)
             start = end
-        if start != data.size:
-            return False
-        start = 0
-        for position in range(count):
-            end = table_item(table, position)
-            entry = data.start + start
-            update = Span(entry + ENTRY_HEADER_SIZE, end - start - ENTRY_HEADER_SIZE)
-            start = end
-            if not (
-                update.size <= self._data_size_max
-                and self._count_left > 0
-                and self._size_left > 0
-                and self._is_new(entry)
-            ):
+            if not (self._has_room_for(update) and self._is_new(request_id.start)):
                 if stops_early:
                     return False
-                # Consume the rest anyway, so that the client's later messages cannot overtake it.
+                # Consume the remaining updates anyway, so that the client's later messages cannot overtake them.
                 all_taken = False
                 continue
+            # The message gets one reply, after its last entry. If an update was skipped, the caller handles the reply.
             if all_taken and position == count - 1:
-                self._add(identity, message_id, Span(entry, REQUEST_ID_SIZE), update, result_count)
+                self._add(frames[IDENTITY], message_id, request_id, update, result_count)
             else:
-                self._add(LOCAL, message_id, Span(entry, REQUEST_ID_SIZE), update, 0)
+                self._add(LOCAL, message_id, request_id, update, result_count=0)
         return all_taken
 
     cdef int _add(
         self, Span identity, Span message_id, Span request_id, Span data, uint16_t result_count
     ) except -1 nogil:
+        """Append an entry with ``request_id`` to the batch, and register a client that waits with ``message_id``."""
         cdef int64_t index = self._first_index + self.batch.count
         if 2 * self.batch.count >= self._table_size:
             self._grow()
@@ -604,9 +652,10 @@ cdef class RequestReader:
         return self.waiting.add_route(index, identity, message_id, data.size, result_count)
 
     cdef int64_t add_local(self, Span data) except -1 nogil:
-        cdef uint8_t no_id[REQUEST_ID_SIZE]
-        memset(no_id, 0, REQUEST_ID_SIZE)
-        self._add(LOCAL, Span(&no_id[0], REQUEST_ID_SIZE), Span(&no_id[0], REQUEST_ID_SIZE), data, 0)
+        cdef uint8_t zeros[REQUEST_ID_SIZE]
+        memset(zeros, 0, REQUEST_ID_SIZE)
+        cdef Span no_id = Span(&zeros[0], REQUEST_ID_SIZE)
+        self._add(LOCAL, message_id=no_id, request_id=no_id, data=data, result_count=0)
         return self._first_index + self.batch.count - 1
 
     def offer(self, frames):
@@ -615,12 +664,14 @@ cdef class RequestReader:
         The fallback never consumes any. The compiled module returns False if it consumed only some of the updates.
         """
         cdef Span spans[UPDATES_FRAMES]
-        if len(frames) == UPDATES_FRAMES and frames[2] in (UPDATES, APPLY):
+        if len(frames) == UPDATES_FRAMES and frames[TYPE] in (UPDATES, APPLY):
             for position in range(UPDATES_FRAMES):
                 spans[position] = span_of(frames[position])
-            return self.offer_many(spans, False)
-        return len(frames) >= UPDATE_FRAMES and frames[2] == b"=" and self.offer_one(
-            span_of(frames[0]), span_of(frames[1]), span_of(frames[3]), span_of(frames[4])
+            return self.offer_many(spans, stops_early=False)
+        if len(frames) < UPDATE_FRAMES or frames[TYPE] != b"=":
+            return False
+        return self.offer_one(
+            span_of(frames[IDENTITY]), span_of(frames[MESSAGE_ID]), span_of(frames[SECRET]), span_of(frames[PAYLOAD])
         )
 
     def add(self, bytes identity not None, bytes request_id not None, bytes data not None):
@@ -634,7 +685,7 @@ cdef class RequestReader:
                 f"an update needs an id of {REQUEST_ID_SIZE} bytes and some data, not {len(request_id)} and "
                 f"{len(data)} bytes"
             )
-        self._add(span_of(identity), span_of(request_id), span_of(request_id), span_of(data), 0)
+        self._add(span_of(identity), span_of(request_id), span_of(request_id), span_of(data), result_count=0)
 
     def take(self):
         """Return the entries since the last call as a batch, or None. The next update gets the index after them."""
@@ -646,7 +697,8 @@ cdef class RequestReader:
         return batch
 
     cdef void begin_batch(self, int64_t first_index) noexcept nogil:
-        self.batch.count = self.batch.last_term = 0
+        self.batch.count = 0
+        self.batch.last_term = 0
         self._first_index = first_index
         memset(self._table, 0, self._table_size * sizeof(uint32_t))
 
@@ -668,14 +720,18 @@ cdef class RequestReader:
         """
         cdef void *handle = handle_of(socket)
         cdef zmqraft_msg_t parts[APPEND_FRAMES]
-        cdef Py_ssize_t taken = 0, allowed = clipped_count(count_max), message_size_max = clipped_count(size_max)
+        cdef Py_ssize_t taken = 0
+        cdef Py_ssize_t allowed = clipped_count(count_max)
+        cdef Py_ssize_t message_size_max = clipped_count(size_max)
         cdef Py_ssize_t skippable = SKIPPED_FRAMES_MAX
         cdef int count, position
         cdef Span name
         # Whether the previous message may have unread frames.
         cdef bint more = True
         cdef list others = []
-        self._others_size = self._unauthenticated_count = self.flood_count = 0
+        self._others_size = 0
+        self._unauthenticated_count = 0
+        self.flood_count = 0
         self.flood_source = -1
         self.denied = []
         self.sender_keys = []
@@ -683,46 +739,57 @@ cdef class RequestReader:
         self._writer = None
         while taken < allowed and len(others) < OTHERS_MAX and self._others_size < OTHERS_SIZE_MAX:
             if self.held_count:
-                self._next_frame(handle, &parts[0])
+                self._next_frame(handle, &parts[IDENTITY])
             else:
                 self.is_skipping = more and not skip_rest(handle, &skippable)
-                if self.is_skipping or not receive_first(handle, &parts[0]):
+                if self.is_skipping or not receive_first(handle, &parts[IDENTITY]):
                     break
             taken += 1
-            count = 1
-            more = msg_more(&parts[0])
-            while more and count < APPEND_FRAMES:
-                self._next_frame(handle, &parts[count])
-                more = msg_more(&parts[count])
-                if count == 1 and self.index is not None and msg_size(&parts[1]) == REQUEST_ID_SIZE:
-                    self.index.prefetch(<uint8_t *> msg_data(&parts[1]))
-                count += 1
+            count = self._read_head(handle, parts, &more)
             if _is_updates(parts, count) and self._has_secret(parts, count):
-                taken += msg_size(&parts[HEAD_FRAMES]) // 4
+                # The offset table has 4 bytes for each update.
+                taken += msg_size(&parts[PAYLOAD]) // 4
             try:
-                name = content_of(&parts[0])
+                name = content_of(&parts[IDENTITY])
                 self._note_connection(name, parts, count)
                 if allows is not None and self._is_denied(parts, count, allows):
-                    pass
-                elif self._take_update(name, parts, count):
-                    pass
-                elif self._is_flood(parts, count):
+                    continue
+                if self._take_update(name, parts, count):
+                    continue
+                if self._is_flood(parts, count):
                     self.flood_count += 1
-                    self.flood_source = _source_of(&parts[0])
+                    self.flood_source = _source_of(&parts[IDENTITY])
                 else:
                     others.append(self._read_rest(handle, parts, count, more, message_size_max))
                     if allows is not None:
-                        self.sender_keys.append(_key_of(&parts[0]))
+                        self.sender_keys.append(_key_of(&parts[IDENTITY]))
             finally:
                 for position in range(count):
                     msg_close(&parts[position])
                 self.drop_held()
-        # The commit loop would take the rest of a message for a new one.
+        # Skip the rest of the last message now, because the commit loop would mistake it for a new message.
         if more and not self.is_skipping and not self.held_count:
             self.is_skipping = not skip_rest(handle, &skippable)
         return others
 
+    cdef int _read_head(self, void *handle, zmqraft_msg_t *parts, bint *more) except -1:
+        """Read the frames after the identity in ``parts``, until there are APPEND_FRAMES in all. Return their number.
+
+        ``more`` is set to whether the message has further frames.
+        """
+        cdef int count = 1
+        more[0] = msg_more(&parts[IDENTITY])
+        while more[0] and count < APPEND_FRAMES:
+            self._next_frame(handle, &parts[count])
+            more[0] = msg_more(&parts[count])
+            # The message id of an update is its request id, which `_is_new` will soon look up.
+            if count == MESSAGE_ID and self.index is not None and msg_size(&parts[MESSAGE_ID]) == REQUEST_ID_SIZE:
+                self.index.prefetch(<uint8_t *> msg_data(&parts[MESSAGE_ID]))
+            count += 1
+        return count
+
     cdef int _next_frame(self, void *handle, zmqraft_msg_t *message) except -1:
+        """Take the next frame from `held`, where the commit loop has left frames, or else from the socket."""
         if self._held_position == self.held_count:
             return receive_next(handle, message)
         message[0] = self.held[self._held_position]
@@ -733,7 +800,8 @@ cdef class RequestReader:
         while self._held_position < self.held_count:
             msg_close(&self.held[self._held_position])
             self._held_position += 1
-        self._held_position = self.held_count = 0
+        self._held_position = 0
+        self.held_count = 0
 
     def forget_connections(self):
         """Clear the connection cache, so that each connection is reported in `new_connections` again."""
@@ -742,12 +810,16 @@ cdef class RequestReader:
 
     cdef bint _has_secret(self, zmqraft_msg_t *parts, int count) noexcept:
         """Return whether a message contains the secret."""
-        return count >= HEAD_FRAMES and is_secret(self._secret, content_of(&parts[3]))
+        return count >= HEAD_FRAMES and is_secret(self._secret, content_of(&parts[SECRET]))
 
     cdef uint64_t *_seen_slot(self, Span name, uint64_t *identity) noexcept nogil:
+        """Return the slot of the cache for a connection, by Fibonacci hashing.
+
+        ``identity`` is set to the bytes of ``name`` as an integer, or to 0 if libzmq cannot have generated that name.
+        """
         identity[0] = 0
-        if name.size == 5:
-            memcpy(identity, name.start, 5)
+        if name.size == GENERATED_IDENTITY_SIZE:
+            memcpy(identity, name.start, GENERATED_IDENTITY_SIZE)
         return &self._seen[(identity[0] * <uint64_t> 0x9E3779B97F4A7C15) >> (64 - SEEN_BITS)]
 
     cdef bint is_known(self, Span name) noexcept nogil:
@@ -766,17 +838,17 @@ cdef class RequestReader:
         if not self.is_known(name) and self._has_secret(parts, count):
             slot = self._seen_slot(name, &identity)
             slot[0] = identity
-            self._last_reported = _frame(&parts[0])
+            self._last_reported = _frame(&parts[IDENTITY])
             self._last_reported_name = span_of(self._last_reported)
-            self.new_connections.append((self._last_reported, _source_of(&parts[0])))
+            self.new_connections.append((self._last_reported, _source_of(&parts[IDENTITY])))
         return 0
 
     cdef bint _is_denied(self, zmqraft_msg_t *parts, int count, object allows) except -1:
         """Return whether an authenticated message is unauthorized, and if so add it to `denied`."""
         if not self._has_secret(parts, count):
             return False
-        cdef const char *user = msg_gets(&parts[0], "User-Id")
-        cdef bint is_update = _is_type(&parts[2], 61)  # =
+        cdef const char *user = msg_gets(&parts[IDENTITY], "User-Id")
+        cdef bint is_update = _is_type(&parts[TYPE], UPDATE_TYPE)
         cdef bytes key = b""
         cdef str name
         if user is not NULL:
@@ -784,46 +856,56 @@ cdef class RequestReader:
             if is_update and self._writer is not None and strcmp(user, PyBytes_AS_STRING(self._writer)) == 0:
                 return False
             key = user
-        # Without a ZAP handler, the client controls this value.
+        # The key may be invalid UTF-8, because without a ZAP handler, the client controls this property.
         name = key.decode(errors="replace")
-        if allows(name, _frame(&parts[2]), count):
+        if allows(name, _frame(&parts[TYPE]), count):
             if is_update:
                 self._writer = key
             return False
-        self.denied.append((name, count, [_frame(&parts[0]), _frame(&parts[1]), _frame(&parts[2])]))
+        head = [_frame(&parts[IDENTITY]), _frame(&parts[MESSAGE_ID]), _frame(&parts[TYPE])]
+        self.denied.append((name, count, head))
         return True
 
     cdef bint _is_flood(self, zmqraft_msg_t *parts, int count) noexcept:
+        """Count a message if it lacks the secret, and return whether this `drain` has had too many such messages."""
         if self._has_secret(parts, count):
             return False
         self._unauthenticated_count += 1
         return self._unauthenticated_count > UNAUTHENTICATED_MAX
 
     cdef bint _take_update(self, Span name, zmqraft_msg_t *parts, int count) except -1:
+        """Like `offer`, for frames that are still in libzmq's memory."""
         cdef Span spans[UPDATES_FRAMES]
         cdef int position
         if count == UPDATES_FRAMES and _is_updates(parts, count):
             for position in range(UPDATES_FRAMES):
                 spans[position] = content_of(&parts[position])
-            return self.offer_many(spans, False)
-        return count >= UPDATE_FRAMES and _is_type(&parts[2], 61) and self.offer_one(  # =
-            name, content_of(&parts[1]), content_of(&parts[3]), content_of(&parts[4])
+            return self.offer_many(spans, stops_early=False)
+        if count < UPDATE_FRAMES or not _is_type(&parts[TYPE], UPDATE_TYPE):
+            return False
+        return self.offer_one(
+            name, content_of(&parts[MESSAGE_ID]), content_of(&parts[SECRET]), content_of(&parts[PAYLOAD])
         )
 
     cdef tuple _read_rest(self, void *handle, zmqraft_msg_t *parts, int count, bint more, Py_ssize_t size_max):
-        """Read the rest of a message unless it is too large or lacks the secret. `drain` skips what is left."""
+        """Return a message as its frames, and a batch with the entries of an AppendEntries or else None.
+
+        Reading stops early if the message is too large or lacks the secret. `drain` skips what is left.
+        """
         cdef list frames = []
         cdef Py_ssize_t size = 0
         cdef int position
         if not self._has_secret(parts, count):
-            count, more = min(count, UNAUTHENTICATED_FRAMES), False
+            count = min(count, UNAUTHENTICATED_FRAMES)
+            more = False
         for position in range(count):
             size += _cost(&parts[position])
         if size <= size_max:
             for position in range(count):
                 frames.append(_frame(&parts[position]))
-        cdef bint is_append = more and _is_type(&parts[2], 43)  # +
-        cdef BatchBuilder builder = BatchBuilder() if is_append else None
+        cdef BatchBuilder builder = None
+        if more and _is_type(&parts[TYPE], APPEND_TYPE):
+            builder = BatchBuilder()
         cdef zmqraft_msg_t message
         while more and size <= size_max:
             self._next_frame(handle, &message)
@@ -834,7 +916,8 @@ cdef class RequestReader:
                     break
                 if builder is None:
                     frames.append(_frame(&message))
-                elif builder.add_frame(<uint8_t *> msg_data(&message), msg_size(&message)) != 0:
+                elif builder.add_frame(<uint8_t *> msg_data(&message), msg_size(&message)) != ENTRY_GOOD:
+                    # The entry is malformed, so the whole message is returned as plain frames.
                     frames += builder.finish(0).frames()
                     frames.append(_frame(&message))
                     builder = None
@@ -842,23 +925,53 @@ cdef class RequestReader:
                 msg_close(&message)
         self._others_size += size
         if size > size_max:
-            return [_frame(&parts[0])], None
-        return frames, builder.finish(0) if builder is not None else None
+            return [_frame(&parts[IDENTITY])], None
+        if builder is None:
+            return frames, None
+        return frames, builder.finish(0)
+
+
+cdef inline bint _are_valid_updates(Span table, Span data) noexcept nogil:
+    """Return whether ``data`` consists of updates that end at the offsets in ``table``.
+
+    Each update must be laid out as a log entry, with the type STATE and the term 0.
+    """
+    cdef Py_ssize_t count = table.size // 4
+    cdef Py_ssize_t start = 0
+    cdef Py_ssize_t position, end
+    cdef uint64_t type_and_term
+    if table.size % 4 != 0 or not 0 < count <= UPDATES_MAX:
+        return False
+    for position in range(count):
+        end = table_item(table, position)
+        if not start + ENTRY_HEADER_SIZE < end <= data.size:
+            return False
+        # The type STATE and the term 0 are 8 bytes of zeros.
+        memcpy(&type_and_term, data.start + start + ENTRY_TYPE_OFFSET, 8)
+        if type_and_term != 0:
+            return False
+        start = end
+    return start == data.size
 
 
 cdef int _source_of(zmqraft_msg_t *message) except? -2:
     """Return the file descriptor of a message's connection, or -1 if there is none."""
     cdef const char *descriptor = msg_gets(message, "__fd")
-    return -1 if descriptor is NULL else int(descriptor)
+    if descriptor is NULL:
+        return -1
+    return int(descriptor)
 
 
 cdef str _key_of(zmqraft_msg_t *message):
     """Return the public key of a message's connection, or "" if there is none."""
     cdef const char *user = msg_gets(message, "User-Id")
-    return "" if user is NULL else user.decode("utf-8", "replace")
+    if user is NULL:
+        return ""
+    return user.decode("utf-8", "replace")
 
 
 cdef inline Py_ssize_t _cost(zmqraft_msg_t *message) noexcept:
+    """Return the bytes that a frame counts toward the size limits."""
     return max(<Py_ssize_t> msg_size(message), FRAME_SIZE_MIN)
 
 
@@ -870,7 +983,7 @@ cdef bint _is_updates(zmqraft_msg_t *parts, int count) noexcept:
     """Return whether a message is a batch of updates with an offset table."""
     if count < UPDATES_FRAMES:
         return False
-    return is_equal(content_of(&parts[2]), UPDATES_TYPE) or is_equal(content_of(&parts[2]), APPLY_TYPE)
+    return is_equal(content_of(&parts[TYPE]), UPDATES_TYPE) or is_equal(content_of(&parts[TYPE]), APPLY_TYPE)
 
 
 cdef bytes _frame(zmqraft_msg_t *message):

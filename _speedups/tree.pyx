@@ -1,6 +1,9 @@
 # cython: language_level=3
 """An immutable B+tree. See the pure-Python fallback, replicated/store/_tree.py, which builds exactly the same nodes.
 
+A leaf is a bytes object of *packed* items in key order: each key and then its value, each after its size. An inner node
+is a tuple ``(keys, children)``, with one more child than keys. An update copies the path to one leaf.
+
 Import it through `zmqraft.replicated.store.tree`.
 """
 
@@ -22,15 +25,17 @@ cdef extern from *:
     #define zr_init_item(tuple, index, item) PyTuple_SET_ITEM(tuple, index, Py_NewRef(item))
     #endif
     """
-    # Neither checks bounds. Items are borrowed, because changing a reference count dirties a cache line.
+    # These two macros do not check bounds. Items are borrowed, because changing a reference count dirties a cache line.
     PyObject *zr_item(object tuple, Py_ssize_t index)
     void zr_init_item(object tuple, Py_ssize_t index, PyObject *item)
     void PyObject_GC_UnTrack(PyObject *value)
 
 cdef enum:
-    # Same as in the pure-Python fallback.
+    # The maximum number of children of an inner node. All three values are the same as in the fallback.
     _FANOUT = 32
+    # A leaf of several items is split beyond this many bytes.
     _LEAF_SIZE = 479
+    # A size below this is one byte. Any other size is this byte, followed by four bytes in big-endian order.
     _LONG = 255
 
 cdef object crc32 = zlib.crc32
@@ -43,7 +48,8 @@ cdef struct _LeafField:
 
 
 cdef struct _LeafItem:
-    # The offsets of its start and its end in a leaf.
+    # The offsets of the item's start and end in a leaf. They are equal if `_find` did not find the key. To iterate over
+    # a leaf, set `high` to 0, and call `_next` repeatedly.
     Py_ssize_t low
     Py_ssize_t high
     _LeafField key
@@ -56,8 +62,10 @@ def get(tree, bytes key not None):
     cdef tuple keys, children
     while type(tree) is not bytes:
         keys, children = tree
-        tree = children[_bisect(keys, key, True)]
-    return _copy(item.value) if _find(tree, key, &item) else None
+        tree = children[_bisect(keys, key, right=True)]
+    if not _find(tree, key, &item):
+        return None
+    return _copy(item.value)
 
 
 def put(tree, bytes key not None, bytes value not None):
@@ -65,14 +73,20 @@ def put(tree, bytes key not None, bytes value not None):
     cdef _LeafItem item
     cdef bint appended = True
     root = _put(tree, key, value, &item, &appended)
-    return _split(root, appended) if _is_overfull(root) else root, _copy(item.value) if item.low < item.high else None
+    if _is_overfull(root):
+        root = _split(root, appended)
+    return root, _found_value(&item)
 
 
 def delete(tree, bytes key not None):
     """Return a tree without the key, and the previous value. If the key is missing, return the same tree and None."""
     cdef _LeafItem item
     root = _delete(tree, key, &item)
-    return root if type(root) is bytes or root[0] else root[1][0], _copy(item.value) if item.low < item.high else None
+    if type(root) is not bytes:
+        keys, children = root
+        if not keys:  # A merge has left the root with a single child, which replaces it.
+            root = children[0]
+    return root, _found_value(&item)
 
 
 def items(tree, bytes start=None, bytes stop=None, *, reverse=False):
@@ -95,30 +109,33 @@ def items(tree, bytes start=None, bytes stop=None, *, reverse=False):
 
 def leaves(tree, bytes start=None):
     """Iterate lazily over the items with ``start <= key``, in key order, as non-empty chunks of packed items."""
-    return _walk(tree, start, None, False)
+    return _walk(tree, start, stop=None, reverse=False)
 
 
 def cut(bytes data not None):
     """Divide packed items into full leaves. Return their first keys and the leaves, or raise ValueError."""
     cdef _LeafItem item
-    cdef Py_ssize_t low = 0
-    cdef list keys = [], nodes = []
+    cdef Py_ssize_t leaf_start = 0
+    cdef list keys = []
+    cdef list nodes = []
     item.high = 0
     while _next(data, &item):
-        if item.low and item.high - low > _LEAF_SIZE:
-            nodes.append(data[low : item.low])
-            low = item.low
-        if item.low == low:
+        # An item that does not fit begins the next leaf, unless it is the very first item.
+        if item.low and item.high - leaf_start > _LEAF_SIZE:
+            nodes.append(data[leaf_start : item.low])
+            leaf_start = item.low
+        if item.low == leaf_start:
             keys.append(_copy(item.key))
     if data:
-        nodes.append(data[low:])
+        nodes.append(data[leaf_start:])
     return keys, nodes
 
 
 def summarize(bytes data not None):
     """Return the number of packed items, and the sum of ``crc32(key + value)`` over them."""
     cdef _LeafItem item
-    cdef uint64_t count = 0, total = 0
+    cdef uint64_t count = 0
+    cdef uint64_t total = 0
     cdef bytes joined
     item.high = 0
     while _next(data, &item):
@@ -138,9 +155,21 @@ cdef inline bytes _copy(_LeafField field):
     return PyBytes_FromStringAndSize(field.data, field.size)
 
 
+cdef inline bytes _found_value(_LeafItem *item):
+    """Return the value of the item that `_find` has set, or None if the key was missing."""
+    if item.low == item.high:
+        return None
+    return _copy(item.value)
+
+
 cdef inline int _compare(_LeafField left, _LeafField right) noexcept:
+    """Return a negative number, 0 or a positive number if ``left`` is less than, equal to or greater than ``right``."""
     cdef int order = memcmp(left.data, right.data, min(left.size, right.size))
-    return order or (left.size > right.size) - (left.size < right.size)
+    if order != 0:
+        return order
+    if left.size == right.size:
+        return 0
+    return -1 if left.size < right.size else 1
 
 
 cdef inline Py_ssize_t _packed_size(_LeafField field) noexcept:
@@ -148,7 +177,7 @@ cdef inline Py_ssize_t _packed_size(_LeafField field) noexcept:
 
 
 cdef inline char *_pack(char *target, _LeafField field) noexcept:
-    """Write a key or value, and return its end."""
+    """Write a key or value after its size, and return the address after it."""
     cdef int index
     target[0] = <char> min(field.size, <Py_ssize_t> _LONG)
     if field.size >= _LONG:
@@ -162,10 +191,15 @@ cdef inline char *_pack(char *target, _LeafField field) noexcept:
 cdef inline Py_ssize_t _read(_LeafField leaf, Py_ssize_t offset, _LeafField *field) except -1:
     """Set ``field`` to the key or value at an offset, and return its end."""
     cdef const unsigned char *head = <const unsigned char *> leaf.data + offset
-    cdef size_t size = head[0] if offset < leaf.size else 0
-    offset += 5 if size == _LONG else 1
-    if size == _LONG and offset <= leaf.size:
-        size = <size_t> head[1] << 24 | <size_t> head[2] << 16 | <size_t> head[3] << 8 | head[4]
+    cdef size_t size = 0
+    if offset < leaf.size:
+        size = head[0]
+    if size == _LONG:
+        offset += 5
+        if offset <= leaf.size:
+            size = <size_t> head[1] << 24 | <size_t> head[2] << 16 | <size_t> head[3] << 8 | head[4]
+    else:
+        offset += 1
     if offset > leaf.size or size > <size_t> (leaf.size - offset):
         raise ValueError("the last item is incomplete")
     field[0] = _LeafField(leaf.data + offset, size)
@@ -178,12 +212,16 @@ cdef inline bint _next(bytes leaf, _LeafItem *item) except -1:
     item.low = item.high
     if item.low >= data.size:
         return False
-    item.high = _read(data, _read(data, item.low, &item.key), &item.value)
+    cdef Py_ssize_t key_end = _read(data, item.low, &item.key)
+    item.high = _read(data, key_end, &item.value)
     return True
 
 
 cdef bint _find(bytes leaf, bytes key, _LeafItem *item) except -1:
-    """Set ``item`` to that of a key, and return True. If it is missing, set both offsets to its place."""
+    """Set ``item`` to the item with this key, and return True.
+
+    If the key is missing, set both offsets of ``item`` to where the key belongs, and return False.
+    """
     cdef int order
     item.high = 0
     while _next(leaf, item):
@@ -197,11 +235,15 @@ cdef bint _find(bytes leaf, bytes key, _LeafItem *item) except -1:
 
 
 cdef Py_ssize_t _bisect(tuple keys, bytes key, bint right) except -1:
-    """Like `bisect.bisect_right` or `bisect.bisect_left`."""
-    cdef Py_ssize_t low = 0, high = len(keys), middle
+    """Like `bisect.bisect_right` if ``right`` is set, and otherwise like `bisect.bisect_left`."""
+    cdef Py_ssize_t low = 0
+    cdef Py_ssize_t high = len(keys)
+    cdef Py_ssize_t middle
+    cdef int order
     while low < high:
         middle = (low + high) >> 1
-        if _compare(_field(<bytes> zr_item(keys, middle)), _field(key)) < <int> right:
+        order = _compare(_field(<bytes> zr_item(keys, middle)), _field(key))
+        if order < 0 or (right and order == 0):
             low = middle + 1
         else:
             high = middle
@@ -216,47 +258,63 @@ cdef inline tuple _untracked(tuple value):
 
 
 cdef inline tuple _inner(tuple keys, tuple children):
+    """Return an inner node."""
     return _untracked((_untracked(keys), _untracked(children)))
 
 
 cdef tuple _replace(tuple source, Py_ssize_t position, item):
     """Return a copy with another item at a position."""
-    cdef Py_ssize_t index, size = len(source)
+    cdef Py_ssize_t size = len(source)
+    cdef Py_ssize_t index
     cdef tuple result = PyTuple_New(size)
     for index in range(size):
-        zr_init_item(result, index, <PyObject *> item if index == position else zr_item(source, index))
+        if index == position:
+            zr_init_item(result, index, <PyObject *> item)
+        else:
+            zr_init_item(result, index, zr_item(source, index))
     return result
 
 
 cdef inline bint _is_overfull(node) except -1:
     cdef _LeafItem item
     if type(node) is not bytes:
-        return len(<tuple> (<tuple> node)[1]) > _FANOUT
+        children = (<tuple> node)[1]
+        return len(<tuple> children) > _FANOUT
+    if len(<bytes> node) <= _LEAF_SIZE:
+        return False
+    # A leaf with a single item cannot be split, however large it is.
     item.high = 0
-    return len(<bytes> node) > _LEAF_SIZE and _next(node, &item) and item.high < len(<bytes> node)
+    _next(node, &item)
+    return item.high < len(<bytes> node)
 
 
 cdef inline bint _is_underfull(node) except -1:
-    return len(node) < _LEAF_SIZE >> 2 if type(node) is bytes else len(node[1]) < _FANOUT >> 2
+    """Return whether a node is less than a quarter full."""
+    if type(node) is bytes:
+        return len(node) < _LEAF_SIZE >> 2
+    children = node[1]
+    return len(children) < _FANOUT >> 2
 
 
 cdef bytes _put_in_leaf(bytes leaf, bytes key, bytes value, _LeafItem *item):
     cdef _LeafField data = _field(leaf)
     _find(leaf, key, item)
     cdef Py_ssize_t rest = data.size - item.high
-    cdef bytes result = PyBytes_FromStringAndSize(
-        NULL, item.low + _packed_size(_field(key)) + _packed_size(_field(value)) + rest
-    )
+    cdef Py_ssize_t item_size = _packed_size(_field(key)) + _packed_size(_field(value))
+    cdef bytes result = PyBytes_FromStringAndSize(NULL, item.low + item_size + rest)
     cdef char *target = PyBytes_AS_STRING(result)
     memcpy(target, data.data, item.low)
-    memcpy(_pack(_pack(target + item.low, _field(key)), _field(value)), data.data + item.high, rest)
+    target = _pack(target + item.low, _field(key))
+    target = _pack(target, _field(value))
+    memcpy(target, data.data + item.high, rest)
     return result
 
 
 cdef _put(node, bytes key, bytes value, _LeafItem *item, bint *appended):
     """Return the new node, which may be overfull. Set ``item`` as in `_find`, borrowed from the old tree.
 
-    ``appended`` is whether the path so far is the right edge of the tree. At the end: whether the key is a new maximum.
+    On entry, ``appended`` says whether the path so far is the right edge of the tree. On return, it says whether the
+    key is greater than all other keys.
     """
     cdef tuple keys, children
     if type(node) is bytes:
@@ -264,7 +322,7 @@ cdef _put(node, bytes key, bytes value, _LeafItem *item, bint *appended):
         appended[0] &= item.low == len(<bytes> node)
         return child
     keys, children = node
-    cdef Py_ssize_t index = _bisect(keys, key, True)
+    cdef Py_ssize_t index = _bisect(keys, key, right=True)
     appended[0] &= index == len(keys)
     child = _put(children[index], key, value, item, appended)
     if _is_overfull(child):
@@ -276,44 +334,76 @@ cdef _delete(node, bytes key, _LeafItem *item):
     """Return the new node, which may be underfull. Set ``item`` as in `_find`, borrowed from the old tree."""
     cdef tuple keys, children
     if type(node) is bytes:
-        return node[: item.low] + node[item.high :] if _find(node, key, item) else node
+        if not _find(node, key, item):
+            return node
+        return node[: item.low] + node[item.high :]
     keys, children = node
-    cdef Py_ssize_t index = _bisect(keys, key, True)
+    cdef Py_ssize_t index = _bisect(keys, key, right=True)
     child = _delete(children[index], key, item)
-    if item.low == item.high:
+    if item.low == item.high:  # The key is missing.
         return node
     if not _is_underfull(child):
         return _inner(keys, _replace(children, index, child))
+    # Merge the child with its left neighbor. The first child has only a right neighbor.
     if index == 0:
         return _splice(node, 0, 2, _merge(child, keys[0], children[1]))
     return _splice(node, index - 1, index + 1, _merge(children[index - 1], keys[index - 1], child))
 
 
 cdef tuple _split(node, bint appended):
-    cdef _LeafItem item
+    """Split a node in two, and return a parent of both parts.
+
+    The parts are about equal, unless the newest key was ``appended``. Then the left part stays nearly full, so that
+    ascending keys do not leave half-empty nodes behind.
+    """
     cdef tuple keys, children
-    cdef Py_ssize_t size, count
+    cdef Py_ssize_t count
     if type(node) is bytes:
-        item.high, size = 0, len(node)
-        while _next(node, &item):
-            if item.high == size or (item.low and not appended and item.low + item.high >= size):
-                break
-        return _inner((_copy(item.key),), (node[: item.low], node[item.low :]))
+        return _split_leaf(node, appended)
     keys, children = node
-    count = len(children) - 2 if appended else len(children) // 2
-    left, right = _inner(keys[: count - 1], children[:count]), _inner(keys[count:], children[count:])
+    if appended:
+        count = len(children) - 2
+    else:
+        count = len(children) // 2
+    left = _inner(keys[: count - 1], children[:count])
+    right = _inner(keys[count:], children[count:])
     return _inner((keys[count - 1],), (left, right))
 
 
+cdef inline tuple _split_leaf(bytes leaf, bint appended):
+    cdef _LeafItem item
+    cdef Py_ssize_t size = len(leaf)
+    cdef bint is_past_middle
+    # Find the first item of the right part. That is the last item at the latest, and never the first item.
+    item.high = 0
+    while _next(leaf, &item):
+        if item.high == size:
+            break
+        is_past_middle = item.low > 0 and item.low + item.high >= size
+        if is_past_middle and not appended:
+            break
+    return _inner((_copy(item.key),), (leaf[: item.low], leaf[item.low :]))
+
+
 cdef tuple _merge(left, separator, right):
-    node = left + right if type(left) is bytes else _inner(left[0] + (separator,) + right[0], left[1] + right[1])
-    return _split(node, False) if _is_overfull(node) else ((), (node,))
+    """Join two neighbors. Return a parent of the joined node, or of its two halves if it is too large."""
+    if type(left) is bytes:
+        node = left + right
+    else:
+        left_keys, left_children = left
+        right_keys, right_children = right
+        node = _inner(left_keys + (separator,) + right_keys, left_children + right_children)
+    if _is_overfull(node):
+        return _split(node, appended=False)
+    return (), (node,)
 
 
 cdef tuple _splice(tuple node, Py_ssize_t low, Py_ssize_t high, tuple parent):
+    """Return a copy of an inner node in which the children of ``parent`` replace ``children[low:high]``."""
     cdef tuple keys, children
     keys, children = node
-    return _inner(keys[:low] + parent[0] + keys[high - 1 :], children[:low] + parent[1] + children[high:])
+    new_keys, new_children = parent
+    return _inner(keys[:low] + new_keys + keys[high - 1 :], children[:low] + new_children + children[high:])
 
 
 cdef bytes _slice(bytes leaf, bytes start, bytes stop):
@@ -330,16 +420,30 @@ cdef bytes _slice(bytes leaf, bytes start, bytes stop):
 
 
 def _walk(node, bytes start, bytes stop, bint reverse):
-    cdef tuple keys, children = (node,)
-    cdef Py_ssize_t low = 0, high = 0, index, step
+    """Yield the non-empty parts of the leaves that are within the bounds."""
+    cdef tuple keys
+    # A leaf is treated as the only child of an inner node.
+    cdef tuple children = (node,)
+    # The positions of the first and the last child that can have keys within the bounds.
+    cdef Py_ssize_t low = 0
+    cdef Py_ssize_t high = 0
+    cdef Py_ssize_t index, step
     if type(node) is not bytes:
         keys, children = node
-        low = 0 if start is None else _bisect(keys, start, True)
-        high = len(keys) if stop is None else _bisect(keys, stop, False)
+        high = len(keys)
+        if start is not None:
+            low = _bisect(keys, start, right=True)
+        if stop is not None:
+            high = _bisect(keys, stop, right=False)
     for step in range(high + 1 - low):
         index = high - step if reverse else low + step
         child = children[index]
-        if type(child) is not bytes:
-            yield from _walk(child, start if index == low else None, stop if index == high else None, reverse)
-        elif part := _slice(child, start if index == low else None, stop if index == high else None):
-            yield part
+        # The children between the first and the last are entirely within the bounds.
+        child_start = start if index == low else None
+        child_stop = stop if index == high else None
+        if type(child) is bytes:
+            part = _slice(child, child_start, child_stop)
+            if part:
+                yield part
+        else:
+            yield from _walk(child, child_start, child_stop, reverse)

@@ -58,6 +58,7 @@ cdef void *handle_of(object socket) except NULL:
 
 
 cdef int _fail(zmqraft_msg_t *message, int error) except -1 with gil:
+    """Close ``message`` unless it is NULL, and raise the ZMQError for an error number."""
     if message is not NULL:
         msg_close(message)
     raise zmq.ZMQError(error)
@@ -88,7 +89,8 @@ cdef int receive_next(void *socket, zmqraft_msg_t *message) except -1 nogil:
 
 cdef int skip_rest(void *socket, Py_ssize_t *budget) except -1:
     cdef zmqraft_msg_t message
-    cdef int more = 0, error = 0
+    cdef int more = 0
+    cdef int error = 0
     cdef size_t size = sizeof(int)
     if c_getsockopt(socket, ZMQ_RCVMORE, &more, &size) < 0:
         raise zmq.ZMQError(c_errno())
@@ -141,6 +143,7 @@ cdef Py_ssize_t clipped_count(count_max) except? -2:
 
 
 cdef bytes _take(zmqraft_msg_t *message):
+    """Return a copy of a frame, and close the frame."""
     cdef bytes frame = PyBytes_FromStringAndSize(<char *> msg_data(message), msg_size(message))
     msg_close(message)
     return frame
@@ -151,7 +154,8 @@ def receive_messages(socket, count_max):
     cdef void *handle = handle_of(socket)
     cdef zmqraft_msg_t message
     cdef bint more
-    cdef list messages = [], frames
+    cdef list messages = []
+    cdef list frames
     cdef Py_ssize_t count = clipped_count(count_max)
     while len(messages) < count and receive_first(handle, &message):
         frames = []
@@ -177,7 +181,9 @@ def send_message(socket, frames, EntryBatch entries=None, *, bint more=False):
     cdef void *handle = handle_of(socket)
     # Convert all frames first. If a later one raised an exception, the message would be half sent.
     cdef list parts = [frame if type(frame) is bytes else bytes(memoryview(frame)) for frame in frames]
-    cdef Py_ssize_t last = len(parts) - 1, position
+    cdef Py_ssize_t last = len(parts) - 1
+    cdef Py_ssize_t position
+    cdef bint has_next
     cdef Py_ssize_t count = entries.count if entries is not None else 0
     cdef uint64_t start, end
     cdef bytes data
@@ -185,10 +191,13 @@ def send_message(socket, frames, EntryBatch entries=None, *, bint more=False):
         raise ValueError("a message must have at least one frame before its entries")
     for position in range(last + 1):
         data = parts[position]
-        if not send_frame(handle, PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data), position < last or count > 0 or more):
+        has_next = position < last or count > 0 or more
+        if not send_frame(handle, PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data), has_next):
             return False
     for position in range(count):
         start = entries.offsets[position] - entries.offsets[0]
         end = entries.offsets[position + 1] - entries.offsets[0]
-        send_frame(handle, entries.start + start, end - start, position + 1 < count or more)
+        has_next = position + 1 < count or more
+        # Only the first frame of a message can block, so the result needs no check.
+        send_frame(handle, entries.start + start, end - start, has_next)
     return True

@@ -57,8 +57,8 @@ MUTANTS = (
     ),
     LoopMutant(
         "a reply is released before the commit",
-        "release_call(self.commit_index,",
-        "release_call(INTEGER_MAX if MUTATED else self.commit_index,",
+        "release_command(self.commit_index,",
+        "release_command(INTEGER_MAX if MUTATED else self.commit_index,",
         has_applications=True,
     ),
     LoopMutant(

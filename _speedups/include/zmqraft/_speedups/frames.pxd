@@ -13,6 +13,7 @@ cdef enum:
     ENTRY_TYPE_MAX = 2
     UINT_SIZE_MAX = 8
 
+# The value of each kind is the ASCII code of its letter in `MessageCodec.kinds`.
 cdef enum FrameKind:
     KIND_BYTES = 98  # b
     KIND_ENTRY = 101  # e
@@ -23,13 +24,14 @@ cdef enum FrameKind:
     KIND_BOOL = 116  # t
     KIND_UINT = 117  # u
 
+# Returns whether a value is bytes, a bytearray, or a contiguous memoryview of bytes.
 cdef bint is_frame(object value)
 
-# Integers of at most 8 bytes, least significant byte first.
+# These read and write a little-endian integer of at most 8 bytes.
 cdef uint64_t load_uint(const uint8_t *source, Py_ssize_t size) noexcept nogil
 cdef void store_uint(uint8_t *target, uint64_t value, Py_ssize_t size) noexcept nogil
 
-# The bytes of a frame, which belong to someone else.
+# A borrowed range of bytes, such as a frame. It is valid only while the owner of the bytes keeps them alive.
 cdef struct Span:
     const uint8_t *start
     Py_ssize_t size
@@ -56,7 +58,7 @@ cdef inline bint is_secret(Span secret, Span given) noexcept nogil:
     return difference == 0
 
 cdef inline Py_ssize_t table_item(Span table, Py_ssize_t position) noexcept nogil:
-    """Return an end offset from the table of packed entries."""
+    """Return an item of a table of 4-byte little-endian integers, such as the end offsets of packed entries."""
     cdef const uint8_t *item = table.start + 4 * position
     return item[0] | <Py_ssize_t> item[1] << 8 | <Py_ssize_t> item[2] << 16 | <Py_ssize_t> item[3] << 24
 
@@ -72,3 +74,4 @@ cdef class MessageCodec:
     cdef bytes first
 
     cdef Py_ssize_t present(self, values) except -1
+    cdef list encode_fields(self, values, Py_ssize_t count, repeated_values)

@@ -13,7 +13,10 @@ cdef enum EntryFault:
     ENTRY_TERM_GOES_BACK = 4
 
 cdef inline uint64_t entry_term(const unsigned char *entry) noexcept nogil:
-    """Return the term in the header of an entry, 7 bytes. Compilers turn this into a single load of 8 bytes."""
+    """Return the 7-byte term in the header of an entry.
+
+    This also reads the type byte before the term and shifts it out, so that compilers emit a single load of 8 bytes.
+    """
     return (
         <uint64_t> entry[12] | <uint64_t> entry[13] << 8 | <uint64_t> entry[14] << 16 | <uint64_t> entry[15] << 24
         | <uint64_t> entry[16] << 32 | <uint64_t> entry[17] << 40 | <uint64_t> entry[18] << 48
@@ -40,7 +43,7 @@ cdef inline Py_ssize_t batch_size(EntryBatch batch) noexcept:
     """Return the total size of all entries in bytes."""
     return <Py_ssize_t> (batch.offsets[batch.count] - batch.offsets[0])
 
-# Does not check its arguments.
+# Returns a batch that points into the memory of `owner`, without copying. It does not check its arguments.
 cdef EntryBatch new_batch(
     long long first_index, const unsigned char *start, const uint64_t *offsets, Py_ssize_t count, object owner
 )
@@ -58,6 +61,7 @@ cdef class BatchBuilder:
 
     cdef str term_goes_back(self, term)
 
+    # Returns the total size of the entries so far, in bytes.
     cdef Py_ssize_t used(self) noexcept nogil
     # Reserves space for an entry of that size, and returns where to write it. The entry counts after `commit`. Raises
     # MemoryError.

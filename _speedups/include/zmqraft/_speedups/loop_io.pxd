@@ -1,4 +1,4 @@
-# Everything that the commit loop needs from the outside world.
+# Everything that the commit loop needs from the outside world. loop_io.pyx defines the terms.
 
 from libc.stdint cimport int64_t
 
@@ -15,11 +15,14 @@ cdef struct Message:
     # 0 if the message is too long for the loop.
     int count
     Span frames[HELD_FRAMES_MAX]
-    # On the ROUTER: the sender's key and role, and whether it is a client whose connection is already registered.
+    # The remaining fields are valid only for a message from the ROUTER.
+    # The sender's public key and its `KeyRole`. If the cluster has no keys, the key is empty and the role is INT_MAX.
     Span key
     int role
+    # Whether the sender is a client whose connection the engine has already registered.
     bint is_from_known_client
-    # Whether the limits on connections know that the sender completes its messages; see `mark_authenticated`.
+    # Whether the connection was already reported as authenticated. The limits on connections rely on that report to
+    # know that the sender completes its messages; see `mark_authenticated`.
     bint is_reported
 
 cdef class LoopIo:
@@ -28,12 +31,12 @@ cdef class LoopIo:
     cdef int descriptor
     # Whether the engine must run the next iteration.
     cdef bint is_interrupted
-    # Whether reads with a key wait for their budget, which the engine enforces.
+    # Whether some reads are waiting in the engine because their sender's key has used up its read budget.
     cdef bint has_waiting_reads
     cdef Message message
 
-    # Prepares for a run of the loop. Link k leads to peer_ids[k], or is the engine's if that is None. Returns False if
-    # the engine has to run instead.
+    # Prepares for a run of the loop. Link k leads to peer_ids[k]. If that id is None, the link stays with the engine.
+    # Returns False if the engine has to run instead of the loop.
     cdef bint open(self, RequestReader reader, list peer_ids) except -1
     # Ends a run. A message that was received but not consumed goes to the engine.
     cdef int close(self) except -1
@@ -46,10 +49,10 @@ cdef class LoopIo:
     # Returns whether there is a next message, which is then in `message` until `consume`.
     cdef bint receive(self) except -1 nogil
     cdef int consume(self) except -1 nogil
-    # Sends a message without blocking. `keep` is as in `LinkAction`.
+    # Sends a message without blocking. `keep` says whether to queue the message if the link is busy.
     cdef int send(self, int target, const Span *frames, int count, bint keep) except -1 nogil
-    # Records that Python code has used the ROUTER.
+    # Records that Python code has used the ROUTER, so that the next `wait` asks the socket for its events.
     cdef void touch_router(self) noexcept nogil
-    # Writes to the file, and makes all writes durable. Both raise OSError.
+    # `write` writes to the file, and `sync` makes all writes durable. Both raise OSError.
     cdef int write(self, Span data, int64_t offset) except -1 nogil
     cdef int sync(self) except -1 nogil

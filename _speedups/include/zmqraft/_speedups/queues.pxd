@@ -1,4 +1,5 @@
-# The memory layout of the queues between a peer's threads, and the side of them that needs no GIL.
+# The memory layout of the queues between a peer's threads, and their methods that need no GIL. queues.pyx defines the
+# terms.
 
 cimport cython
 from cpython.object cimport PyObject
@@ -14,21 +15,26 @@ cdef struct Frames:
 
 # Release the result with `free`. Raises MemoryError.
 cdef Frames *copy_frames(const Span *spans, Py_ssize_t count) except NULL nogil
-# The same for a list of bytes.
+# Like `copy_frames`, for a list of bytes objects.
 cdef Frames *frames_of(list items) except NULL
 
 @cython.final
 cdef class Wakeup:
-    # The guard protects the other fields. The bell is held while the flag is not set.
-    cdef PyThread_type_lock _guard, _bell
+    # Protects _is_set and the descriptors.
+    cdef PyThread_type_lock _guard
+    # Without a pipe, this lock is held while the flag is not set. `wait` blocks on it, and `notify` releases it.
+    cdef PyThread_type_lock _bell
     cdef bint _is_set
+    # The descriptors of the pipe that `fileno` creates, or -1.
     cdef int _reader, _writer
     cdef object _callback
 
+    # These implement `set` and `clear`.
     cdef int notify(self) except -1 nogil
     cdef void reset(self) noexcept nogil
 
-# Either a Python object, or entries as two frames: the offsets and the data of an EntryBatch.
+# A job for the applier thread. Either `item` is a Python object, or `entries` has two frames: the offsets and the data
+# of an EntryBatch. The other field is NULL.
 cdef struct ApplyJob:
     ApplyJob *next
     PyObject *item
@@ -44,6 +50,7 @@ cdef class ApplyQueue:
     cdef ApplyJob *_first
     cdef ApplyJob *_last
     cdef int64_t _applied_index
+    # The bytes of all unfinished jobs, and of those among them that `take` has returned.
     cdef Py_ssize_t _size, _taken_size
 
     # Adds a copy of `count` entries, which are laid out as in an EntryBatch.
@@ -56,28 +63,38 @@ cdef class ApplyQueue:
     cdef int _add(self, ApplyJob job) except -1 nogil
     cdef object _pop(self, bint is_first, Py_ssize_t size_max)
 
-# The frames of a request in a CommandQueue or ReadQueue. The identity is empty for one from the leader's own process.
+# The frames of a request in a CommandQueue or ReadQueue. The identity of a local request is empty.
 cdef enum:
-    CALL_IDENTITY
-    CALL_MESSAGE_ID
-    CALL_KEY
-    CALL_HEADER
-    CALL_BODY
-    CALL_FRAMES
+    REQUEST_IDENTITY
+    REQUEST_MESSAGE_ID
+    REQUEST_KEY
+    REQUEST_HEADER
+    REQUEST_BODY
+    REQUEST_FRAMES
 
-# The results of `CommandQueue.add_call`.
+# The results of `CommandQueue.add_command` and `ReadQueue.add_read`.
 cdef enum:
-    CALL_ADDED
-    CALL_RETRANSMITTED
-    CALL_OVER_LIMIT
+    REQUEST_ADDED
+    REQUEST_RETRANSMITTED
+    REQUEST_OVER_LIMIT
 
-cdef struct QueuedCall:
+# The results of `CommandQueue.release_command`.
+cdef enum:
+    RELEASE_TOO_LARGE = -1
+    RELEASE_NOT_COMMITTED = 0
+    RELEASE_DONE = 1
+
+# A command or a read.
+cdef struct QueuedRequest:
     Frames *frames  # NULL if the request was removed
+    # A hash of the identity and the message id, which speeds up the search for retransmissions.
     uint64_t route_hash
+    # The bytes that the request counts toward the size limit of its queue.
     Py_ssize_t size
     double received_at
-    # The reply, whose last 8 bytes are reserved for the index, and the number of its proposal, which begins with 1.
+    # One frame, or NULL until there is a reply. Except after a query, its last 8 bytes are reserved for the index.
     Frames *reply
+    # Only for a command: the number of its proposal, and the last log index of that proposal. Both are 0 until known.
     uint64_t proposal
     int64_t index
 
@@ -94,37 +111,42 @@ cdef class CommandQueue:
     cdef Wakeup _peer
     # No Python code runs while the lock is held, so the peer's thread never waits for the GIL through it.
     cdef PyThread_type_lock _lock
-    # A ring. The requests from _head are accepted up to _accepted, taken up to _taken, and waiting up to _tail.
-    cdef QueuedCall *_calls
+    # A ring buffer. Commands are numbered in order of arrival, and _head <= _accepted <= _taken <= _tail. Those from
+    # _head to _accepted are in the log, those from there to _taken are with the executor, and the rest are waiting.
+    cdef QueuedRequest *_ring
     cdef uint64_t _head, _accepted, _taken, _tail, _count_max, _capacity
     cdef Py_ssize_t _size, _size_max
+    # A linked list of the proposals that are not accepted yet.
     cdef QueuedProposal *_first
     cdef QueuedProposal *_last
     cdef uint64_t _proposal_count
+    # The array that `take_indexes` returns.
     cdef int64_t *_indexes
     cdef Py_ssize_t _index_count, _index_capacity
 
-    # These are `add`, `next_proposal` and `accept`.
-    cdef int add_call(self, const Span *frames, double now) except -1 nogil
+    # These implement `add`, `next_proposal` and `accept`.
+    cdef int add_command(self, const Span *frames, double now) except -1 nogil
     cdef QueuedProposal *peek_proposal(self) noexcept nogil
     cdef int accept_proposal(self, int64_t index) except -1 nogil
-    # Moves the oldest request to `call` if it is committed and its reply is smaller than `size_max`. Returns 1 if so, 0
-    # if it is not committed, and -1 if the reply is too large. Pass the call to `free_call` afterwards.
-    cdef int release_call(self, int64_t commit_index, Py_ssize_t size_max, QueuedCall *call) noexcept nogil
+    # Moves the oldest command to `request` if it is committed and its reply is smaller than `size_max`. After
+    # RELEASE_DONE, the caller must pass `request` to `free_request`.
+    cdef int release_command(self, int64_t commit_index, Py_ssize_t size_max, QueuedRequest *request) noexcept nogil
 
-    cdef QueuedCall *_slot(self, uint64_t number) noexcept nogil
-    cdef void _remove(self, QueuedCall *slot, QueuedCall *call) noexcept nogil
+    cdef QueuedRequest *_slot(self, uint64_t number) noexcept nogil
+    cdef void _remove(self, QueuedRequest *slot, QueuedRequest *request) noexcept nogil
     cdef void _drop_proposals(self) noexcept nogil
+    cdef int _set_reply(self, int64_t generation, uint64_t number, reply_start) except -1
 
-cdef void free_call(QueuedCall *call) noexcept nogil
+cdef void free_request(QueuedRequest *request) noexcept nogil
 
 cdef struct Read:
     Read *next
     # The frames of the request, and its reply once there is one.
-    QueuedCall call
+    QueuedRequest request
     # Increases with each read.
     uint64_t serial
-    # The read number of `Raft.begin_read` and the commit index on arrival, or 0 until a local read is stamped.
+    # The *stamp*: the read number from `Raft.begin_read`, and the commit index on arrival. A local read has zeros here
+    # until the peer's thread stamps it.
     int64_t number, index
 
 @cython.final
@@ -138,22 +160,31 @@ cdef class ReadQueue:
     cdef Read *_first
     cdef Read *_last
     cdef uint64_t _serial, _taken
-    cdef Py_ssize_t _count_max, _size_max, _unsent_size, _unsent_size_max, _answered_count
+    # The limits for the reads of one key.
+    cdef Py_ssize_t _count_max, _size_max
+    # The bytes of the replies that are not released yet, the limit for those bytes, and the number of those replies.
+    cdef Py_ssize_t _unsent_size, _unsent_size_max, _answered_count
     cdef bint _has_unstamped
-    # The start of the header of every query, and the whole header of a refresh. Then the reply to that, or NULL.
+    # Two frames: the start of the header of every query, and the whole header of a refresh.
     cdef Frames *_headers
+    # The reply to every refresh, or NULL before `answer_refreshes`.
     cdef Frames *_refresh_reply
 
-    # These are `accepts`, `add`, `has_unstamped` and `stamp`. `count_max` can lower the limit of a key.
+    # These implement `accepts`, `add`, `has_unstamped` and `stamp`. `count_max` can lower the limit of a key.
     cdef bint is_query(self, Span header) noexcept nogil
     cdef int add_read(
         self, const Span *frames, int64_t number, int64_t index, double now, Py_ssize_t count_max
     ) except -1 nogil
     cdef bint needs_stamp(self) noexcept nogil
     cdef int stamp_reads(self, int64_t number, int64_t index) except -1 nogil
-    # Like `release`, but stores a list in ``released``. Pass each item to `free_read`, which returns the next one.
-    # Returning the list would need ``except? NULL``, which takes the GIL whenever it is empty.
+    # Like `release`, but stores a linked list in `released`. Pass each item to `free_read`, which returns the next one.
+    # Returning the list would need `except? NULL`, which takes the GIL whenever the list is empty.
     cdef int release_reads(self, int64_t confirmed, Read **released) except -1 nogil
+
+    cdef int _check_limits(self, const Span *frames, QueuedRequest *request, Py_ssize_t count_max) noexcept nogil
+    cdef bint _answer_if_refresh(self, const Span *frames, QueuedRequest *request, int64_t index) noexcept nogil
+    cdef void _link(self, Read *item) noexcept nogil
     cdef Read *_unlink(self, Read *previous, Read *item) noexcept nogil
+    cdef Read *_copy_new_queries(self) noexcept nogil
 
 cdef Read *free_read(Read *item) noexcept nogil

@@ -20,20 +20,21 @@ cdef uint32_t hash_of(const unsigned char *request_id) noexcept nogil
 
 cdef class RequestIndex:
     # Records have sequence numbers from head up to, but not including, tail. They are stored in blocks of
-    # _RECORDS_IN_BLOCK. Block number b is blocks[b & (directory_size - 1)], for each b from the block of head to the
-    # block of tail.
+    # _RECORDS_IN_BLOCK records. The *directory* `blocks` is a ring: block number b is blocks[b & (directory_size - 1)],
+    # for each b from the block of head to the block of tail.
     cdef IdRecord **blocks
     cdef uint64_t directory_size, head, tail
     # Open addressing with linear probing. A slot is 0, or the hash of an id (high half) and the tag of its record (low
-    # half).
+    # half). A *tag* is a sequence number shortened to 32 bits; see `tag_of`.
     cdef uint64_t *slots
     cdef uint64_t slot_count  # 0 or a power of two
     cdef readonly object ttl_s, count_max
     cdef public object clock
     cdef uint64_t ttl  # in seconds, rounded up; 0 disables expiry
     cdef uint64_t bound  # with more records than this, ids are evicted early
-    cdef uint64_t forgotten
-    # Far-future ids (see the pure-Python fallback), or None.
+    cdef uint64_t forgotten  # the value of `expired_until`
+    # The ids whose timestamps are far in the future, or None. `forget` moves them here, because at the head of the
+    # records they would keep all later ids from expiring.
     cdef RequestIndex ahead
 
     # Prefetches the slot of a 12-byte id. A large table exceeds the CPU cache, so misses would dominate the cost.
@@ -51,6 +52,8 @@ cdef class RequestIndex:
     cdef IdRecord *record(self, uint64_t sequence) noexcept nogil
     cdef uint64_t sequence_of(self, uint32_t tag) noexcept nogil
     cdef uint64_t *slot_of(self, const unsigned char *request_id, uint32_t hash) noexcept nogil
+    cdef IdRecord **directory_entry(self, uint64_t block_number) noexcept nogil
+    cdef bint needs_block(self) noexcept nogil
     cdef int reserve(self) except -1 nogil
     cdef int resize(self, uint64_t slot_count) noexcept nogil
     cdef int add_block(self) except -1 nogil

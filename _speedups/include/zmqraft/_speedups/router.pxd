@@ -1,4 +1,5 @@
-# The memory layout of waiting clients and of replies, and what the commit loop uses without the GIL.
+# The memory layout of waiting clients and of replies, and the methods that the commit loop uses without the GIL.
+# router.pyx defines the terms.
 
 cimport cython
 from libc.stdint cimport int64_t, uint8_t, uint16_t, uint32_t, uint64_t
@@ -16,7 +17,7 @@ cdef enum:
     #: libzmq creates identities of 5 bytes. Identities above this size are kept as Python objects.
     IDENTITY_SIZE_MAX = 18
 
-# 40 bytes.
+# A waiting client: where to send its reply, and the size of its update. 40 bytes.
 cdef struct Route:
     uint8_t identity_size  # 0: no client waits
     uint8_t identity[IDENTITY_SIZE_MAX]
@@ -36,7 +37,7 @@ cdef Py_ssize_t pack_index(uint8_t *target, uint64_t index) noexcept nogil
 cdef class ReplyQueue:
     cdef Acknowledgement *acknowledgements
     cdef Py_ssize_t count, _capacity
-    # Other replies: (number of acknowledgements before the reply, frames, entries after them or None).
+    # All other replies, as (number of acknowledgements that precede the reply, its frames, its entries or None).
     cdef list _others
 
     cdef int acknowledge(self, Route *route, int64_t index) except -1 nogil
@@ -55,7 +56,7 @@ cdef class WaitingUpdates:
     cdef ReplyQueue _due
     cdef list _other_due
     cdef readonly bint has_due
-    # The number of clients in the ring, and outside it. Only the latter need the GIL.
+    # The number of clients in the ring, and the number in _others. Only the clients in _others need the GIL.
     cdef Py_ssize_t live_count, other_count
     #: The total size of the pending updates, in bytes.
     cdef readonly int64_t size
@@ -63,10 +64,11 @@ cdef class WaitingUpdates:
     cdef int add_route(
         self, int64_t index, Span identity, Span request_id, Py_ssize_t size, uint16_t result_count
     ) except -1 nogil
-    # `applied` or `accepted`.
+    # Implements `applied` if `is_applied` is set, and otherwise `accepted`.
     cdef int answer(self, int64_t first, int64_t last, ReplyQueue replies, bint is_applied) except -1 nogil
 
     cdef Route *_slot(self, int64_t index) noexcept nogil
+    cdef bint _is_in_ring(self, int64_t index) noexcept nogil
     cdef int _extend_to(self, int64_t index) except -1 nogil
     cdef int _add_other(
         self, int64_t index, bytes identity, bytes request_id, Py_ssize_t size, uint16_t result_count
@@ -82,8 +84,10 @@ cdef class RequestReader:
     cdef WaitingUpdates waiting
     # The updates that are not proposed yet.
     cdef BatchBuilder batch
-    # The log's index of request ids if it is compiled, and the ids that the commit loop has not passed to it yet.
-    cdef RequestIndex index, unindexed
+    # The log's index of request ids, or None if that index is not the compiled class.
+    cdef RequestIndex index
+    # While the commit loop runs: the ids that it has appended, which the log's index may lack. Otherwise None.
+    cdef RequestIndex unindexed
     #: The first frames of a message that the commit loop has read, but cannot handle. `drain` begins with them.
     cdef zmqraft_msg_t held[HELD_FRAMES_MAX]
     cdef readonly int held_count
@@ -100,7 +104,10 @@ cdef class RequestReader:
     cdef uint64_t _term
     cdef int64_t _first_index
     cdef double _after_seconds, _before_seconds
-    cdef Py_ssize_t _count_left, _size_left, _others_size
+    # The number of updates, and their bytes, that may still be consumed.
+    cdef Py_ssize_t _count_left, _size_left
+    # The bytes of the messages that the current `drain` will return.
+    cdef Py_ssize_t _others_size
     #: Whether the last call of `drain` ended inside a message. The next call skips the rest of it.
     cdef readonly bint is_skipping
     #: The number of flood messages that the last `drain` dropped, and the file descriptor of one of their connections,
@@ -112,7 +119,7 @@ cdef class RequestReader:
     cdef readonly list new_connections
     # A direct-mapped cache of the identities of authenticated connections.
     cdef uint64_t _seen[1 << SEEN_BITS]
-    # The latest of `new_connections`, which may be a peer's.
+    # The identity that was last added to `new_connections`. It may be a peer's identity, which `_seen` cannot hold.
     cdef bytes _last_reported
     cdef Span _last_reported_name
     #: The messages that the last `drain` denied: (sender's key, frame count, first three frames).
@@ -130,15 +137,15 @@ cdef class RequestReader:
     # Consumes an update if it is certainly new and within the limits. Returns whether it was.
     cdef bint offer_one(self, Span identity, Span request_id, Span secret, Span data) except -1 nogil
     # Consumes the certainly new updates in the six frames of a batch, and returns whether all were consumed. With
-    # `stops_early`, none is consumed after the first that is not.
+    # `stops_early`, it stops at the first update that it cannot consume.
     cdef bint offer_many(self, const Span *frames, bint stops_early) except -1 nogil
     # Adds an entry without a request id or a client, and returns its index.
     cdef int64_t add_local(self, Span data) except -1 nogil
     # Empties `batch`. The next update gets `first_index`.
     cdef void begin_batch(self, int64_t first_index) noexcept nogil
-    # Returns whether `drain` has already reported the connection with this identity.
+    # Returns whether the cache shows that `drain` has reported this connection. Only identities from libzmq are cached.
     cdef bint is_known(self, Span name) noexcept nogil
-    # Whether `drain` has certainly reported a connection since `forget_connections`.
+    # Like `is_known`, but also true for the connection that was reported last, whatever its identity is.
     cdef bint is_reported(self, Span name) noexcept nogil
     cdef void drop_held(self) noexcept nogil
 
@@ -149,6 +156,8 @@ cdef class RequestReader:
     cdef int _add(
         self, Span identity, Span message_id, Span request_id, Span data, uint16_t result_count
     ) except -1 nogil
+    cdef bint _has_room_for(self, Span data) noexcept nogil
+    cdef int _read_head(self, void *handle, zmqraft_msg_t *parts, bint *more) except -1
     cdef int _next_frame(self, void *handle, zmqraft_msg_t *message) except -1
     cdef bint _has_secret(self, zmqraft_msg_t *parts, int count) noexcept
     cdef uint64_t *_seen_slot(self, Span name, uint64_t *identity) noexcept nogil

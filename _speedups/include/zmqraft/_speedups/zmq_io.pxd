@@ -1,5 +1,5 @@
-# The libzmq that pyzmq has loaded: its functions, looked up at import, and its message type (64 opaque bytes, see
-# zmq.h).
+# The functions and the message type of the libzmq that pyzmq has loaded. zmq_io.pyx looks the functions up at import.
+# In libzmq, a "message" is one frame, and its type has 64 opaque bytes; see zmq.h.
 
 from libc.stdint cimport uint8_t
 
@@ -42,10 +42,10 @@ cdef int receive_next(void *socket, zmqraft_msg_t *message) except -1 nogil
 # Skips the rest of a message that has begun, but at most `budget` frames, and lowers `budget` by their number. Returns
 # 1 if the next frame begins another message. Raises ZMQError.
 cdef int skip_rest(void *socket, Py_ssize_t *budget) except -1
-# Sends a frame. Returns 1, or 0 if the send would block, which can happen only at its first frame. Raises
+# Sends a frame. Returns 1, or 0 if the send would block, which can happen only at the first frame of a message. Raises
 # ZMQError.
 cdef int send_frame(void *socket, const void *data, size_t size, bint more) except -1 nogil
 # Returns the ZMQ_POLLIN and ZMQ_POLLOUT flags of a socket, and rearms its file descriptor. Raises ZMQError.
 cdef int events_of(void *socket) except -1 nogil
-# Clamps a maximum count to a range that no real count exceeds. Raises TypeError.
+# Converts a limit to a C integer, clamped to the range -1 to 2**62. No real count reaches that bound. Raises TypeError.
 cdef Py_ssize_t clipped_count(count_max) except? -2
