@@ -39,6 +39,7 @@ __all__ = [
     "build_peer",
 ]
 
+#: The module that defines each lazily imported name.
 _MODULES = {
     "BroadcastStateMachine": "zmqraft.server.transport.broadcast",
     "FileLog": "zmqraft.storage",
@@ -51,7 +52,8 @@ _MODULES = {
 
 def __getattr__(name: str) -> Any:
     """Import the runtime lazily, because client commands need only the settings."""
-    name = "ZmqRpcSocket" if name == "RpcSocket" else name
+    if name == "RpcSocket":
+        name = "ZmqRpcSocket"
     if name in _MODULES:
         return getattr(importlib.import_module(_MODULES[name]), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -1,4 +1,4 @@
-"""`build_peer` and `Settings`, at the path of zmq-raft's ``server.builder``."""
+"""Creates a peer from its settings. The module has the same path as zmq-raft's ``server.builder``."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ def build_peer(
         persistence: Opens the storage for the term, vote and configuration. The default is `RaftPersistence`.
         log: Opens the log, or a `LogStore` for its entries (docs/custom-storage.md). The default is `FileLog`.
         random: The random generator, used for election timeouts, for example.
-        stopped: Polled during a log repair, which it aborts by returning True.
-        while_locked: A context that is entered once the data directory is locked, and left before it is unlocked.
+        stopped: Polled while corrupt log entries are being fetched. If it returns True, the repair is aborted.
+        while_locked: A context manager to enter after locking the data directory, and to exit before unlocking it.
 
     Returns:
         A peer that has not been started.

@@ -1,4 +1,8 @@
-"""Checks that a state machine gives the same results in the situations that differ between peers."""
+"""Checks that a state machine is deterministic.
+
+All peers apply the same entries, but under different conditions: in other batches, in another process, after a restart,
+or on top of a snapshot. `check_state_machine` runs one *scenario* for each condition, and compares the results.
+"""
 
 from __future__ import annotations
 
@@ -37,13 +41,14 @@ from zmqraft.utils.id import new_request_id
 _Machine = StateMachineBase | AsyncStateMachineBase
 _Factory = Callable[[], _Machine] | Callable[[Path], _Machine]
 
-#: The number of positions for restarts and snapshots. Each costs several runs of all updates.
+#: The maximum number of log positions at which restarts and snapshots are tried. Each costs several replays.
 _POSITION_COUNT_MAX: Final = 12
-#: The index of the first update. As in a real log, one of Raft's own entries precedes it.
+#: The index of the first update. As in a real log, the entry before it is a checkpoint, which Raft itself appends.
 _FIRST_INDEX: Final = 2
 #: Seconds for which the replay in another process may run.
 _PROCESS_TIMEOUT: Final = 300
-#: The program of that process. It moves the clock before the imports, which may bind `time.time` to other names.
+#: The program of that process. It reads two pickles from stdin: the module search path with the file of each module,
+#: and then the `_Check`. It shifts `time.time` first, because an imported module may keep its own reference to it.
 _PROGRAM: Final = """
 import importlib.util, pickle, sys, time
 time.time = lambda now=time.time: now() + 40_000_000
@@ -69,7 +74,7 @@ except Exception as error:
     sys.exit(77)
 check.replay()
 """
-#: Its exit status if it cannot load the factory.
+#: The exit status of `_PROGRAM` if it cannot load the factory.
 _NOT_LOADED: Final = 77
 
 
@@ -103,12 +108,17 @@ def check_state_machine(factory: _Factory, updates: Iterable[bytes], *, queries:
         ValueError: There are no updates.
     """
     builder = BatchBuilder()
-    builder.append_entry(bytes(12), EntryType.CHECKPOINT, 1, b"\xc0")
+    term = 1
+    # A checkpoint has a request id of zeros, and MessagePack's nil as its data.
+    builder.append_entry(bytes(12), EntryType.CHECKPOINT, term, b"\xc0")
     for update in updates:
-        builder.append_entry(new_request_id(), EntryType.STATE, 1, update)
-    if len(builder) == 1:
+        builder.append_entry(new_request_id(), EntryType.STATE, term, update)
+    has_only_checkpoint = len(builder) == 1
+    if has_only_checkpoint:
         raise ValueError("there are no updates to check; pass at least one")
-    check = _Check(factory, builder.finish(1).frames(), [*queries], [])
+    first_index = 1
+    log = builder.finish(first_index)
+    check = _Check(factory, frames=log.frames(), queries=[*queries], expected=[])
     check.run()
     return [*to_outcomes(check.expected, len(check.expected))]
 
@@ -118,25 +128,30 @@ class _Check:
     """The input of `check_state_machine`, and its scenarios."""
 
     factory: _Factory
+    #: The encoded entries of the log, starting at index 1: a checkpoint, and then the updates.
     frames: list[bytes]
     queries: list[bytes]
     #: The results of the first run: those of the updates, and then those of the queries.
     expected: list[Result]
 
     def run(self) -> None:
+        # The first run records the expected results. All later runs are in term 2, which exposes a state machine that
+        # depends on the current term.
         with self._new_peer(term=1) as peer:
             peer.finish()
             has_snapshots = peer.has_snapshots
         with _scenario("in a replay", "Do not depend on the clock, random numbers, the current term or global state."):
             self.replay()
-        self._replay_in_process()
-        count = len(self.frames)
-        for size in (count, 2, 3):
+        self._replay_in_new_process()
+        last_index = len(self.frames)
+        for size in (len(self.frames), 2, 3):
             with _scenario(f"in batches of {size} entries", "Do not depend on where a batch ends."):
                 self.replay(size)
-        # Evenly spaced, from the last update backward.
-        step = math.ceil((count - 1) / _POSITION_COUNT_MAX)
-        for index in reversed(range(count, _FIRST_INDEX - 1, -step)):
+        # Choose evenly spaced positions that include the last update, and try them in ascending order.
+        update_count = last_index - _FIRST_INDEX + 1
+        step = math.ceil(update_count / _POSITION_COUNT_MAX)
+        descending_indexes = range(last_index, _FIRST_INDEX - 1, -step)
+        for index in reversed(descending_indexes):
             self._restart(index)
             if has_snapshots:
                 self._snapshot(index)
@@ -145,13 +160,15 @@ class _Check:
         with self._new_peer() as peer:
             peer.finish(batch_size)
 
-    def _replay_in_process(self) -> None:
+    def _replay_in_new_process(self) -> None:
         modules = [*sys.modules.items()]
+        # `getattr_static` runs no code of a module, such as a lazy import in its ``__getattr__``.
         files = {name: inspect.getattr_static(module, "__file__", None) for name, module in modules}
         try:
             message = pickle.dumps((sys.path, files)) + pickle.dumps(self)
         except (pickle.PicklingError, AttributeError, TypeError):
-            return
+            return  # The factory has no importable name, so this scenario is skipped.
+        # Another hash seed than that of this process changes the order of sets.
         seed = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"
         process = subprocess.run(
             [sys.executable, "-c", _PROGRAM],
@@ -161,16 +178,19 @@ class _Check:
             timeout=_PROCESS_TIMEOUT,
             check=False,
         )
+        # The last line of a traceback has the exception and its message.
         lines = process.stderr.decode(errors="replace").splitlines()
         reason = lines[-1] if lines else f"exit status {process.returncode}"
         if process.returncode == _NOT_LOADED:
             advice = "define it in a module, or pass a lambda to skip this check"
             warnings.warn(f"another process cannot import the factory ({reason}); {advice}", stacklevel=4)
         elif process.returncode != 0:
+            # Raise inside the scenario, which adds the situation and the advice to the message.
             with _scenario("in another process", "Do not depend on the clock, hash() or the order of a set."):
                 raise AssertionError(reason.removeprefix("AssertionError: "))
 
     def _restart(self, index: int) -> None:
+        """Check a restart after the entry at ``index``."""
         advice = "Store last_applied in the same transaction as the state, and load all of the state."
         with _scenario(f"after a restart that follows {_name(index)}", advice), tempfile.TemporaryDirectory() as path:
             with self._open_peer(Path(path)) as peer:
@@ -181,6 +201,7 @@ class _Check:
                 peer.finish()
 
     def _snapshot(self, index: int) -> None:
+        """Check snapshots that are taken after the entry at ``index``, unless the state machine returns None."""
         name = f"a snapshot that follows {_name(index)}"
         with _scenario(f"after taking {name}", "snapshot() must not change the state."), self._new_peer() as peer:
             peer.apply_until(index)
@@ -190,10 +211,10 @@ class _Check:
             snapshot = _read(index, state)
             peer.finish()
         with _scenario(f"after restoring {name}", "snapshot() and restore() must cover all of the state."):
-            self._restore(snapshot, 0)
-        for older in sorted({index // 2, index - 1}):
+            self._restore(snapshot, applied_index=0)
+        for older_index in sorted({index // 2, index - 1}):
             with _scenario(f"after restoring {name} over an older state", "restore() must discard the old state."):
-                self._restore(snapshot, older)
+                self._restore(snapshot, older_index)
         with _scenario(f"with {name}, but is read later", "snapshot() must copy the state before its first yield."):
             with self._new_peer() as peer:
                 peer.apply_until(index)
@@ -202,9 +223,10 @@ class _Check:
                     return
                 peer.finish()
                 snapshot = _read(index, state)
-            self._restore(snapshot, 0)
+            self._restore(snapshot, applied_index=0)
 
     def _restore(self, snapshot: SnapshotBase, applied_index: int) -> None:
+        """Restore a snapshot into a state machine that is at ``applied_index``, and check the remaining results."""
         with self._new_peer() as peer:
             peer.apply_until(applied_index)
             peer.adapter.restore(snapshot)
@@ -224,6 +246,7 @@ class _Check:
     @contextlib.contextmanager
     def _open_peer(self, directory: Path, term: int = 2) -> Iterator[_Peer]:
         factory: Callable[..., _Machine] = self.factory
+        # Pass the directory only to a factory that cannot be called without arguments.
         try:
             signature_of(factory).bind()
         except TypeError:
@@ -232,19 +255,34 @@ class _Check:
             yield _Peer(self, factory(), term, stack)
 
     def compare(self, position: int, what: str, data: bytes, value: object) -> None:
-        """Record a result in the first run, and compare it with that in all others."""
+        """Record a result in the first run, and check in later runs that it is the same.
+
+        Args:
+            position: The position of the result in `expected`.
+            what: Names the update or query in error messages.
+            data: The payload of the update or query.
+            value: The result.
+
+        Raises:
+            AssertionError: The result is invalid, or differs from that of the first run.
+        """
         if not isinstance(value, bytes | CommandError | None):
             raise AssertionError(f"{what} ({shown(data)}) returned {shown(value)}; a result must be bytes or None")
         result = checked(value, what)
-        if position == len(self.expected):
+        is_first_run = position == len(self.expected)
+        if is_first_run:
             self.expected.append(result)
         elif result != self.expected[position]:
-            found, expected = to_outcomes([result, self.expected[position]], 2)
+            pair = [result, self.expected[position]]
+            found, expected = to_outcomes(pair, len(pair))
             raise AssertionError(f"{what} ({shown(data)}) gave {found!r:.200} instead of {expected!r:.200}")
 
 
 class _Peer:
-    """Drives one state machine in place of a peer, and is its `PeerHandle`. ``stack`` closes it."""
+    """A stand-in for a peer, which feeds the log to one state machine and serves as its `PeerHandle`.
+
+    The state machine is closed when ``stack`` is closed.
+    """
 
     id = "test"
     secret = b""
@@ -256,15 +294,16 @@ class _Peer:
         self._callbacks: deque[Callable[[], None]] = deque()
         self._query: Callable[[bytes], object]
         if isinstance(machine, AsyncStateMachineBase):
-            has = partial(overrides, machine, AsyncStateMachineBase)
-            caller = LoopMachine(machine, stack.enter_context(_event_loop()))
-            self._query = partial(caller.call, machine.query)
-            machine = caller
+            implements = partial(overrides, machine, AsyncStateMachineBase)
+            loop = stack.enter_context(_event_loop())
+            blocking_machine = LoopMachine(machine, loop)
+            self._query = partial(blocking_machine.call, machine.query)
+            machine = blocking_machine
         else:
-            has = partial(overrides, machine, StateMachineBase)
+            implements = partial(overrides, machine, StateMachineBase)
             self._query = machine.query
         stack.callback(machine.close)
-        self.has_snapshots = has("snapshot") and has("restore")
+        self.has_snapshots = implements("snapshot") and implements("restore")
         self.adapter = MachineAdapter(machine)
         #: The last applied index.
         self.index = machine.last_applied
@@ -277,12 +316,16 @@ class _Peer:
         """Drop a reply, because there are no clients."""
 
     def apply_until(self, index: int, batch_size: int = 1) -> None:
+        """Apply the entries up to ``index``, and check their results."""
         while self.index < index:
+            # Run only the callbacks that are queued now. Any that they add run before the next batch.
             for _ in range(len(self._callbacks)):
                 callback = self._callbacks.popleft()
                 callback()
             batch = self._log.slice(self.index + 1, min(self.index + batch_size, index))
-            values = self.adapter.apply_entries(batch, self._term) or [None] * len(batch)
+            values = self.adapter.apply_entries(batch, self._term)
+            if not values:
+                values = [None] * len(batch)
             self.index = batch.last_index
             for entry, value in zip(batch, values, strict=True):
                 if entry.is_state:
@@ -301,12 +344,13 @@ class _Peer:
 
 
 def _name(index: int) -> str:
+    """Return the name of the update at a log index, for error messages."""
     return f"updates[{index - _FIRST_INDEX}]"
 
 
 @contextlib.contextmanager
 def _scenario(situation: str, advice: str) -> Iterator[None]:
-    """Explain a failure by the situation in which it occurs."""
+    """Turn any failure in the block into an AssertionError that names the situation and gives advice."""
     try:
         yield
     except AssertionError as error:
@@ -316,23 +360,23 @@ def _scenario(situation: str, advice: str) -> Iterator[None]:
 
 
 def _read(index: int, state: bytes | Iterable[bytes]) -> SnapshotBase:
-    """Consume a captured state in another thread, as a peer does."""
+    """Build a snapshot from what ``snapshot()`` has returned. As in a real peer, another thread reads the chunks."""
     chunks = [state] if isinstance(state, bytes | bytearray | memoryview) else state
     data = bytearray()
 
     def consume() -> None:
-        # One by one, because a generator may reuse its buffer.
+        # Copy each chunk before asking for the next, because a generator may reuse its buffer.
         for chunk in chunks:
             data.extend(chunk)
 
     with ThreadPoolExecutor(1) as executor:
         executor.submit(consume).result()
-    return MemorySnapshot(index, 1, bytes(data))
+    return MemorySnapshot(index, term=1, data=bytes(data))
 
 
 @contextlib.contextmanager
 def _event_loop() -> Iterator[asyncio.AbstractEventLoop]:
-    """Run an event loop in another thread, because this one may already have its own."""
+    """Run an event loop in another thread, because the calling thread may already be running one."""
     runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
     loop = runner.get_loop()
     stopped = asyncio.Event()

@@ -1,4 +1,9 @@
-"""Real peers on in-memory storage, whose cluster time a test controls."""
+"""Real peers on in-memory storage, for testing replicated objects.
+
+The *cluster time* is the time that commands and timers see as `Replicated.now`. Here, it stands still until the test
+advances it. The *executor* is the leader's thread that runs commands, timers and migrations, in batches called
+*rounds*.
+"""
 
 from __future__ import annotations
 
@@ -39,8 +44,13 @@ from zmqraft.storage.memory import MemoryLog, MemoryPersistence
 _O = TypeVar("_O", bound=PeerBase)
 
 _PEER_ID: Final = "test"
-#: Seconds for which the history is kept. Otherwise, `pass_time` could expire changes before a watch has read them.
+#: Seconds for which the history of changes is kept: in effect, forever. With a real limit, `pass_time` could expire
+#: changes before a watch has read them.
 _HISTORY_TTL: Final = 1e12
+#: An invocation (name, idempotency key, arguments, code) that only makes the executor run a round. No command has this
+#: name, so the call changes nothing, not even the revision.
+_NO_OP: Final = ("-", None, b"", b"")
+#: How an error message describes a timer, for each state in `timers.PROBLEMS`.
 _TIMER_EVENTS: Final = {
     "retrying": "failed and will be retried",
     "waiting": "waits",
@@ -56,14 +66,17 @@ class _FrozenPlatform(RealNodePlatform):
     def __init__(self, options: ClientOptions) -> None:
         super().__init__(options)
         self.wall_us = time.time_ns() // 1000
-        # Readers truncate to microseconds, so a rounding error must not make it smaller.
+        # Callers convert the seconds back to microseconds by truncation. The extra half microsecond keeps a rounding
+        # error from turning the result into ``wall_us - 1``.
         self.wall_seconds = lambda: (self.wall_us + 0.5) / 1e6
-        #: While `pass_time` runs, the time at which it ends.
+        #: The wall time to which the running `pass_time` advances, in microseconds. None if it is not running.
         self.end_us: int | None = None
         self.skip_idle_time = self._advance
 
     def _advance(self, idle_until_us: float) -> bool:
-        # The executor calls this in its own thread, so that a timer need not wait for the commit of the previous one.
+        """During `pass_time`, move the clock to the time at which the next work is due. Return whether it has moved."""
+        # The executor calls this in its own thread after each round. The next timer can therefore run at once, without
+        # waiting until the previous timer's transaction has been committed.
         end_us = self.end_us
         if end_us is None:
             return False
@@ -85,8 +98,10 @@ class _MemoryPeerBase(PeerBase):
         limits: ObjectLimits | None = None,
         timeout: float | timedelta | None = TIMEOUT,
     ) -> None:
+        # Binding port 0 makes the system choose a free port.
         with socket.create_server(("127.0.0.1", 0)) as server:
-            address = PeerAddress(_PEER_ID, f"127.0.0.1:{server.getsockname()[1]}")
+            _, port = server.getsockname()
+        address = PeerAddress(_PEER_ID, f"127.0.0.1:{port}")
         secret = secrets.token_hex(16).encode()
         settings = Settings(id=_PEER_ID, peers=(address,), secret=secret, data=DataSettings("unused"), local=True)
 
@@ -99,18 +114,21 @@ class _MemoryPeerBase(PeerBase):
         self._reported_timers: set[int] = set()
         limits = replace(limits or ObjectLimits(), history_ttl=_HISTORY_TTL)
         config = NodeConfig(_PEER_ID, dict(settings.peer_urls), secret, open_peer, limits=limits)
-        self._attach(Node(config, self._catalog_of(objects), self._platform), True, timeout)
+        node = Node(config, self._catalog_of(objects), self._platform)
+        self._attach(node, wait=True, timeout=timeout)
 
     @classmethod
     def _from_settings(cls, *_: Any, **__: Any) -> NoReturn:
         raise TypeError(f"a test peer has no configuration or directory; create it with {cls.__name__}(objects)")
 
     def _catalog_of(self, objects: Objects, types: Iterable[type] | None = None) -> Catalog:
+        """Return the `Catalog` that describes the classes and commands of ``objects``."""
         by_name = named(objects)
-        for each in by_name.values():
-            view = source_of(each)
+        # Tests may reuse an object for several peers. Detach it from its previous peer, unless that peer is running.
+        for instance in by_name.values():
+            view = source_of(instance)
             if isinstance(view, View) and not view.is_in_use():
-                view.release(path_of(each))
+                view.release(path_of(instance))
         return catalog_of(by_name, self._types if types is None else types)
 
     def _client_arguments(self, types: Iterable[type] | None) -> dict[str, Any]:
@@ -121,10 +139,11 @@ class _MemoryPeerBase(PeerBase):
 
     def _new_observer(self, cls: type[_O], objects: Objects, types: Iterable[type] | None) -> _O:
         config = NodeConfig("observer", self._node.config.peers, self._node.config.secret)
-        return peer_for(cls, Node(config, self._catalog_of(objects, types), self._platform), True, self._timeout)
+        node = Node(config, self._catalog_of(objects, types), self._platform)
+        return peer_for(cls, node, wait=True, timeout=self._timeout)
 
     async def _settle(self) -> Executor:
-        """Wait until the executor has done everything that is due, and return it."""
+        """Wait until the executor has done all work that is due at the current time, and return the executor."""
         while True:
             await self._run_round()
             assert self._node.member is not None
@@ -133,9 +152,8 @@ class _MemoryPeerBase(PeerBase):
                 return executor
 
     async def _run_round(self) -> None:
-        """Let the executor read the clock, and wait until the objects show all that it has done so far."""
-        # No command has this name, so it changes nothing, not even the revision.
-        await self._channel.request(COMMAND, ("-", None, b"", b""), self._timeout)
+        """Make the executor run a round, and wait until the local objects show everything up to that round."""
+        await self._channel.request(COMMAND, _NO_OP, self._timeout)
 
     async def _pass_time(self, seconds: float | timedelta) -> None:
         seconds = as_seconds(seconds)
@@ -148,32 +166,36 @@ class _MemoryPeerBase(PeerBase):
         end_us = platform.wall_us + round(seconds * 1e6)
         platform.end_us = end_us
         try:
+            # The executor now advances the clock from timer to timer; see `_FrozenPlatform._advance`.
             while platform.wall_us < end_us:
-                if await self._settle() is not executor:
+                current_executor = await self._settle()
+                if current_executor is not executor:
                     raise RuntimeError("the peer has restarted during pass_time(); do not call deploy() concurrently")
         finally:
             platform.end_us = None
+        # Run the timers that are due at the final time, and then expire sessions and idempotency keys.
         await self._settle()
         executor.request_sweep()
         await self._settle()
+        # The executor may have finished its work after the last round that `_settle` waited for.
         await self._run_round()
         self._check_timers()
 
     def _check_timers(self) -> None:
         """Raise CommandError if a timer has a problem that was not reported yet."""
-        errors = {
-            timer_id: f"a timer for {timer.name} {_TIMER_EVENTS[state]}: {timer.error}"
-            for state, name in timers.PROBLEMS.items()
-            for timer_id, timer in timers.list_timers(self._node.replica.state.store.spaces, name)
-            if timer_id not in self._reported_timers
-        }
+        spaces = self._node.replica.state.store.spaces
+        errors = {}
+        for state, space_name in timers.PROBLEMS.items():
+            for timer_id, timer in timers.list_timers(spaces, space_name):
+                if timer_id not in self._reported_timers:
+                    errors[timer_id] = f"a timer for {timer.name} {_TIMER_EVENTS[state]}: {timer.error}"
         self._reported_timers.update(errors)
         if errors:
             first, *others = errors.values()
             raise CommandError(f"{first} (and {len(others)} more)" if others else first)
 
     def _replace_code(self, catalog: Catalog) -> None:
-        """Let the peer lead a new term with other code. To its callers, that is a failover."""
+        """Switch to the classes in ``catalog``, and start a new term. To the peer's callers, this is a failover."""
         member = self._node.member
         peer = self._node.peer
         assert member is not None
@@ -186,13 +208,13 @@ class _MemoryPeerBase(PeerBase):
         peer.call_soon(switch)
 
     async def _deploy(self, objects: Objects, types: Iterable[type] | None, stacklevel: int) -> None:
-        previous = await self._settle()
+        old_executor = await self._settle()
         classes = self._types if types is None else value_types(types)
         node = self._node
         catalog = self._catalog_of(objects, classes)
         store = self._node.replica.state.store
-        # A trial on a copy, so that the old code and data remain if one of several migrations fails.
         compatibility.check(catalog, store, expects_all_objects=False).verify()
+        # Try all migrations on a copy of the data first. If one fails, the peer still has its old code and data.
         trial = InlineLeader(_PEER_ID, catalog, node.config.limits, store, self._platform.wall_us)
         trial.run()
         _check_migrations(trial.executor)
@@ -201,8 +223,9 @@ class _MemoryPeerBase(PeerBase):
         self._replace_code(catalog)
         self._channel.adopt_objects()
         self._commands.clear()
-        executor = previous
-        while executor is previous:
+        # The new term has a new executor, which runs the migrations on the real data.
+        executor = old_executor
+        while executor is old_executor:
             executor = await self._settle()
         await self._run_round()
         _check_migrations(executor)
@@ -228,8 +251,8 @@ class MemoryPeer(_MemoryPeerBase, Peer):
                 assert "A1" not in office.seats
 
     Args:
-        objects: The objects to replicate: one, an iterable, or a mapping from name to object. If they belong to a peer
-            that is closed or was never started, they move to this one, and return to their initial state.
+        objects: The objects to replicate: one, an iterable, or a mapping from name to object. Objects of a peer that
+            is closed or was never started move to the new peer, and return to their initial state.
         types: Value classes to support in addition to those in the annotations and the module of an object.
         limits: Time and size limits. Defaults to ``ObjectLimits()``. ``history_ttl`` has no effect.
         timeout: The default time limit of each call, in seconds or as a timedelta, or None for no limit.
@@ -243,7 +266,7 @@ class MemoryPeer(_MemoryPeerBase, Peer):
         """Return a new `~zmqraft.Client` of this peer. Use it as a context manager, or close it.
 
         Args:
-            types: Its value classes, if they differ from those of this peer.
+            types: The client's value classes, if they differ from those of this peer.
         """
         return Client(**self._client_arguments(types))
 
@@ -252,7 +275,7 @@ class MemoryPeer(_MemoryPeerBase, Peer):
 
         Args:
             objects: New instances, whose classes may be older or newer than those of this peer.
-            types: Its value classes, if they differ from those of this peer.
+            types: The observer's value classes, if they differ from those of this peer.
 
         Returns:
             An observer that has not been started. Use it as a context manager.
@@ -277,21 +300,22 @@ class MemoryPeer(_MemoryPeerBase, Peer):
         """Continue with other code and the same data, to test an upgrade or a rollback.
 
         This returns when all migrations have finished. Timers, leases, locks and clients continue. Objects are matched
-        by name, so give a class with another name the old one: ``peer.deploy({"BoxOffice": NewOffice()})``. A
+        by name, so deploy a renamed class under its old name: ``peer.deploy({"BoxOffice": NewOffice()})``. A
         `UserWarning` lists any stored objects, attributes, classes and fields that the new code lacks.
 
-        This is the moment at which the last member has the new code. Before it, `observer` and `client` can run the new
-        code early. After it, they and the previous objects still run the old code. Each gets the same results and
-        errors as in production.
+        This call stands for the moment in a rolling upgrade at which the last member gets the new code. To test a host
+        that is upgraded earlier, give the new code to `observer` or `client` before this call. To test a host that is
+        upgraded later, keep using an old observer, an old client or the previous objects after it. In both cases, the
+        results and errors are the same as in production.
 
         Args:
             objects: New instances, which replace all objects of this peer.
-            types: The value classes of the new code, if they differ from those so far.
+            types: The value classes of the new code, if they differ from the current ones.
 
         Raises:
             SchemaError: A peer would refuse to start with the new code.
-            CommandError: `~zmqraft.Replicated.upgrade` or another migration has failed. They first run on a copy of the
-                data, and if they fail there, the peer keeps its old objects.
+            CommandError: `~zmqraft.Replicated.upgrade` or another migration has failed. Migrations first run on a copy
+                of the data. If one fails there, the peer keeps its old objects.
         """
         run(self._deploy(objects, types, stacklevel=4))
 

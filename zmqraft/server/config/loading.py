@@ -20,7 +20,7 @@ from zmqraft.server.config.settings import PeerAddress, Settings, read_peers, se
 
 #: The top-level key that contains the settings.
 NAMESPACE_DEFAULT = "raft"
-#: The environment variables that take the place of a file.
+#: The environment variables that take the place of a configuration file, and so conflict with ``ZMQRAFT_CONFIG``.
 _FILE_VARIABLES = ("ZMQRAFT_PEERS", "ZMQRAFT_DATA_DIR", "ZMQRAFT_SECRET", "ZMQRAFT_KEYS")
 
 
@@ -57,16 +57,19 @@ def load_peers(path: str | Path, name: str, *, namespace: str = NAMESPACE_DEFAUL
 
 
 def with_env_defaults(**overrides: str | None) -> dict[str, str | None]:
-    """Complete the overrides ``id``, ``bind``, ``pub`` and ``www`` from ``ZMQRAFT_ID`` and so on."""
+    """Return the overrides, with a missing ``id``, ``bind``, ``pub`` or ``www`` read from ``ZMQRAFT_ID`` and so on."""
+    # An empty variable counts as unset.
     defaults = {name: os.environ.get(f"ZMQRAFT_{name.upper()}") or None for name in ("id", "bind", "pub", "www")}
-    return defaults | {name: value for name, value in overrides.items() if value is not None}
+    given = {name: value for name, value in overrides.items() if value is not None}
+    return defaults | given
 
 
 def settings_from_env(**overrides: str | None) -> Settings:
-    """Like `load_settings`, from the file ``ZMQRAFT_CONFIG``, or else from ``ZMQRAFT_PEERS`` and so on."""
+    """Load the settings from the file that ``ZMQRAFT_CONFIG`` names, or else from ``ZMQRAFT_PEERS`` and so on."""
     overrides = with_env_defaults(**overrides)
     if path := os.environ.get("ZMQRAFT_CONFIG"):
-        # `zmqraft run` and `zmqraft restore` would read only the file, and so could use another data directory.
+        # Variables must not override the file. `zmqraft run` and `zmqraft restore` read only the file, so they could
+        # otherwise use another data directory than this process does.
         _reject_variables(*_FILE_VARIABLES)
         return load_settings(path, namespace=NAMESPACE_DEFAULT, **overrides)
     mapping = _read_env()
@@ -78,10 +81,11 @@ def settings_from_env(**overrides: str | None) -> Settings:
 
 
 def env_for_clients() -> tuple[tuple[PeerAddress, ...], bytes, str | None]:
-    """Like `load_for_clients`, from the environment. As for commands, credentials there override those in a file."""
+    """Return the peers, the secret and the key path from the environment, or from the file ``ZMQRAFT_CONFIG``."""
     if path := os.environ.get("ZMQRAFT_CONFIG"):
         _reject_variables("ZMQRAFT_PEERS")
         with _error_context(path, NAMESPACE_DEFAULT) as section:
+            # As in the command-line tool, credentials in the environment override those in the file.
             return settings_for_clients({**section, **_read_credentials()})
     mapping = _read_env()
     with _prefixed("ZMQRAFT_* variables: "):
@@ -89,10 +93,12 @@ def env_for_clients() -> tuple[tuple[PeerAddress, ...], bytes, str | None]:
 
 
 def _read_env() -> dict[str, Any]:
-    """Return the peers and the credentials in the environment, in the form of a file."""
+    """Return the peers and the credentials in the environment, with the structure of a configuration file."""
     peers = []
-    for item in _require("ZMQRAFT_PEERS", "a=HOST:PORT,b=HOST:PORT,..., or set ZMQRAFT_CONFIG to a file").split(","):
+    peer_list = _require("ZMQRAFT_PEERS", "a=HOST:PORT,b=HOST:PORT,..., or set ZMQRAFT_CONFIG to a file")
+    for item in peer_list.split(","):
         peer_id, separator, url = item.partition("=")
+        # A "?" means that the id is missing, and that the "=" belongs to the URL, as in HOST:PORT?key=KEY.
         if not separator or "?" in peer_id:
             raise ConfigurationError(f"ZMQRAFT_PEERS: each item must be ID=HOST:PORT, not {item!r}")
         peers.append({"id": peer_id.strip(), "url": url.strip()})
@@ -103,6 +109,7 @@ def _read_env() -> dict[str, Any]:
 
 
 def _read_credentials() -> dict[str, Any]:
+    """Return the settings ``secret`` and ``keys`` from the environment, leaving out those that are unset or empty."""
     values = {"secret": os.fsencode(os.environ.get("ZMQRAFT_SECRET", "")), "keys": os.environ.get("ZMQRAFT_KEYS")}
     return {name: value for name, value in values.items() if value}
 
@@ -122,6 +129,7 @@ def _reject_variables(*variables: str) -> None:
 
 @contextlib.contextmanager
 def _prefixed(prefix: str) -> Iterator[None]:
+    """Put ``prefix`` before the message of any ConfigurationError."""
     try:
         yield
     except ConfigurationError as error:
@@ -156,7 +164,8 @@ def read_config_file(path: str | Path, namespace: str = NAMESPACE_DEFAULT) -> Ma
     try:
         document = _PARSERS[suffix](source)
     except (ValueError, RecursionError) as error:
-        raise ConfigurationError(f"{path}: {' '.join(str(error).split())}") from None
+        one_line = " ".join(str(error).split())
+        raise ConfigurationError(f"{path}: {one_line}") from None
     if not isinstance(document, Mapping) or namespace not in document:
         raise ConfigurationError(f"{path}: the top-level key {namespace!r} is missing; it must contain all settings")
     section: object = document[namespace]
@@ -176,9 +185,9 @@ def _parse_yaml(source: str) -> object:
         """Rejects duplicate keys. The default loader keeps the last one."""
 
     def construct_mapping(loader: Any, node: Any) -> dict[str, Any]:
-        # Check before resolving merge keys (<<), whose contents may legitimately be overridden.
+        # Check for duplicates before resolving merge keys (<<), because a table may override the keys that it merges.
         own_keys = [key for key, _ in node.value if key.tag != "tag:yaml.org,2002:merge"]
-        _table_of_unique_keys([(loader.construct_object(key), None) for key in own_keys])
+        _check_keys([loader.construct_object(key) for key in own_keys])
         loader.flatten_mapping(node)
         return dict(loader.construct_pairs(node, deep=True))
 
@@ -216,11 +225,16 @@ def _import_parser(module: str, file_format: str) -> ModuleType:
 
 
 def _table_of_unique_keys(pairs: list[tuple[Any, Any]]) -> dict[str, Any]:
-    table: dict[str, Any] = {}
-    for key, value in pairs:
+    _check_keys([key for key, _ in pairs])
+    return dict(pairs)
+
+
+def _check_keys(keys: list[Any]) -> None:
+    """Raise ConfigurationError unless the keys of a table are distinct strings."""
+    seen = set()
+    for key in keys:
         if not isinstance(key, str):
             raise ConfigurationError(f"a key must be a string, not {key!r}")
-        if key in table:
+        if key in seen:
             raise ConfigurationError(f"the key {key!r} occurs twice in the same table")
-        table[key] = value
-    return table
+        seen.add(key)

@@ -3,6 +3,9 @@
 Names are snake_case here and camelCase in configuration files. Durations are in seconds here, and in milliseconds in
 files, as in zmq-raft. Sizes are in bytes. Every class validates its values on construction, including by
 `dataclasses.replace`, so a `Settings` object is always valid.
+
+In a cluster with encryption, a peer's URL ends with its public key, as in ``tcp://host:port?key=KEY``. The placeholder
+`NO_KEY` in that position marks a URL to which even a process with keys connects in plaintext.
 """
 
 from __future__ import annotations
@@ -37,7 +40,9 @@ _MIB = 1024 * 1024
 _WEBMONITOR_PORT = 8050
 #: Allowance for the header frames of a message with entries (secret, ids and integers), in bytes.
 _MESSAGE_HEAD_SIZE_MAX = 64 * 1024
-#: The key file that commands use if the ``keys`` setting is a directory.
+#: The largest power of two that is a valid capacity of an index file. The setting is rounded up to a power of two.
+_INDEX_FILE_CAPACITY_MAX = 1 << (constants.INDEX_FILE_CAPACITY_MAX.bit_length() - 1)
+#: The key file that the command-line tool and other clients use if the ``keys`` setting is a directory.
 CLIENT_KEY = "admin"
 _WEBMONITOR_PROTOCOLS = ("http", "https")
 
@@ -57,7 +62,7 @@ def _parse_web_url(url: str) -> tuple[str, str, int]:
 
 
 def _absolute_path(value: object) -> str:
-    """Resolve a path against the working directory, which the application may change later."""
+    """Make a path absolute now, because the application may change the working directory later."""
     path = value if isinstance(value, Path) else Path(text(value))
     return str(path.absolute())
 
@@ -100,12 +105,13 @@ class PeerAddress(Section):
             ConfigurationError: The value is invalid.
         """
         if isinstance(value, str):
-            address = checked(cls, "url", _connect_url, value)
-            return cls(split_key(address)[0], address)
+            url = checked(cls, "url", _connect_url, value)
+            url_without_key, _ = split_key(url)
+            return cls(id=url_without_key, url=url)
         if isinstance(value, Mapping):
             return cls.from_table(value)
         if isinstance(value, Sequence) and len(value) == 2:
-            return cls(value[0], value[1])
+            return cls(id=value[0], url=value[1])
         raise ConfigurationError(f"must be {{id, url}}, [id, url] or a url, not {value!r}")
 
 
@@ -120,7 +126,11 @@ class CompactStateSettings(Section):
 
 
 def _kept_count(value: object) -> object:
-    return value if value == "auto" else integer(0)(value)
+    """Accept "auto", or a number of files that is 0 or more."""
+    if value == "auto":
+        return value
+    check = integer(low=0)
+    return check(value)
 
 
 @dataclass(frozen=True)
@@ -134,9 +144,9 @@ class CompactSettings(Section):
         install: The path from which an externally created snapshot is installed.
         watch: Whether to poll ``install`` and install a snapshot found there.
         state: The state machine for offline compaction.
-        after_bytes: A snapshot is due once the entries since the last one have this many bytes, and at least as many
-            as that snapshot. It is taken earlier if the disk is nearly full. None disables automatic compaction, unless
-            ``after_entries`` is set. Replicated objects use `ObjectLimits.history_size` instead.
+        after_bytes: The size of new entries, in bytes, that triggers a snapshot. If the previous snapshot is larger,
+            its size applies instead. A nearly full disk triggers a snapshot earlier. None disables automatic
+            compaction, unless ``after_entries`` is set. Replicated objects use `ObjectLimits.history_size` instead.
         after_entries: The number of new entries that also triggers a snapshot. None means no limit.
         keep_files: The number of index files to keep after their entries and request ids are obsolete. None keeps all.
             ``"auto"`` is 0, or None if `Settings.request_id_ttl` is None.
@@ -153,6 +163,11 @@ class CompactSettings(Section):
     after_entries: int | None = setting(None, _count)
     keep_files: int | Literal["auto"] | None = setting("auto", _kept_count, optional=True)
     keep_snapshots: int | Literal["auto"] = setting("auto", _kept_count)
+
+
+def _is_directory_name(name: str) -> bool:
+    has_separator = "/" in name or "\\" in name
+    return not has_separator and name not in (".", "..")
 
 
 @dataclass(frozen=True)
@@ -183,16 +198,18 @@ class DataSettings(Section):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.append_id_to_path and (self.peer_id in (".", "..") or "/" in self.peer_id or "\\" in self.peer_id):
+        if self.append_id_to_path and not _is_directory_name(self.peer_id):
             reason = f"the id {self.peer_id!r} is not a valid directory name; disable this setting or use another id"
             raise self.error("append_id_to_path", reason)
-        owners: dict[Path, str] = {}
-        values = {name: getattr(self, name) for name in ("raft", "log", "snapshot", "state")}
+        paths = {name: getattr(self, name) for name in ("raft", "log", "snapshot", "state")}
         # The peer deletes ``compact.install`` after installing it, so it must not be one of the peer's own files.
-        for name, value in {**values, "compact.install": self.compact.install}.items():
-            other = owners.setdefault(self.directory / value, name)
-            if other != name:
-                raise self.error(name, f"{value!r} is the same path as data.{other}; choose another one")
+        paths["compact.install"] = self.compact.install
+        names_by_path: dict[Path, str] = {}
+        for name, value in paths.items():
+            path = self.directory / value
+            if path in names_by_path:
+                raise self.error(name, f"{value!r} is the same path as data.{names_by_path[path]}; choose another one")
+            names_by_path[path] = name
 
     @property
     def directory(self) -> Path:
@@ -293,7 +310,8 @@ class WebMonitorSettings(Section):
     @property
     def url(self) -> str:
         """The public URL of the web monitor."""
-        return f"{self.proto or self.bind.proto or 'http'}://{self.host}:{self.port}"
+        proto = self.proto or self.bind.proto or "http"
+        return f"{proto}://{self.host}:{self.port}"
 
     def with_url(self, url: str) -> WebMonitorSettings:
         """Return an enabled copy with the public URL ``url``, or raise ConfigurationError if it is invalid."""
@@ -303,7 +321,7 @@ class WebMonitorSettings(Section):
 
 @dataclass(frozen=True, kw_only=True)
 class ObjectLimits(Section):
-    """Time and size limits for replicated objects. Give all members the same ones: those of the leader apply.
+    """Time and size limits for replicated objects. Use the same limits on all members: the leader's apply.
 
     Attributes:
         state_size: The quota for the encoded state, in bytes. Beyond it, commands that make the state grow are refused.
@@ -315,7 +333,8 @@ class ObjectLimits(Section):
         session_ttl: Seconds after which an idle client session expires.
         session_count: The maximum number of client sessions. Beyond it, the least recently used ones expire.
         history_ttl: Seconds for which the log retains transactions, unless they exceed ``history_size``.
-        history_size: Bytes of transactions that the log retains. It can hold twice as many. A restart replays as many.
+        history_size: Bytes of transactions that the log retains, and that a restart replays. At times, the log holds
+            twice as many.
 
     Raises:
         ConfigurationError: A value is not a positive number.
@@ -359,16 +378,18 @@ def _read_keys(value: object) -> Keys:
 class Limits:
     """Internal peer limits, which tests lower to reach them with little data."""
 
-    #: Minimum unsynced bytes for a background sync. A leader syncs less data inline, because the handoff to a thread
-    #: interrupts the commit loop, which would cost more.
+    #: A leader syncs its log in a background thread only if at least this many bytes are unsynced. It syncs less data
+    #: in its own thread, because a handoff interrupts the compiled fast path (the commit loop), which would cost more.
     background_size_min: float = 512 * 1024
     #: Maximum number of uncommitted updates. Further updates are dropped, and their clients retry.
     uncommitted_count_max: int = 262_144
-    #: Number of uncommitted updates at which per-client quotas take effect. Half of the byte limit also triggers them.
+    #: Number of uncommitted updates at which per-client quotas take effect. They also take effect once the uncommitted
+    #: updates reach half of their limit in bytes.
     overload_count_min: int = 131_072
     #: The maximum bytes of entries or snapshot data per message, as advertised to zmqraft peers.
     append_size_max: int = constants.PACKED_APPEND_SIZE_MAX
-    #: Fragmentation threshold for requests, in bytes. It rises with the measured link throughput.
+    #: The lowest size, in bytes, above which a request to a peer is split into fragments. The actual threshold rises
+    #: with the measured throughput of the connection.
     fragment_size_min: int = 8 * 1024
     #: Approximate maximum size of a batch passed to the state machine, in bytes. With 0, each batch is one entry.
     apply_size_max: int = 1024 * 1024
@@ -459,9 +480,7 @@ class Settings(Section):
     request_entries_pipelines: int = setting(constants.REQUEST_ENTRIES_PIPELINES, _count)
     request_entries_snapshot_pipelines: int = setting(constants.REQUEST_ENTRIES_SNAPSHOT_PIPELINES, _count)
     request_entries_entry_size_limit_pipeline: int = setting(constants.PEER_MSG_DATA_SIZE, _count)
-    index_file_capacity: int = setting(
-        constants.INDEX_FILE_CAPACITY, integer(1, 1 << (constants.INDEX_FILE_CAPACITY_MAX.bit_length() - 1))
-    )
+    index_file_capacity: int = setting(constants.INDEX_FILE_CAPACITY, integer(1, _INDEX_FILE_CAPACITY_MAX))
     prevent_spiral_elections: bool = setting(True, flag)
     moved_urls: dict[str, str] = field(default_factory=dict, repr=False, compare=False, metadata={"internal": True})
     has_state: bool = field(default=False, repr=False, compare=False, metadata={"internal": True})
@@ -471,7 +490,8 @@ class Settings(Section):
     def __post_init__(self) -> None:
         super().__post_init__()
         self._set("data", replace(self.data, peer_id=self.id))
-        self._set("index_file_capacity", 1 << (self.index_file_capacity - 1).bit_length())
+        next_power_of_two = 1 << (self.index_file_capacity - 1).bit_length()
+        self._set("index_file_capacity", next_power_of_two)
         self._check_peers()
         self._check_own_urls()
         self._check_keys()
@@ -489,7 +509,7 @@ class Settings(Section):
         """``data.compact.keep_files``, with ``"auto"`` resolved."""
         if self.data.compact.keep_files != "auto":
             return self.data.compact.keep_files
-        # zmq-raft reads request ids only from the index files, so ids that never expire need all of them.
+        # If request ids never expire, keep all index files, because zmq-raft reads request ids only from those files.
         return None if self.request_id_ttl is None else 0
 
     @property
@@ -500,9 +520,11 @@ class Settings(Section):
         return constants.ROTATED_FILES_MAX if self.request_id_ttl is None else 0
 
     def _check_less(self, name: str, limit: str, *, or_equal: bool = False) -> None:
+        """Raise ConfigurationError unless the duration in the field ``name`` is less than that in ``limit``."""
         value = getattr(self, name)
         limit_value = getattr(self, limit)
-        if value > limit_value or (value == limit_value and not or_equal):
+        is_valid = value <= limit_value if or_equal else value < limit_value
+        if not is_valid:
             relation = "at most" if or_equal else "less than"
             reason = f"must be {relation} {camel_case(limit)} ({self.file_value(limit)} ms)"
             raise self.error(name, f"{reason}, not {self.file_value(name)} ms")
@@ -521,22 +543,28 @@ class Settings(Section):
         if self.local and [peer.id for peer in self.known_peers] != [self.id]:
             raise self.error("local", "requires that this peer is the only one; for a real cluster, run zmqraft init")
         ids: set[str] = set()
-        urls: dict[str, str] = {}
+        key_paths_by_url: dict[str, str] = {}
         for item, peer in self._addresses():
             if not isinstance(peer, PeerAddress):
                 raise self.error(item, f"must be a PeerAddress, not {peer!r}")
             if peer.id in ids:
                 raise self.error(f"{item}.id", f"another peer already has the id {peer.id!r}")
             ids.add(peer.id)
-            for name, url in (("url", split_key(peer.url)[0]), ("pub", peer.pub), ("plain", peer.plain)):
+            url_without_key, _ = split_key(peer.url)
+            for name, url in {"url": url_without_key, "pub": peer.pub, "plain": peer.plain}.items():
+                if url is None:
+                    continue
                 key_path = f"{item}.{name}"
-                if url is not None and urls.setdefault(url, key_path) != key_path:
-                    raise self.error(key_path, f"{url!r} is already used by {urls[url]}")
+                if url in key_paths_by_url:
+                    raise self.error(key_path, f"{url!r} is already used by {key_paths_by_url[url]}")
+                key_paths_by_url[url] = key_path
 
     def _check_own_urls(self) -> None:
         own = self.own_address
         if self.router_bind is not None:
-            self._set("router_bind", _RouterSettings(self.router_bind).bind)
+            # The section validates and normalizes the URL, and reports errors under its name in files, router.bind.
+            router = _RouterSettings(bind=self.router_bind)
+            self._set("router_bind", router.bind)
         elif own is None:
             known = ", ".join(peer.id for peer in self.known_peers)
             reason = (
@@ -544,24 +572,30 @@ class Settings(Section):
                 "(router.bind in a file) to its own address"
             )
             raise self.error("id", reason)
-        if own is not None and own.pub is not None and self.broadcast.url is None:
-            self._set("broadcast", replace(self.broadcast, url=own.pub))
+        own_pub = None if own is None else own.pub
+        if self.broadcast.url is None and own_pub is not None:
+            self._set("broadcast", replace(self.broadcast, url=own_pub))
         broadcast = self.broadcast
         if broadcast.url is None:
             return
         if broadcast.bind_url == self.bind_url:
             raise broadcast.error("url", f"{self.bind_url!r} is already used by the peer's ROUTER socket")
         for peer in self.known_peers:
-            if broadcast.url == peer.url or (peer is not own and broadcast.url == peer.pub):
+            is_pub_of_other_peer = peer is not own and broadcast.url == peer.pub
+            if broadcast.url == peer.url or is_pub_of_other_peer:
                 raise broadcast.error("url", f"{broadcast.url!r} is already used by peer {peer.id!r}")
 
     def _check_keys(self) -> None:
+        """Check that the URLs have keys exactly if this peer has a key file, and that its own URL has its own key."""
         for key_path, peer in self._addresses():
-            if self.keys is not None:
-                checked(Settings, f"{key_path}.url", check_has_key, peer.url)
-            elif peer.plain is not None or split_key(peer.url)[1] not in ("", NO_KEY):
-                raise self.error("keys", f"is missing, although {key_path} has a key")
-            if self.keys is not None and peer.id == self.id and split_key(peer.url)[1] != self.keys.public:
+            _, url_key = split_key(peer.url)
+            if self.keys is None:
+                has_key = url_key not in ("", NO_KEY)
+                if has_key or peer.plain is not None:
+                    raise self.error("keys", f"is missing, although {key_path} has a key")
+                continue
+            checked(Settings, f"{key_path}.url", check_has_key, peer.url)
+            if peer.id == self.id and url_key != self.keys.public:
                 reason = f"the key of {self.keys.path} is {self.keys.public}; correct the url or the key file"
                 raise self.error(f"{key_path}.url", reason)
 
@@ -581,7 +615,11 @@ class Settings(Section):
         own = self.own_address
         if own is not None:
             return own.url
-        return with_key(self.bind_url, self.keys.public if self.keys else "")
+        return self._with_own_key(self.bind_url)
+
+    def _with_own_key(self, url: str) -> str:
+        """Add this peer's public key to a URL, if the peer has keys."""
+        return with_key(url, self.keys.public if self.keys else "")
 
     @property
     def bind_url(self) -> str:
@@ -596,15 +634,20 @@ class Settings(Section):
 
     @property
     def local_urls(self) -> dict[str, str]:
-        """URL overrides by id for clients on this host: this peer's bind address, if one is set.
+        """The URLs that clients on this host use instead of the advertised ones, by peer id.
 
-        Behind NAT without hairpinning, a host cannot reach its own public address.
+        If this peer has an explicit bind address, local clients connect to that address, because a host behind NAT may
+        be unable to reach its own public address. Otherwise, the result is empty.
         """
         if self.router_bind is None:
             return {}
         host, _, port = self.router_bind.removeprefix("tcp://").rpartition(":")
-        host = {"*": "127.0.0.1", "0.0.0.0": "127.0.0.1", "[::]": "[::1]"}.get(host, host)
-        return {self.id: with_key(f"tcp://{host}:{port}", self.keys.public if self.keys else "")}
+        # A wildcard is not an address to connect to, so use loopback instead.
+        if host in ("*", "0.0.0.0"):
+            host = "127.0.0.1"
+        elif host == "[::]":
+            host = "[::1]"
+        return {self.id: self._with_own_key(f"tcp://{host}:{port}")}
 
     @property
     def plain_url(self) -> str | None:
@@ -616,44 +659,62 @@ class Settings(Section):
     def message_size_max(self) -> int:
         """The size of the largest message that the peer accepts, in bytes."""
         # The largest messages carry either one entry of maximum size, or a batch up to one of the two batch size
-        # limits. A packed batch adds a 4-byte offset per entry, and the smallest entry is 21 bytes.
-        return _MESSAGE_HEAD_SIZE_MAX + max(
-            self.max_log_entry_data_size + constants.ENTRY_HEADER_SIZE,
-            5 * max(self.peer_msg_data_size, constants.PACKED_APPEND_SIZE_MAX) // 4,
-        )
+        # limits.
+        entry_size_max = self.max_log_entry_data_size + constants.ENTRY_HEADER_SIZE
+        batch_size_max = max(self.peer_msg_data_size, constants.PACKED_APPEND_SIZE_MAX)
+        # A batch that is packed into one frame also has a 4-byte offset per entry. The smallest entry is 21 bytes, so
+        # the offsets add less than a quarter.
+        packed_size_max = 5 * batch_size_max // 4
+        return _MESSAGE_HEAD_SIZE_MAX + max(entry_size_max, packed_size_max)
 
     @property
     def peer_urls(self) -> list[tuple[str, str]]:
         """The ``(id, url)`` pairs that a new cluster stores as its configuration.
 
-        A plaintext URL takes precedence, because zmq-raft peers need it.
+        A plaintext URL takes precedence, because zmq-raft peers cannot connect to an encrypted one.
         """
         return [(peer.id, peer.plain or peer.url.removesuffix(f"?key={NO_KEY}")) for peer in self.peers]
 
     def keys_of(self, members: Iterable[tuple[str, str]]) -> frozenset[str]:
         """Return the public keys of ``members``, given as ``(id, url)`` pairs from the cluster configuration."""
-        known = {peer.id: split_key(peer.url)[1] for peer in self.known_peers}
-        return frozenset(split_key(url)[1] or known.get(peer_id, "") for peer_id, url in members) - {"", NO_KEY}
+        configured_urls = {peer.id: peer.url for peer in self.known_peers}
+        keys = set()
+        for peer_id, url in members:
+            _, key = split_key(url)
+            if not key and peer_id in configured_urls:
+                # The stored URL has no key, so use the key that the settings give for this peer.
+                _, key = split_key(configured_urls[peer_id])
+            if key and key != NO_KEY:
+                keys.add(key)
+        return frozenset(keys)
 
     def link_urls(self, members: Mapping[str, str]) -> dict[str, str]:
         """Translate ``members``, the URLs by id in the cluster configuration, to the URLs to connect to."""
-        # Members with invalid URLs are omitted. A follower could not refuse them without halting replication.
+        # Omit a member whose URL is invalid, instead of raising an error. The configuration comes from the leader's
+        # log, and a follower that refused it would halt replication.
         urls = {}
         for peer_id, url in members.items():
             with contextlib.suppress(ConfigurationError):
                 link_url = self._link_url(peer_id, url)
-                parse_url(link_url)
+                parse_url(link_url)  # Raises ConfigurationError if the URL is invalid.
                 urls[peer_id] = link_url
         return urls
 
     def _link_url(self, peer_id: str, url: str) -> str:
-        if self.keys is None or split_key(url)[1]:
+        """Return the URL to connect to, for a member whose URL in the cluster configuration is ``url``."""
+        if self.keys is None or _has_key(url):
             return self.moved_urls.get(url, url)
         if any(peer.plain is not None for peer in self.peers):
+            # This cluster stores plaintext URLs on purpose; see `peer_urls`.
             return with_key(url, NO_KEY)
-        # The stored configuration predates the keys. If the remote key is unknown, use the local key: the handshake
-        # then fails with a warning that explains the problem.
-        return with_key(url, next(iter(self.keys_of([(peer_id, url)])), self.keys.public))
+        # The configuration was stored before the cluster had keys, so take the member's key from the settings.
+        known_keys = self.keys_of([(peer_id, url)])
+        if known_keys:
+            (key,) = known_keys
+            return with_key(url, key)
+        # The member's key is unknown. With this peer's own key in its place, the handshake fails with a warning that
+        # explains the problem.
+        return with_key(url, self.keys.public)
 
     @classmethod
     def from_mapping(
@@ -683,7 +744,7 @@ class Settings(Section):
         Raises:
             ConfigurationError: A setting is unknown, missing or invalid. The message gives its key path and value.
         """
-        # The console section configures zmq-raft's console.
+        # Ignore the section ``console``, which only zmq-raft uses.
         values = {key: value for key, value in mapping.items() if key != "console"}
         if id is not None:
             values["id"] = id
@@ -695,9 +756,11 @@ class Settings(Section):
         kwargs = cls._read(values, "router")
         kwargs["peers"] = read_peers(mapping, "peers")
         kwargs["spares"] = read_peers(mapping, "spares")
-        router = _RouterSettings.from_table(checked(cls, "router", table, mapping.get("router", {})))
+        router_table = checked(cls, "router", table, mapping.get("router", {}))
+        router = _RouterSettings.from_table(router_table)
         kwargs["router_bind"] = router.bind if bind is None else bind
-        own = next((peer for peer in kwargs["peers"] + kwargs["spares"] if peer.id == kwargs["id"]), None)
+        known_peers = kwargs["peers"] + kwargs["spares"]
+        own = next((peer for peer in known_peers if peer.id == kwargs["id"]), None)
         if own is not None:
             pub = own.pub if pub is None else pub
             www = own.www if www is None else www
@@ -706,6 +769,12 @@ class Settings(Section):
         if www is not None:
             kwargs["webmonitor"] = kwargs.get("webmonitor", WebMonitorSettings()).with_url(www)
         return cls(**kwargs)
+
+
+def _has_key(url: str) -> bool:
+    """Return whether a URL ends with a key, or with the placeholder `NO_KEY`."""
+    _, key = split_key(url)
+    return bool(key)
 
 
 def _key_file(value: str, name: str) -> Path:
@@ -722,10 +791,14 @@ def settings_for_clients(mapping: Mapping[str, Any]) -> tuple[tuple[PeerAddress,
     if mapping.get("keys") is None:
         return peers, secret, None
     keys = checked(Settings, "keys", text, mapping["keys"])
-    # Without the admin key, a client on a peer's machine falls back to that peer's key.
+    # Prefer the admin key. If it is missing, use the first peer key that exists: a peer's machine has that peer's key.
     ids = [peer.id for peer in peers + read_peers(mapping, "spares")]
     paths = [_key_file(keys, name) for name in (CLIENT_KEY, *ids)]
-    return peers, secret, str(next((path for path in paths if os.path.exists(path)), paths[0]))
+    for path in paths:
+        if os.path.exists(path):
+            return peers, secret, str(path)
+    # No key file exists. Return the admin key's path, so that the error from opening it names that file.
+    return peers, secret, str(paths[0])
 
 
 def read_peers(mapping: Mapping[str, Any], name: str) -> tuple[PeerAddress, ...]:

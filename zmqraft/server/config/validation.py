@@ -1,6 +1,7 @@
 """The base class of settings sections, and the validators for their fields.
 
-Every error message is a single line that starts with the key path of the setting.
+A *section* is a dataclass that corresponds to a table (a mapping) in a configuration file. Every error message is a
+single line that starts with the *key path* of the setting, such as ``data.compact.afterBytes``.
 """
 
 from __future__ import annotations
@@ -14,10 +15,11 @@ from typing import Any, TypeVar, cast
 from zmqraft.constants import INTEGER_MAX
 from zmqraft.errors import ConfigurationError
 
-#: Returns the value of a setting, possibly normalized, or raises ConfigurationError.
+#: A validator. It returns the value of a setting, possibly normalized, or raises ConfigurationError.
 Check = Callable[[Any], Any]
 _Section = TypeVar("_Section", bound="Section")
 
+#: The maximum number of characters of a value that an error message shows.
 _VALUE_LENGTH_MAX = 60
 #: The longest timer that every clock and poll call supports, about 25 days.
 _TIMER_MS_MAX = 2**31 - 1
@@ -31,8 +33,15 @@ def setting(default: Any, check: Check, *, optional: bool = False) -> Any:
 def duration(default: float, *, min_ms: int = 1, max_ms: int = _TIMER_MS_MAX, optional: bool = False) -> Any:
     """Define a field in seconds. A configuration file gives it in whole milliseconds, as for zmq-raft."""
 
+    def is_positive_or_allowed_zero(value: float) -> bool:
+        if isinstance(value, bool):
+            return False
+        if value == 0:
+            return min_ms == 0
+        return value > 0
+
     def check(value: object) -> float:
-        if type(value) is bool or not isinstance(value, int | float) or not (value > 0 or value == min_ms == 0):
+        if not isinstance(value, int | float) or not is_positive_or_allowed_zero(value):
             raise ConfigurationError(f"must be a positive number of seconds, not {_describe(value)}")
         if value > max_ms / 1000:
             raise ConfigurationError(f"must be at most {max_ms / 1000} seconds, not {_describe(value)}")
@@ -41,7 +50,8 @@ def duration(default: float, *, min_ms: int = 1, max_ms: int = _TIMER_MS_MAX, op
     def read(value: object) -> float | None:
         if value is None and optional:
             return None
-        milliseconds: int = integer(min_ms, max_ms, " ms")(value)
+        check_milliseconds = integer(min_ms, max_ms, unit=" ms")
+        milliseconds: int = check_milliseconds(value)
         return milliseconds / 1000
 
     return field(default=default, metadata={"check": check, "optional": optional, "read": read, "duration": True})
@@ -50,7 +60,8 @@ def duration(default: float, *, min_ms: int = 1, max_ms: int = _TIMER_MS_MAX, op
 class Section:
     """Base class of the settings, which are frozen dataclasses.
 
-    A nested section uses its class as the default factory. The ``metadata`` of a field supports these keys:
+    A field is a nested section if its default factory is a `Section` class. The ``metadata`` of a field supports these
+    keys:
 
     - ``check``: The validator.
     - ``optional``: Whether None is allowed.
@@ -66,15 +77,19 @@ class Section:
     def __post_init__(self) -> None:
         for item in fields(cast(Any, self)):
             value = getattr(self, item.name)
-            kind = _section_of(item)
-            if kind is not None and not isinstance(value, kind):
-                raise self.error(item.name, f"must be {kind.__name__}, not {type(value).__name__}")
-            if "check" in item.metadata and not (value is None and item.metadata.get("optional")):
+            section_class = _section_of(item)
+            if section_class is not None and not isinstance(value, section_class):
+                raise self.error(item.name, f"must be {section_class.__name__}, not {type(value).__name__}")
+            if value is None and item.metadata.get("optional"):
+                continue
+            if "check" in item.metadata:
+                check = item.metadata["check"]
                 try:
-                    self._set(item.name, item.metadata["check"](value))
+                    self._set(item.name, check(value))
                 except ConfigurationError as error:
                     if "duration" in item.metadata:
-                        # A duration from a file was checked in milliseconds, so this one was given in Python.
+                        # `_read` has already rejected any invalid duration from a file. So this value was given in
+                        # Python, and the message uses the Python name instead of the key path.
                         raise ConfigurationError(f"{item.name}: {error}") from None
                     raise self.error(item.name, str(error)) from None
 
@@ -102,7 +117,7 @@ class Section:
 
     @classmethod
     def _read(cls, values: Mapping[str, Any], *extra_keys: str) -> dict[str, Any]:
-        """Return the values of a table by field name. ``extra_keys`` are extra keys that the caller handles."""
+        """Convert a table to constructor arguments. ``extra_keys`` are allowed in it, and left to the caller."""
         items = {camel_case(item.name): item for item in fields(cast(Any, cls)) if "internal" not in item.metadata}
         for key in values:
             if key not in items and key not in extra_keys:
@@ -117,13 +132,14 @@ class Section:
             kwargs[item.name] = values[key]
             if "read" in item.metadata:
                 kwargs[item.name] = checked(cls, item.name, item.metadata["read"], values[key])
-            elif (kind := _section_of(item)) is not None:
-                kwargs[item.name] = kind.from_table(checked(cls, item.name, table, values[key]))
+            elif (section_class := _section_of(item)) is not None:
+                nested_table = checked(cls, item.name, table, values[key])
+                kwargs[item.name] = section_class.from_table(nested_table)
         return kwargs
 
 
 def checked(section: type[Section], name: str, check: Check, value: object) -> Any:
-    """Return ``check(value)``. Its ConfigurationError gets the key path of the field ``name``."""
+    """Return ``check(value)``. If that raises ConfigurationError, prefix the key path of the field ``name``."""
     try:
         return check(value)
     except ConfigurationError as error:
@@ -131,8 +147,11 @@ def checked(section: type[Section], name: str, check: Check, value: object) -> A
 
 
 def _section_of(item: Field[Any]) -> type[Section] | None:
-    kind = item.metadata.get("section", item.default_factory)
-    return kind if isinstance(kind, type) and issubclass(kind, Section) else None
+    """Return the class of a field that is a nested section, or None for any other field."""
+    candidate = item.metadata.get("section", item.default_factory)
+    if isinstance(candidate, type) and issubclass(candidate, Section):
+        return candidate
+    return None
 
 
 def camel_case(name: str) -> str:
@@ -164,7 +183,7 @@ def flag(value: object) -> bool:
 
 
 def integer(low: int, high: int = INTEGER_MAX, unit: str = "") -> Check:
-    """Accept an integer from ``low`` to ``high``."""
+    """Return a validator that accepts an integer from ``low`` to ``high``."""
 
     def check(value: object) -> int:
         if not isinstance(value, int) or isinstance(value, bool):
@@ -177,7 +196,7 @@ def integer(low: int, high: int = INTEGER_MAX, unit: str = "") -> Check:
 
 
 def choice(*choices: str) -> Check:
-    """Accept one of ``choices``."""
+    """Return a validator that accepts one of ``choices``."""
 
     def check(value: object) -> object:
         if not isinstance(value, str) or value not in choices:
@@ -188,7 +207,7 @@ def choice(*choices: str) -> Check:
 
 
 def parsed(parse: Callable[[str], str]) -> Check:
-    """Accept a string that ``parse`` accepts, and use its normalized form."""
+    """Return a validator that passes a non-empty string to ``parse``, which checks and normalizes it."""
     return lambda value: parse(text(value))
 
 
@@ -202,9 +221,9 @@ def table(value: object) -> Mapping[str, Any]:
 def _suggestion(key: str, known: Iterable[str]) -> str:
     """Suggest a similar known name, ignoring case and separators, or list all known names."""
     spellings = {_normalize(name): name for name in known}
-    close = difflib.get_close_matches(_normalize(key), spellings, n=1)
-    if close:
-        return f"; did you mean {spellings[close[0]]}?"
+    matches = difflib.get_close_matches(_normalize(key), spellings, n=1)
+    if matches:
+        return f"; did you mean {spellings[matches[0]]}?"
     return f"; the valid settings are {', '.join(sorted(known))}"
 
 

@@ -1,7 +1,7 @@
 """Authentication of connections and authorization of messages. See docs/security.md, "Roles".
 
-`ZapAuthenticator` accepts connections by public key. `Access.allows` then checks every message, so revoking a role
-takes effect immediately, even on open connections.
+Each public key has a role: reader, writer, admin or peer. `ZapAuthenticator` accepts a connection if its key has any
+role. `Access.allows` then checks every message, so revoking a role takes effect immediately, even on open connections.
 """
 
 from __future__ import annotations
@@ -42,11 +42,19 @@ _READ_ONLY = {
     constants.OBJECT_QUERY,
     constants.PEER_STATUS,
 }
-#: Frame counts, including the routing id, of the message types that clients send too. Peers append their id.
+#: The message types that both clients and peers send, each with the number of frames in a client's message, including
+#: the routing id. A peer appends its id, so a longer message requires the peer role.
 _CLIENT_FRAMES = {constants.CAPABILITIES: 4}
+#: Stands for the key of a connection to the plaintext endpoint.
+_PLAINTEXT_KEY = ""
+#: Ranks below every `KeyRole`, so it permits nothing.
+_NO_ROLE = 0
+#: libzmq sends its authentication requests to this address, which the ZAP specification fixes.
 _ZAP_ADDRESS = "inproc://zeromq.zap.01"
 _ZAP_REQUEST_FRAMES = 7
+_ZAP_VERSION = b"1.0"
 _ZAP_OK = b"200"
+_ZAP_REJECTED = b"400"
 #: Maximum number of immediate rejections per second. Further rejections are delayed by `_REJECTION_DELAY_S`.
 REJECTIONS_MAX = 20
 _REJECTION_DELAY_S = 1.0
@@ -60,19 +68,23 @@ _REPORT_INTERVAL = 3600.0
 
 def role_for(message_type: bytes, frame_count: int) -> KeyRole:
     """Return the role that a message requires. ``frame_count`` includes the routing id."""
-    if frame_count > _CLIENT_FRAMES.get(message_type, frame_count) or message_type == constants.OBJECT_ANNOUNCE:
+    if message_type in _CLIENT_FRAMES and frame_count > _CLIENT_FRAMES[message_type]:
         return KeyRole.PEER
-    # An unknown extension only gets an error, which must not blame the key.
+    if message_type == constants.OBJECT_ANNOUNCE:
+        return KeyRole.PEER
+    # Extensions are the message types that zmqraft adds to zmq-raft's protocol. Any key may send an unknown extension,
+    # so that the error reply names the real problem (another version of zmqraft) instead of the key's role.
     if message_type in _READ_ONLY or is_unknown_extension(message_type):
         return KeyRole.READER
     if message_type in (constants.CONFIG_UPDATE, constants.BOOTSTRAP, constants.REQUEST_TRANSFER):
         return KeyRole.ADMIN
     if message_type in (constants.OBJECT_CALL, constants.UPDATES, constants.APPLY):
         return KeyRole.WRITER
-    # All remaining extensions are peer-to-peer messages.
+    # All remaining extensions are peer-to-peer messages. Their types begin with the type `CAPABILITIES`.
     is_extension = message_type.startswith(constants.CAPABILITIES)
     if is_extension or InboundRpcs.is_peer_type(message_type):
         return KeyRole.PEER
+    # Any other type is a custom message for the state machine, which may modify state.
     return KeyRole.WRITER
 
 
@@ -91,33 +103,38 @@ class Access:
 
     def __init__(self, keys: Keys, *, allow_plaintext: bool = False) -> None:
         self.keys = keys
-        self._plain = {"": (KeyRole.PEER, "")} if allow_plaintext else {}
-        #: ``(role, name)`` by public key.
+        self._plaintext_roles = {_PLAINTEXT_KEY: (KeyRole.PEER, "")} if allow_plaintext else {}
+        #: ``(role, name)`` by public key. The name is "" unless the role comes from the authorized keys file.
         self.roles: dict[str, tuple[KeyRole, str]] = {}
         #: The ids of the members and learners, by public key.
         self.peer_ids: dict[str, str] = {}
         #: Called in any thread after `roles` was replaced.
         self.on_change: Callable[[], None] = lambda: None
         self._lock = threading.Lock()
+        # The contents of the authorized keys file, in the form of `roles`. None until the first load.
         self._authorized: dict[str, tuple[KeyRole, str]] | None = None
         # The file version that was last loaded.
         self._loaded_version: object = None
         # The file version at the last `refresh`.
         self._observed_version = file_version(keys.authorized_path)
         self.refresh()
-        role, name = self.roles.get(keys.public, (KeyRole.PEER, ""))
-        if role is not KeyRole.PEER:
-            raise ConfigurationError(f"{keys.path} is the key of the {role.name.lower()} {name}; use a peer key")
+        if keys.public in self.roles:
+            role, name = self.roles[keys.public]
+            if role is not KeyRole.PEER:
+                raise ConfigurationError(f"{keys.path} is the key of the {role.name.lower()} {name}; use a peer key")
 
     def update_roles(self) -> None:
         """Recompute `roles`, for example after ``keys.members`` has changed."""
         with self._lock:
             members = dict.fromkeys(self.keys.members, (KeyRole.PEER, ""))
-            # A learner's application starts writing as soon as it has caught up, which is before its promotion.
+            # A learner is a peer that copies the log but is not a member yet. It needs the writer role, because its
+            # application starts writing as soon as the learner has caught up.
             learners = dict.fromkeys(self.keys.learners, (KeyRole.WRITER, ""))
             presumed_members = dict.fromkeys(self.keys.presumed_members, (KeyRole.PEER, ""))
-            # Later ones take precedence, so a client's key gains nothing from being in the peer list.
-            roles = {**learners, **presumed_members, **(self._authorized or {}), **members, **self._plain}
+            authorized = self._authorized or {}
+            # Later mappings take precedence. Learners and presumed members (see `Engine.presumed_members`) come before
+            # the authorized keys, so a client's key gains no rights merely from being in the ``peers`` setting.
+            roles = {**learners, **presumed_members, **authorized, **members, **self._plaintext_roles}
             if roles != self.roles:
                 self.roles = roles
                 self.on_change()
@@ -134,11 +151,13 @@ class Access:
         previous = self._observed_version
         self._observed_version = file_version(path)
         is_stable = self._observed_version == previous
+        has_changed = self._observed_version != self._loaded_version
+        is_first_load = self._authorized is None
         try:
-            if self._authorized is None or (is_stable and self._observed_version != self._loaded_version):
+            if is_first_load or (has_changed and is_stable):
                 # Read without the lock, so that a hung disk cannot block the peer.
                 authorized = read_authorized_keys(path) if path.exists() else {}
-                if self._authorized is not None:
+                if not is_first_load:
                     logger.info("the keys in %s have changed", path)
                 self._loaded_version = self._observed_version
                 self._authorized = authorized
@@ -149,12 +168,13 @@ class Access:
 
     def digest(self) -> str:
         """Return a hash of the authorized keys, for comparison between peers."""
-        roles = sorted((key, role.name) for key, (role, _) in (self._authorized or {}).items())
+        authorized = self._authorized or {}
+        roles = sorted((key, role.name) for key, (role, _) in authorized.items())
         return hashlib.sha256(repr(roles).encode()).hexdigest()[:16]
 
     def allows(self, key: str, message_type: bytes, frame_count: int) -> bool:
         """Return whether a key is authorized to send a message."""
-        role, _ = self.roles.get(key, (0, ""))
+        role, _ = self.roles.get(key, (_NO_ROLE, ""))
         return role >= role_for(message_type, frame_count)
 
     def identify(self, key: str) -> Caller | None:
@@ -194,10 +214,14 @@ def exposed_files(settings: Settings) -> dict[str, str]:
 
 
 class ZapAuthenticator:
-    """The ZAP handler (https://rfc.zeromq.org/spec/27/), which accepts or rejects connections by public key.
+    """Accepts or rejects connections by public key.
 
-    Enter it before binding any socket of the ZeroMQ context, and exit it after closing them. It runs in its own thread,
-    so a busy peer does not delay handshakes, and a connection flood does not slow down the peer.
+    During each handshake, libzmq consults this handler through ZAP, the ZeroMQ Authentication Protocol
+    (https://rfc.zeromq.org/spec/27/). The handler runs in its own thread, so a busy peer does not delay handshakes, and
+    a connection flood does not slow down the peer.
+
+    This is a context manager. Enter it before binding any socket of the ZeroMQ context, and exit it after closing the
+    sockets.
     """
 
     def __init__(self, context: zmq.Context[Any], access: Access, peer_id: str) -> None:
@@ -207,8 +231,9 @@ class ZapAuthenticator:
         self._socket = context.socket(zmq.ROUTER)
         self._socket.linger = 0
         self._closing = threading.Event()
+        # For each unknown key, the monotonic time at which it may be logged again.
         self._next_report: dict[str, float] = {}
-        # The last error in the authorized keys file, so that it is logged only once.
+        # The last error in the authorized keys file, so that it is logged only once. "" if the file is usable.
         self._problem = ""
         # The number of rejections in the current one-second window.
         self._window_count = 0
@@ -253,12 +278,13 @@ class ZapAuthenticator:
                     route, delimiter, *request = socket.recv_multipart()
                     if self._closing.is_set():
                         return
-                    response = [route, delimiter, *self._respond(request)]
-                    status_code = response[4]
-                    if status_code == _ZAP_OK or not self._is_flood(now):
+                    body = self._respond(request)
+                    _version, _request_id, status_code, *_ = body
+                    response = [route, delimiter, *body]
+                    if status_code == _ZAP_OK:
                         socket.send_multipart(response)
                     else:
-                        self._delayed.append((now + _REJECTION_DELAY_S, response))
+                        self._reject(response, now)
 
     def _send_delayed(self, now: float) -> float:
         """Send the delayed rejections that are due. Return when the next one is due, or math.inf."""
@@ -280,36 +306,44 @@ class ZapAuthenticator:
             logger.error("%s", problem)
         self._problem = problem
 
-    def _is_flood(self, now: float) -> bool:
-        """Return whether a new rejection exceeds the rate limit, and count it.
+    def _reject(self, response: list[bytes], now: float) -> None:
+        """Count a rejection and send its response, with a delay if there are too many rejections.
 
-        libzmq holds the connection until the ZAP response arrives, so delaying it throttles a client that tries many
-        keys, without affecting other clients.
+        libzmq holds the connection until the ZAP response arrives. The delay therefore throttles a client that tries
+        many keys, without affecting other clients.
         """
         self.rejected += 1
         if now >= self._window_end:
             self._window_count = 0
             self._window_end = now + 1.0
         self._window_count += 1
-        return self._window_count > REJECTIONS_MAX
+        if self._window_count > REJECTIONS_MAX:
+            self._delayed.append((now + _REJECTION_DELAY_S, response))
+        else:
+            self._socket.send_multipart(response)
 
     def _respond(self, request: list[bytes]) -> list[bytes]:
-        """Return the response to a ZAP request: version, id, domain, address, identity, mechanism, key."""
-        if len(request) != _ZAP_REQUEST_FRAMES or request[5] != b"CURVE":
-            return [b"1.0", *(request[1:2] or [b""]), b"400", b"", b"", b""]
-        version, request_id, _, address, _, _, key = request
+        """Return the response to a ZAP request."""
+        if len(request) != _ZAP_REQUEST_FRAMES:
+            request_id = request[1] if len(request) > 1 else b""
+            return _zap_response(_ZAP_VERSION, request_id, _ZAP_REJECTED)
+        version, request_id, _domain, address, _identity, mechanism, key = request
+        if mechanism != b"CURVE":
+            return _zap_response(_ZAP_VERSION, request_id, _ZAP_REJECTED)
         public = key.hex()
         if public in self._access.roles:
-            # libzmq adds the key to each message of the connection, as its User-Id.
-            return [version, request_id, _ZAP_OK, b"", public.encode(), b""]
+            # libzmq attaches the user id to each message of the connection, so the peer knows the sender's key.
+            return _zap_response(version, request_id, _ZAP_OK, user_id=public.encode())
         self._report(public, address.decode(errors="replace"))
-        return [version, request_id, b"400", b"", b"", b""]
+        return _zap_response(version, request_id, _ZAP_REJECTED)
 
     def _report(self, public: str, address: str) -> None:
+        """Log a warning about an unknown key, within limits that keep a flood from filling the log."""
         now = time.monotonic()
-        if public not in self._next_report and len(self._next_report) >= _REPORTED_MAX:
-            return
-        if now < self._next_report.get(public, now):
+        if public in self._next_report:
+            if now < self._next_report[public]:
+                return
+        elif len(self._next_report) >= _REPORTED_MAX:
             return
         self._next_report[public] = now + _REPORT_INTERVAL
         logger.warning(
@@ -319,3 +353,9 @@ class ZapAuthenticator:
             public,
             self._access.keys.authorized_path,
         )
+
+
+def _zap_response(version: bytes, request_id: bytes, status_code: bytes, user_id: bytes = b"") -> list[bytes]:
+    status_text = b""
+    metadata = b""
+    return [version, request_id, status_code, status_text, user_id, metadata]

@@ -36,15 +36,17 @@ _BIND_ERRORS = {
     "(router.bind in a file) to 0.0.0.0 and the port",
     errno.ENODEV: "unknown host name",
 }
-#: Stands in for the state of the C library's random number generator. The lock protects the swap.
+#: The state that the C library's ``rand()`` uses during `new_router`, in place of the application's state.
 _RAND_STATE = ctypes.create_string_buffer(128)
+#: Keeps two threads from swapping the state of ``rand()`` at the same time.
 _RAND_LOCK = threading.RLock()
 
 
 def new_router(context: zmq.Context[zmq.Socket[bytes]]) -> zmq.Socket[bytes]:
     """Create a ROUTER whose routing ids are unpredictable, because a client that guesses one can abort libzmq.
 
-    libzmq takes the first id from ``rand()``, which is the application's to seed, so that is only borrowed.
+    libzmq takes the first routing id from the C library's ``rand()``. This function therefore seeds ``rand()`` with a
+    random value. The application may depend on its own seed, so the previous state is restored afterwards.
 
     Returns:
         The unbound socket.
@@ -53,11 +55,14 @@ def new_router(context: zmq.Context[zmq.Socket[bytes]]) -> zmq.Socket[bytes]:
     with _RAND_LOCK, contextlib.ExitStack() as stack:
         if hasattr(libc, "gnu_get_libc_version"):
             libc.initstate.restype = ctypes.c_void_p
-            previous = libc.initstate(1, _RAND_STATE, ctypes.c_size_t(len(_RAND_STATE)))
-            stack.callback(libc.setstate, ctypes.c_void_p(previous))
+            initial_seed = 1  # Any value will do, because `srand` replaces it below.
+            previous_state = libc.initstate(initial_seed, _RAND_STATE, ctypes.c_size_t(len(_RAND_STATE)))
+            stack.callback(libc.setstate, ctypes.c_void_p(previous_state))
         else:
-            # Only glibc can save the state of rand(). This way, the application's seed still determines what follows.
-            stack.callback(libc.srand, libc.rand())
+            # Only glibc can save the state of rand(). Elsewhere, reseed afterwards with a number from the application's
+            # own sequence, so that the application's seed still determines all later numbers.
+            next_seed = libc.rand()
+            stack.callback(libc.srand, next_seed)
         libc.srand(ctypes.c_uint(secrets.randbits(32)))
         return context.socket(zmq.ROUTER)
 
@@ -65,7 +70,13 @@ def new_router(context: zmq.Context[zmq.Socket[bytes]]) -> zmq.Socket[bytes]:
 def bind_router(
     router: zmq.Socket[bytes], settings: Settings, is_closing: Callable[[], bool], *, on_bound: Callable[[], None]
 ) -> str | None:
-    """Bind a peer's ROUTER, with encryption if it has keys. ``on_bound`` is called after each address; see `bind`.
+    """Bind a peer's ROUTER, with encryption if the peer has keys.
+
+    Args:
+        router: The socket to bind.
+        settings: The peer settings, which give the URLs and the keys.
+        is_closing: Interrupts name resolution by returning True.
+        on_bound: Called right after each address is bound, while that address is the socket's ZMQ_LAST_ENDPOINT.
 
     Returns:
         An address without encryption, preferring a non-loopback one, or None if there is none.
@@ -79,19 +90,21 @@ def bind_router(
         for address in bind(router, url, peer_urls, is_closing, fallback):
             bound.append(address)
             on_bound()
+        # False sorts before True, so this prefers an address that other machines can reach.
         return min(bound, key=is_loopback)
 
     if settings.keys is None:
         return listen(settings.bind_url)
     plain_url = settings.plain_url
     if plain_url is not None:
+        # If the plaintext URL is not a local address, bind its port on the host of the explicit bind address.
         fallback_url = None
         if settings.router_bind is not None:
             scheme_and_host, _, _ = settings.router_bind.rpartition(":")
             _, _, port = plain_url.rpartition(":")
             fallback_url = f"{scheme_and_host}:{port}"
         plain_url = listen(plain_url, fallback_url)
-    # CURVE applies only to endpoints that are bound afterwards.
+    # Encryption applies only to endpoints that are bound after this call, so the plaintext URL was bound first.
     settings.keys.secure_server(router)
     listen(settings.bind_url)
     return plain_url
@@ -123,7 +136,7 @@ def bind(
     urls = _numeric_urls(url, peer_urls, is_closing)
     errors = []
     for numeric_url in urls:
-        listener.setsockopt(zmq.IPV6, int("[" in numeric_url))
+        listener.setsockopt(zmq.IPV6, int(_is_ipv6(numeric_url)))
         try:
             listener.bind(numeric_url)
         except zmq.ZMQError as error:
@@ -132,7 +145,8 @@ def bind(
             errors.append(error)
         else:
             yield numeric_url
-    if len(errors) == len(urls):
+    has_bound_nothing = len(errors) == len(urls)
+    if has_bound_nothing:
         if fallback is None or errors[0].errno != zmq.EADDRNOTAVAIL:
             raise ConfigurationError(_explain(url, errors[0])) from errors[0]
         yield from bind(listener, fallback, peer_urls, is_closing)
@@ -144,10 +158,15 @@ def _explain(url: str, error: zmq.ZMQError) -> str:
 
 
 def _numeric_urls(url: str, peer_urls: Sequence[str], is_closing: Callable[[], bool]) -> list[str]:
+    """Return the URLs to bind for ``url``, with its host name resolved. The arguments are those of `bind`."""
     own = endpoint_of(url)
     if own.is_numeric or own.host == "*" or _is_interface(own.host):
         return [url]
-    _resolve([own], lambda: bool(_urls(own) or own.error), _OWN_NAME_TIMEOUT_S, is_closing)
+
+    def has_lookup_ended() -> bool:
+        return bool(_resolved_urls(own) or own.error)
+
+    _resolve([own], has_lookup_ended, _OWN_NAME_TIMEOUT_S, is_closing)
     if own.error and not own.addresses:
         logger.warning("waiting up to %g s for %s to resolve, to bind it: %s", _OWN_NAME_TIMEOUT_S, url, own.error)
         _resolve([own], lambda: bool(own.addresses), _OWN_NAME_TIMEOUT_S, is_closing)
@@ -159,19 +178,33 @@ def _numeric_urls(url: str, peer_urls: Sequence[str], is_closing: Callable[[], b
         )
     if is_loopback(url) or not all(map(is_loopback, urls)):
         return urls
+    return _widen_loopback(url, urls, own.port, peer_urls, is_closing)
 
-    # Debian and Ubuntu map the machine's own name to 127.0.1.1, while other machines resolve it to the real address.
-    peers = [*map(endpoint_of, peer_urls)]
 
-    def remote_urls() -> list[str]:
-        return [peer_url for peer in peers for peer_url in _urls(peer) if not is_loopback(peer_url)]
+def _widen_loopback(
+    url: str, urls: list[str], port: int, peer_urls: Sequence[str], is_closing: Callable[[], bool]
+) -> list[str]:
+    """Return the URLs to bind, given that the host name in ``url`` resolves only to the loopback addresses ``urls``."""
+    # Loopback is right for a cluster on one machine. But Debian and Ubuntu also map the machine's own name to
+    # 127.0.1.1, while other machines resolve it to the real address. The addresses of the other peers tell these two
+    # cases apart.
+    peers = [endpoint_of(peer_url) for peer_url in peer_urls]
 
-    _resolve(peers, lambda: bool(remote_urls()) or all(map(_urls, peers)), _OTHER_NAMES_TIMEOUT_S, is_closing)
-    if resolved_urls := remote_urls():
+    def find_remote_urls() -> list[str]:
+        return [peer_url for peer in peers for peer_url in _resolved_urls(peer) if not is_loopback(peer_url)]
+
+    def is_case_known() -> bool:
+        if find_remote_urls():
+            return True
+        return all(_resolved_urls(peer) for peer in peers)
+
+    _resolve(peers, is_case_known, _OTHER_NAMES_TIMEOUT_S, is_closing)
+    if remote_urls := find_remote_urls():
         logger.warning("%s resolves to loopback here, but other peers are remote: listening on all interfaces", url)
         # The IPv6 wildcard accepts IPv4, too.
-        has_ipv6 = any("[" in peer_url for peer_url in resolved_urls) and socket.has_dualstack_ipv6()
-        return [tcp_url("::" if has_ipv6 else "0.0.0.0", own.port)]
+        has_ipv6 = any(map(_is_ipv6, remote_urls)) and socket.has_dualstack_ipv6()
+        wildcard = "::" if has_ipv6 else "0.0.0.0"
+        return [tcp_url(wildcard, port)]
     if not all(peer.addresses for peer in peers):
         logger.warning(
             "%s resolves to loopback (%s), so other machines cannot connect; for remote access, set bind "
@@ -182,7 +215,13 @@ def _numeric_urls(url: str, peer_urls: Sequence[str], is_closing: Callable[[], b
     return urls
 
 
-def _urls(endpoint: Endpoint) -> list[str]:
+def _is_ipv6(numeric_url: str) -> bool:
+    """Return whether a URL has an IPv6 address, which is always in brackets."""
+    return "[" in numeric_url
+
+
+def _resolved_urls(endpoint: Endpoint) -> list[str]:
+    """Return the numeric URLs of an endpoint, or an empty list while a lookup is pending."""
     if endpoint.is_resolving:
         return []
     return [tcp_url(address, endpoint.port) for address in endpoint.addresses]
@@ -198,6 +237,7 @@ def _is_interface(name: str) -> bool:
 def _resolve(
     endpoints: Sequence[Endpoint], is_done: Callable[[], bool], timeout: float, is_closing: Callable[[], bool]
 ) -> None:
+    """Repeat the lookups of ``endpoints`` until ``is_done`` returns True, or ``timeout`` seconds have passed."""
     deadline = time.monotonic() + timeout
     while time.monotonic() < deadline:
         for endpoint in endpoints:

@@ -1,7 +1,7 @@
 """The broadcast state machine, which publishes the committed log to any number of subscribers.
 
-See docs/protocol.md, "Broadcast". Only the leader publishes. It never blocks on slow subscribers: they fetch missed
-entries with RequestEntries.
+See docs/protocol.md, "Broadcast". Only the leader publishes. It never waits for a slow subscriber. A subscriber that
+has missed entries fetches them with the RequestEntries RPC.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ from zmqraft.storage import StatePersistence
 
 logger = get_logger(__name__)
 
-#: Seconds between writes of the last applied index. After a crash some entries are published again, and subscribers
-#: ignore them.
+#: Seconds between writes of the last applied index. The stored index can therefore lag, so some entries are published
+#: again after a crash. Subscribers ignore such duplicates.
 _STORE_INTERVAL = 1.0
 #: Minimum seconds between checks for new subscriptions.
 _ACCEPT_INTERVAL = 0.01
@@ -41,9 +41,11 @@ _ACCEPT_INTERVAL = 0.01
 _EVICT_INTERVAL = 1.0
 #: Fraction of the interval by which a heartbeat may be sent early, to save a wake-up.
 _HEARTBEAT_SLACK = 0.2
+#: Milliseconds for which closing the socket waits for unsent messages.
 _LINGER_MS = 200
 #: Maximum size of a subscriber's message in bytes, excluding the secret. Subscribers send only the secret and a few
-#: handshake properties. A longer subscription matches nothing, but costs about a hundred times its size in memory.
+#: handshake properties. A subscription that is longer than the secret could match nothing, but would cost about a
+#: hundred times its size in memory.
 _SUBSCRIBER_MESSAGE_SIZE_MAX = 1024
 #: Maximum number of subscriptions handled at once, so that a flood cannot stall the peer.
 _SUBSCRIPTIONS_MAX = 1000
@@ -85,6 +87,7 @@ class BroadcastStateMachine(StateMachineBase):
     ) -> None:
         self.url = url
         self._bind = bind or url
+        # The URLs of the other peers, from which `bind` learns whether this socket must accept remote connections.
         self._peer_urls: list[str] = []
         self._heartbeat_interval = heartbeat_interval
         self.dropped: Counter[str] = Counter()
@@ -94,8 +97,8 @@ class BroadcastStateMachine(StateMachineBase):
         self._authenticator: ZapAuthenticator | None = None
         # Subscriber keys by file descriptor.
         self._subscribers: dict[int, str] = {}
-        # `Access.roles` at the last check for revoked keys.
-        self._roles: object = None
+        # `Access.roles` at the last check for revoked keys. `Access` replaces that dict whenever a role changes.
+        self._checked_roles: object = None
         self._last_applied = persistence.last_applied if persistence is not None else 0
         self._stored_index = self._last_applied
         self._store_at = 0.0
@@ -105,6 +108,7 @@ class BroadcastStateMachine(StateMachineBase):
         self._resources = contextlib.ExitStack()
         if persistence is not None:
             self._resources.callback(persistence.close)
+        # `start` sets the peer and the socket.
         self._peer: PeerHandle
         self._socket: zmq.Socket[bytes] | None = None
         # Tracks the backlog of the slowest subscriber.
@@ -133,7 +137,7 @@ class BroadcastStateMachine(StateMachineBase):
             bind=broadcast.bind_url,
             heartbeat_interval=broadcast.broadcast_heartbeat_interval,
             persistence=persistence,
-            # Subscribers without keys need a plaintext socket.
+            # A peer with a plaintext URL serves clients without keys, so its broadcast must be plaintext too.
             keys=settings.keys if settings.plain_url is None else None,
         )
         if broadcast.bind is None:
@@ -170,13 +174,16 @@ class BroadcastStateMachine(StateMachineBase):
             self._access = Access(self._keys)
             self._authenticator = self._resources.enter_context(ZapAuthenticator(context, self._access, peer.id))
         socket = context.socket(zmq.XPUB)
+        # In manual mode, a subscription has no effect until `_accept_subscribers` has checked and applied it.
         socket.setsockopt(zmq.XPUB_MANUAL, 1)
         self._resources.callback(socket.close, _LINGER_MS)
         socket.setsockopt(zmq.MAXMSGSIZE, len(peer.secret) + _SUBSCRIBER_MESSAGE_SIZE_MAX)
-        # No ZMQ_TCP_MAXRT: it would disconnect a subscriber that has merely paused reading.
+        # Detect dead connections by TCP keepalive only. A retransmission timeout (ZMQ_TCP_MAXRT) would also disconnect
+        # a subscriber that has merely paused reading.
         set_options(socket, KEEPALIVE)
         if self._access is not None:
             self._access.keys.secure_server(socket)
+        # `bind` yields after each address, and `track_listener` applies to the address that was bound last.
         for _ in bind(socket, self._bind, self._peer_urls):
             self._resources.enter_context(limits.track_listener(socket, self.dropped))
         self._socket = socket
@@ -193,6 +200,7 @@ class BroadcastStateMachine(StateMachineBase):
             self._publish(entries)
 
     def _publish(self, entries: EntryBatch | None) -> None:
+        """Publish ``entries``, or a heartbeat if ``entries`` is None."""
         if self._socket is None:
             return
         head = Protocols.STATE_BROADCAST.encode_request(self._peer.secret, self._term, self._last_applied)
@@ -203,17 +211,19 @@ class BroadcastStateMachine(StateMachineBase):
     def _accept_subscribers(self, now: float) -> None:
         """Apply authorized subscriptions that match the secret, and disconnect the senders of anything else.
 
-        libzmq applies a subscription to the connection that it records as the source of the last message. In 4.3.5, a
-        message that is not a subscription desynchronizes that record until the queue is drained, so a subscription
-        could be applied to the wrong connection. During that time every sender is disconnected, and legitimate
-        subscribers reconnect and resubscribe.
+        ZMQ_SUBSCRIBE takes no connection as an argument: libzmq remembers which connection sent the last message, and
+        subscribes that one. In libzmq 4.3.5, a message that is not a subscription makes libzmq remember the wrong
+        connection, until the receive queue is empty. An attacker could then obtain the subscription of another client.
+        So after such a message, every sender is disconnected until the queue is empty. Legitimate subscribers reconnect
+        and subscribe again.
         """
         socket = self._socket
         if socket is None or now < self._accept_at:
             return
         self._accept_at = now + _ACCEPT_INTERVAL
         for _ in range(_SUBSCRIPTIONS_MAX):
-            if not cast(int, socket.getsockopt(zmq.EVENTS)) & zmq.POLLIN:
+            events = cast(int, socket.getsockopt(zmq.EVENTS))
+            if not events & zmq.POLLIN:
                 self._is_desynchronized = False
                 return
             frame = socket.recv(copy=False)
@@ -223,7 +233,8 @@ class BroadcastStateMachine(StateMachineBase):
                 self._is_desynchronized = True
             # The key may have been revoked since the handshake.
             is_revoked = self._access is not None and key_of(frame) not in self._access.roles
-            if self._is_desynchronized or topic != self._peer.secret or is_revoked:
+            is_authorized = topic == self._peer.secret and not is_revoked
+            if self._is_desynchronized or not is_authorized:
                 self.dropped["refused subscription"] += 1
                 limits.disconnect(source_of(frame))
             else:
@@ -231,18 +242,19 @@ class BroadcastStateMachine(StateMachineBase):
                 self._has_had_subscribers = True
                 if self._access is not None and kind == _SUBSCRIBE:
                     self._subscribers[source_of(frame)] = key_of(frame)
-                socket.setsockopt(zmq.SUBSCRIBE if kind == _SUBSCRIBE else zmq.UNSUBSCRIBE, topic)
+                option = zmq.SUBSCRIBE if kind == _SUBSCRIBE else zmq.UNSUBSCRIBE
+                socket.setsockopt(option, topic)
 
     def _check_keys(self) -> None:
         """Disconnect subscribers whose key has been revoked."""
         if self._authenticator is None or self._access is None:
             return
         self._authenticator.check()
-        if self._access.roles is not self._roles:
-            self._roles = self._access.roles
+        if self._access.roles is not self._checked_roles:
+            self._checked_roles = self._access.roles
             for descriptor, key in [*self._subscribers.items()]:
                 if key not in self._access.roles:
-                    # If another subscriber has reused the descriptor, it simply reconnects.
+                    # The descriptor may belong to a newer subscriber by now. That subscriber simply reconnects.
                     limits.disconnect(descriptor)
                     del self._subscribers[descriptor]
 
@@ -257,7 +269,7 @@ class BroadcastStateMachine(StateMachineBase):
         self._term = term
         if self._is_leader:
             self._accept_subscribers(time.monotonic())
-            self._publish(None)
+            self._publish(entries=None)
 
     def tick(self, now: float) -> float | None:
         """Accept subscribers, publish a heartbeat and store the last applied index, as each becomes due.
@@ -276,8 +288,9 @@ class BroadcastStateMachine(StateMachineBase):
         if self._last_applied != self._stored_index and now >= self._store_at:
             self._store()
             self._store_at = now + _STORE_INTERVAL
-        if self._is_leader and now >= self._heartbeat_at - _HEARTBEAT_SLACK * self._heartbeat_interval:
-            self._publish(None)
+        earliest_heartbeat_at = self._heartbeat_at - _HEARTBEAT_SLACK * self._heartbeat_interval
+        if self._is_leader and now >= earliest_heartbeat_at:
+            self._publish(entries=None)
         deadlines = []
         if self._is_leader:
             deadlines.append(self._heartbeat_at)

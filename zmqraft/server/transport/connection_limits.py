@@ -3,16 +3,21 @@
 libzmq accepts connections until file descriptors are exhausted, and then files cannot be opened either. Excess
 connections are therefore evicted: unauthenticated ones first, then those that have been idle longest.
 
-libzmq also limits the size of frames but not their number, and buffers them until the message is complete. A watchdog
-thread therefore monitors the memory of the process, and evicts unauthenticated connections that inflate it.
+libzmq limits the size of a frame, but not the number of frames in a message, and it buffers all frames until the
+message is complete. A watchdog thread therefore monitors the memory of the process, and evicts unauthenticated
+connections that make it grow.
 Authenticated connections are evicted only after sending far more than the maximum message size without completing a
 message.
 
-A connection is authenticated once it has sent a complete message with the secret; see `mark_authenticated`. Clients
-that use libzmq reconnect automatically.
+A connection is authenticated once it has sent a complete message with the secret; see `mark_authenticated`. After an
+eviction, clients that use libzmq reconnect automatically.
 
-The peer's thread scans the connections, so a scan must not release the GIL for each one, as `os.listdir`, `os.fstat`
-and `socket.socket.getsockname` do. Beside a busy application thread, every release costs up to a millisecond.
+libzmq has no API for its connections. This module finds them by scanning the file descriptors of the process for
+sockets whose local address belongs to a listener (see `track_listener`).
+
+Scans also run in the peer's thread, so they must not release the GIL for each descriptor: while an application thread
+is busy, getting the GIL back takes up to a millisecond each time. `os.listdir`, `os.fstat` and
+`socket.socket.getsockname` all release the GIL, so scans use `select.poll` and `ctypes.PyDLL` instead.
 """
 
 from __future__ import annotations
@@ -45,8 +50,8 @@ with contextlib.suppress(ImportError):
 
 #: The descriptor limit to request from the system, and the maximum number of connections per process.
 _CONNECTIONS_MAX = 8192
-#: Approximate number of connections that may stay unauthenticated for longer than `_AUTH_TIMEOUT_MS`, as when all
-#: clients come to a new leader at once. Each connection uses up to 24 KB.
+#: Approximate number of connections that may stay unauthenticated for longer than `_AUTH_TIMEOUT_MS`. Any more count as
+#: a flood. Some are legitimate, as when all clients come to a new leader at once. Each connection uses up to 24 KB.
 _OVERLOAD_MIN = 512
 #: Milliseconds after which an unauthenticated connection may be evicted during a flood.
 _AUTH_TIMEOUT_MS = 100
@@ -56,20 +61,22 @@ _SAMPLE_SIZE = 64
 _OWN_STATUS = "/proc/self/status"
 #: Holds a struct sockaddr_in6 or a struct sockaddr_in.
 _AddressBuffer = ctypes.c_char * 28
-#: The fields that `_tcp_info` reads from Linux's struct tcp_info.
+#: The fields that `_tcp_info` reads from Linux's struct tcp_info, in the order of `_TcpInfo`: tcpi_last_data_sent,
+#: tcpi_last_data_recv, tcpi_bytes_received and tcpi_notsent_bytes.
 _TCP_INFO = struct.Struct("=44xI4xI72xQ8xI")
-#: Eviction penalty for unauthenticated connections. It exceeds any idle time.
+#: Added to the idle time of an unauthenticated connection. It exceeds any real idle time, so such connections are
+#: evicted first.
 _UNAUTHENTICATED_PENALTY_MS = 1 << 40
-#: Seconds of process CPU time between memory checks, so an idle process rarely wakes up for them. A fast client can
-#: consume 10 MiB or more between two checks.
+#: Seconds between memory checks. They are normally measured in CPU time of the process, so an idle process rarely wakes
+#: up. A fast client can consume 10 MiB or more between two checks.
 _WATCH_INTERVAL = 0.01
 #: Limit on the size of an incomplete message, as a multiple of the maximum message size. A factor of 1 would be
 #: too low, because data in kernel buffers counts too.
 _OVERSIZE_FACTOR = 2
 #: Seconds between updates of the baseline memory use.
 _BASELINE_INTERVAL = 1.0
-#: Minimum total bytes from unauthenticated connections before memory growth is attributed to them. An
-#: empty frame is 2 bytes on the wire and 64 bytes in memory, so this can expand to 8 MiB.
+#: Unauthenticated connections are blamed for memory growth only if they have sent at least this many bytes in total. An
+#: empty frame is 2 bytes on the wire and 64 bytes in memory, so less data cannot take more than 8 MiB.
 _HARMLESS_SIZE = 256 * 1024
 
 _Result = TypeVar("_Result")
@@ -79,7 +86,7 @@ _Address = tuple[str, int]
 
 @dataclass(eq=False)
 class _Listener:
-    """A listening TCP endpoint. ``evictions`` counts evicted connections by reason."""
+    """A listening TCP endpoint. See `track_listener` for ``evictions`` and ``on_growth``."""
 
     host: str
     port: int
@@ -88,7 +95,8 @@ class _Listener:
     on_growth: Callable[[], None]
 
     def covers(self, host: str, port: int) -> bool:
-        """Return whether a local address is this listener's. The application may use the port on another interface."""
+        """Return whether a local address belongs to this listener."""
+        # The port alone does not tell, because the application may use the same port on another interface.
         wildcard = "::" if ":" in host else "0.0.0.0"
         return port == self.port and self.host in (host, wildcard)
 
@@ -99,9 +107,9 @@ class _Authenticated:
 
     #: The routing id on the ROUTER.
     identity: bytes
-    #: The baseline for measuring an incomplete message: the total bytes that the client had sent. It is None after a
-    #: complete message, until the next `disconnect_oversized` sets it.
-    sent: int | None = None
+    #: The total bytes that the client had sent at the first `disconnect_oversized` after its last complete message, or
+    #: None until that call. All further bytes belong to an incomplete message.
+    sent_baseline: int | None = None
 
 
 class _TcpInfo(NamedTuple):
@@ -115,10 +123,12 @@ class _TcpInfo(NamedTuple):
 
 #: All listeners in the process, which may belong to several peers.
 _listeners: list[_Listener] = []
-#: Authenticated connections by descriptor and remote address. The descriptor alone would be reused too quickly.
+#: Authenticated connections by descriptor and remote address. The descriptor alone does not identify a connection,
+#: because the system reuses its number as soon as the connection is closed.
 _authenticated: dict[tuple[int, _Address | None], _Authenticated] = {}
 #: Stops the memory watchdog, which runs while there are listeners.
 _stop_watchdog = threading.Event()
+#: Protects changes of `_listeners` and `_stop_watchdog`.
 _lock = threading.Lock()
 #: A separate random generator, because the application may have seeded the global generator.
 _random = random.Random()
@@ -141,8 +151,11 @@ def track_listener(
     frame_size_max = listener.getsockopt(zmq.MAXMSGSIZE)
     assert isinstance(endpoint, bytes)
     assert isinstance(frame_size_max, int)
-    host, _, port = endpoint.rstrip(b"\0").decode().removeprefix("tcp://").rpartition(":")
-    tracked = _Listener(host.strip("[]").partition("%")[0], int(port), evictions, frame_size_max, on_growth)
+    url = endpoint.rstrip(b"\0").decode()
+    host, _, port = url.removeprefix("tcp://").rpartition(":")
+    # An IPv6 host is in brackets and may have a zone, as in "[fe80::1%eth0]".
+    host, _, _zone = host.strip("[]").partition("%")
+    tracked = _Listener(host, int(port), evictions, frame_size_max, on_growth)
     with _lock:
         _listeners.append(tracked)
         if len(_listeners) == 1:
@@ -152,7 +165,8 @@ def track_listener(
         yield
     finally:
         with _lock:
-            if tracked in _listeners:  # not in a forked process
+            # In a forked child, `_close_inherited` has already emptied the list.
+            if tracked in _listeners:
                 _listeners.remove(tracked)
             if not _listeners:
                 _stop_watchdog.set()
@@ -172,10 +186,11 @@ def is_authenticated(descriptor: int) -> bool:
 def _close_inherited() -> None:
     """Close the inherited listeners and connections of peers in a forked child.
 
-    Otherwise they would outlive the peer: it could not bind again, and other peers would not detect that it stopped.
+    The child's copies would keep these sockets open after a peer has stopped. That peer could then not bind its port
+    again, and the other peers would not detect that it has stopped.
     """
     global _lock
-    _lock = threading.Lock()  # another thread may have held the old lock
+    _lock = threading.Lock()  # Another thread may have held the old lock at the time of the fork.
     if not _listeners:
         return
     for descriptor in _descriptors():
@@ -193,19 +208,22 @@ def _libc() -> ctypes.CDLL:
 
 @functools.cache
 def _libc_with_gil() -> ctypes.PyDLL:
+    """Return the C library, loaded so that its functions do not release the GIL."""
     return ctypes.PyDLL(None)
 
 
 def _address(query: Callable[..., int], descriptor: int) -> _Address | None:
     """Call getsockname or getpeername. Return None if that fails, or if the descriptor is not an IP socket."""
     buffer = _AddressBuffer()
-    if query(descriptor, buffer, ctypes.byref(ctypes.c_uint32(len(buffer)))) != 0:
+    buffer_size = ctypes.c_uint32(len(buffer))
+    if query(descriptor, buffer, ctypes.byref(buffer_size)) != 0:
         return None
     data = buffer.raw
     # On Linux, a sockaddr starts with a 16-bit family. On macOS and BSD, a length byte precedes an 8-bit family.
     family = int.from_bytes(data[:2], sys.byteorder) if sys.platform == "linux" else data[1]
     if family not in (socket.AF_INET, socket.AF_INET6):
         return None
+    # The port follows in network byte order, and then the host. IPv6 has 4 bytes of flow information between them.
     host = data[4:8] if family == socket.AF_INET else data[8:24]
     port = int.from_bytes(data[2:4])
     return socket.inet_ntop(family, host), port
@@ -230,11 +248,11 @@ def _with_peer_socket(descriptor: int, action: Callable[[socket.socket, _Listene
     if listener is None:
         return None
     with contextlib.suppress(OSError):
-        # Wrapping must not change the descriptor's mode. After `socket.setdefaulttimeout`, Python would set the mode,
-        # unless SOCK_NONBLOCK tells it that the socket is non-blocking already. An explicit family and type also keep
-        # Python from querying them.
+        # Wrap libzmq's descriptor in a Python socket, without changing its blocking mode. If the application has called
+        # `socket.setdefaulttimeout`, Python sets that mode, unless SOCK_NONBLOCK says that the socket is non-blocking
+        # already. The family may be wrong, and is given only to keep Python from querying it.
         kind = socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0)
-        borrowed = socket.socket(socket.AF_INET6, kind, 0, descriptor)
+        borrowed = socket.socket(socket.AF_INET6, kind, proto=0, fileno=descriptor)
         try:
             if borrowed.getsockopt(socket.SOL_SOCKET, socket.SO_TYPE) == socket.SOCK_STREAM:
                 return action(borrowed, listener)
@@ -245,7 +263,7 @@ def _with_peer_socket(descriptor: int, action: Callable[[socket.socket, _Listene
 
 def _with_connection(descriptor: int, action: Callable[[socket.socket, _Listener], _Result]) -> _Result | None:
     """Call ``action`` if the descriptor is an open connection that a peer accepted. Otherwise return None."""
-    # A listening socket has no remote address. Shutting it down would make libzmq abort the process.
+    # Skip listening sockets, which have no remote address. If ``action`` shut one down, libzmq would abort the process.
     if _remote_address(descriptor) is None:
         return None
     return _with_peer_socket(descriptor, action)
@@ -261,29 +279,34 @@ def disconnect(descriptor: int, reason: str = "") -> None:
         # would release the application's POSIX locks on that file.
         return
     try:
-        # libzmq closes its descriptor as soon as the connection ends, and the number can then be reused.
+        # Work on a duplicate. libzmq closes its own descriptor as soon as the connection ends, and the number can then
+        # be reused for something else.
         duplicate = os.dup(descriptor)
     except OSError:  # Descriptors are exhausted.
         duplicate = descriptor
+    has_duplicate = duplicate != descriptor
 
     def reset(connection: socket.socket, listener: _Listener) -> None:
-        # Without a reset, a client that is blocked on a full send window would not notice the shutdown.
+        # Lingering for 0 seconds makes the kernel send a TCP reset. A client that is blocked on a full send window
+        # would not notice an orderly shutdown.
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         connection.shutdown(socket.SHUT_RDWR)
         if reason:
             listener.evictions[reason] += 1
-        # If libzmq read this data, it could expand a hundredfold in memory. Drain it only if `os.dup` succeeded,
-        # because libzmq's own descriptor may be closed and reused meanwhile.
-        while duplicate != descriptor and connection.recv(1 << 20, socket.MSG_DONTWAIT | socket.MSG_TRUNC):
-            pass
+        # Discard the unread data, which could expand a hundredfold in memory if libzmq read it. That is safe only on a
+        # duplicate: after the shutdown, libzmq may close its own descriptor, and the data would then be taken from
+        # whichever socket gets that number next.
+        if has_duplicate:
+            while connection.recv(1 << 20, socket.MSG_DONTWAIT | socket.MSG_TRUNC):
+                pass
 
     _with_connection(duplicate, reset)
-    if duplicate != descriptor:
+    if has_duplicate:
         os.close(duplicate)
 
 
 def _clients() -> Iterator[tuple[int, _Authenticated]]:
-    """Yield ``(descriptor, client)`` for each authenticated connection."""
+    """Yield ``(descriptor, client)`` for each authenticated connection that is still open."""
     for (descriptor, remote), client in _authenticated.copy().items():
         if _remote_address(descriptor) == remote:
             yield descriptor, client
@@ -297,10 +320,12 @@ def disconnect_clients(identities: set[bytes]) -> None:
 
 
 def disconnect_oversized(evictions: Counter[str]) -> None:
-    """Evict connections that have sent over `_OVERSIZE_FACTOR` times the maximum message size without completing one.
+    """Evict connections that have sent over `_OVERSIZE_FACTOR` times the maximum message size in an incomplete message.
 
-    Affects only the listener identified by ``evictions``. Before each call, read all of its complete messages, and call
-    `mark_authenticated` for every connection that has delivered one since the previous call.
+    Affects only the authenticated connections of the listener that was tracked with the counter ``evictions``.
+
+    Before each call, read all complete messages from that listener. Then call `mark_authenticated` for every connection
+    that has delivered a message since the previous call, which restarts the count of that connection's bytes.
     """
 
     def size(connection: socket.socket, listener: _Listener) -> int | None:
@@ -313,9 +338,9 @@ def disconnect_oversized(evictions: Counter[str]) -> None:
         sent = _with_peer_socket(descriptor, size)
         if sent is None:
             continue
-        if client.sent is None:
-            client.sent = sent
-        elif sent - client.sent > size_max:
+        if client.sent_baseline is None:
+            client.sent_baseline = sent
+        elif sent - client.sent_baseline > size_max:
             disconnect(descriptor, "oversized message")
 
 
@@ -325,14 +350,18 @@ def connected_hosts(evictions: Counter[str]) -> Counter[str]:
     Each listener has its own ``evictions`` counter, so that object identifies the listener.
     """
 
-    def host(connection: socket.socket, listener: _Listener) -> str | None:
+    def host_of(connection: socket.socket, listener: _Listener) -> str | None:
         if listener.evictions is not evictions:
             return None
         remote = _remote_address(connection.fileno())
-        return None if remote is None else remote[0]
+        if remote is None:
+            return None
+        remote_host, _port = remote
+        return remote_host
 
     with contextlib.suppress(OSError):
-        return Counter(filter(None, (_with_peer_socket(descriptor, host) for descriptor in _open_descriptors())))
+        hosts = [_with_peer_socket(descriptor, host_of) for descriptor in _open_descriptors()]
+        return Counter(host for host in hosts if host is not None)
     return Counter()
 
 
@@ -341,11 +370,16 @@ def _open_descriptors() -> list[int]:
     if sys.platform != "linux":
         return [*map(int, os.listdir("/dev/fd"))]
     with open(_OWN_STATUS, "rb", buffering=0) as status:
-        table_size = int(status.read().partition(b"\nFDSize:")[2].split()[0])
-    candidates = range(min(table_size, resource.getrlimit(resource.RLIMIT_NOFILE)[0]))
+        _, _, after_label = status.read().partition(b"\nFDSize:")
+    # FDSize is the size of the process's descriptor table, so every open descriptor is lower.
+    table_size = int(after_label.split()[0])
+    soft_limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    candidates = range(min(table_size, soft_limit))
+    # One poll tests all candidates: it reports POLLNVAL for a closed descriptor, even if no events are requested.
     poller = select.poll()
+    no_events = 0
     for descriptor in candidates:
-        poller.register(descriptor, 0)
+        poller.register(descriptor, no_events)
     closed = {descriptor for descriptor, events in poller.poll(0) if events & select.POLLNVAL}
     return [descriptor for descriptor in candidates if descriptor not in closed]
 
@@ -355,7 +389,8 @@ def _descriptors() -> Iterable[int]:
     try:
         return _open_descriptors()
     except OSError:
-        return range(resource.getrlimit(resource.RLIMIT_NOFILE)[0])
+        soft_limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        return range(soft_limit)
 
 
 def _evict(score: Callable[[socket.socket, _Listener], int], reason: str) -> bool:
@@ -363,7 +398,7 @@ def _evict(score: Callable[[socket.socket, _Listener], int], reason: str) -> boo
     ranked = []
     for descriptor in _descriptors():
         value = _with_connection(descriptor, score)
-        # None is not a peer's connection, and 0 is a connection to keep.
+        # The value is None if the descriptor is not a peer's connection, and 0 if the connection must be kept.
         if value:
             ranked.append((value, descriptor))
     ranked.sort()
@@ -376,12 +411,14 @@ def _evict_idle() -> bool:
     return _evict(_idle_score, "too many connections")
 
 
+# Code that cannot open a file or socket for lack of descriptors calls the reclaimers, and then tries again.
 reclaimers.append(_evict_idle)
 
 
 def _idle_score(connection: socket.socket, listener: _Listener) -> int:
     """Return the idle time in milliseconds, plus the penalty if the connection is unauthenticated."""
     info = _tcp_info(connection)
+    # Add 1, because a score of 0 would exempt the connection from eviction.
     score = 1 + min(info.since_send_ms, info.since_receive_ms)
     if not is_authenticated(connection.fileno()):
         score += _UNAUTHENTICATED_PENALTY_MS
@@ -389,6 +426,7 @@ def _idle_score(connection: socket.socket, listener: _Listener) -> int:
 
 
 def _stall_score(connection: socket.socket, listener: _Listener) -> int:
+    """Return 0 if all data has been sent. Otherwise, return a positive score that grows the longer nothing is sent."""
     info = _tcp_info(connection)
     if not info.unsent_size:
         return 0
@@ -402,7 +440,8 @@ def _received_size(connection: socket.socket, listener: _Listener) -> int:
 def _tcp_info(connection: socket.socket) -> _TcpInfo:
     if not hasattr(socket, "TCP_INFO"):  # Not Linux: treat all connections alike.
         return _TcpInfo(since_send_ms=0, since_receive_ms=0, received_size=0, unsent_size=1)
-    return _TcpInfo(*_TCP_INFO.unpack(connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)))
+    data = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+    return _TcpInfo(*_TCP_INFO.unpack(data))
 
 
 def disconnect_stalled() -> None:
@@ -412,24 +451,30 @@ def disconnect_stalled() -> None:
 
 def _sleep_cpu_time(seconds: float) -> None:
     """Sleep for ``seconds`` of process CPU time. Linux only."""
-    duration = (ctypes.c_long * 2)(0, int(seconds * 1e9))
-    if _libc().clock_nanosleep(time.CLOCK_PROCESS_CPUTIME_ID, 0, duration, None) != 0:
+    # A struct timespec has whole seconds and nanoseconds. Only the latter are set, so ``seconds`` must be below 1.
+    timespec = (ctypes.c_long * 2)(0, int(seconds * 1e9))
+    no_flags = 0
+    if _libc().clock_nanosleep(time.CLOCK_PROCESS_CPUTIME_ID, no_flags, timespec, None) != 0:
         time.sleep(seconds)  # Some sandboxes do not support this clock.
 
 
 def _frame_size_max() -> int:
+    """Return the largest frame size limit of any listener. For a peer's ROUTER, that is the maximum message size."""
+    # Iterate over a copy, because other threads may change the list.
     return max((listener.frame_size_max for listener in [*_listeners]), default=0)
 
 
 def _watch_memory(stop: threading.Event) -> None:
     """Evict unauthenticated connections while they inflate the memory of the process.
 
-    The allowance is three messages of maximum size. The memory cost of a message depends on its framing, which only
-    libzmq sees. So the resident size of the whole process is compared with a baseline, taken while unauthenticated
-    connections had sent almost nothing.
+    The memory that a connection uses cannot be measured, because it depends on the framing, which only libzmq sees. So
+    the watchdog compares the resident size of the whole process with a baseline, which it updates only while the
+    unauthenticated connections have sent almost nothing. If the process grows by more than three messages of maximum
+    size, the unauthenticated connection that has sent the most is evicted.
     """
     # Start without a baseline: clients may have sent a lot before the first check.
     baseline = math.inf
+    # The lowest size since the listeners' ``on_growth`` was last called.
     notified_size = math.inf
     next_update = 0.0
     has_evicted = False
@@ -441,8 +486,7 @@ def _watch_memory(stop: threading.Event) -> None:
     with statm:
         while not stop.is_set():
             wait(_WATCH_INTERVAL)
-            _, resident, shared, *_ = map(int, os.pread(statm.fileno(), 200, 0).split())
-            size = (resident - shared) * resource.getpagesize()
+            size = _private_memory_size(statm.fileno())
             baseline = min(baseline, size)
             notified_size = min(notified_size, size)
             frame_size_max = _frame_size_max()
@@ -460,10 +504,12 @@ def _watch_memory(stop: threading.Event) -> None:
             sent = _sent_unauthenticated()
             if sum(sent.values()) >= _HARMLESS_SIZE:
                 if has_grown:
-                    disconnect(max(sent, key=sent.__getitem__), "oversized message")
+                    largest_sender = max(sent, key=sent.__getitem__)
+                    disconnect(largest_sender, "oversized message")
                     has_evicted = True
             elif has_evicted:
-                # malloc retains freed memory, which the next attacker could fill without raising the resident size.
+                # Return the freed memory to the system before the next baseline is taken. If malloc retained it, the
+                # next attacker could fill that memory without raising the resident size.
                 if (trim := getattr(_libc(), "malloc_trim", None)) is not None:
                     trim(0)
                 has_evicted = False
@@ -471,10 +517,18 @@ def _watch_memory(stop: threading.Event) -> None:
                 baseline = size
 
 
+def _private_memory_size(statm_descriptor: int) -> int:
+    """Return the resident bytes of this process, without shared pages, from an open ``/proc/self/statm``."""
+    line = os.pread(statm_descriptor, 200, 0)  # At most 200 bytes, from the start of the file.
+    _total_pages, resident_pages, shared_pages, *_ = map(int, line.split())
+    return (resident_pages - shared_pages) * resource.getpagesize()
+
+
 def _sent_unauthenticated() -> dict[int, int]:
     """Return the bytes received per unauthenticated descriptor, and prune closed connections from `_authenticated`."""
     sent = {}
-    # Copy the keys first: another thread may add connections during the scan.
+    # Assume that every known connection is closed, until the scan finds it. The keys are copied first, so that a
+    # connection that another thread adds during the scan is not pruned.
     closed = {*_authenticated.copy()}
     for descriptor in _descriptors():
         if (remote := _remote_address(descriptor)) is not None:
@@ -503,16 +557,20 @@ def limit_connections() -> bool:
     if len(descriptors) <= _OVERLOAD_MIN:
         return False
     sample = _random.sample(descriptors, min(_SAMPLE_SIZE, len(descriptors)))
-    scores = {descriptor: score for descriptor in sample if (score := _with_connection(descriptor, _idle_score))}
-    # Extrapolate from the sample, because most descriptors may belong to the application.
-    count = len(descriptors) * len(scores) / len(sample)
-    if count > _CONNECTIONS_MAX:
+    scores = {}
+    for descriptor in sample:
+        score = _with_connection(descriptor, _idle_score)
+        if score is not None:
+            scores[descriptor] = score
+    # Estimate the number of connections from the sample, because most descriptors may belong to the application.
+    connection_count = len(descriptors) * len(scores) / len(sample)
+    if connection_count > _CONNECTIONS_MAX:
         _evict_idle()
-    # An unauthenticated connection scores the penalty plus a time in milliseconds, so these have timed out.
-    expired = [
-        descriptor for descriptor, score in scores.items() if score > _UNAUTHENTICATED_PENALTY_MS + _AUTH_TIMEOUT_MS
-    ]
-    if len(descriptors) * len(expired) / len(sample) <= _OVERLOAD_MIN:
+    # Only an unauthenticated connection that has been idle for longer than the timeout can exceed this score.
+    timeout_score = _UNAUTHENTICATED_PENALTY_MS + _AUTH_TIMEOUT_MS
+    expired = [descriptor for descriptor, score in scores.items() if score > timeout_score]
+    expired_count = len(descriptors) * len(expired) / len(sample)
+    if expired_count <= _OVERLOAD_MIN:
         return False
     for descriptor in expired:
         disconnect(descriptor, "too many connections")

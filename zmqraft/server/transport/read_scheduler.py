@@ -1,4 +1,8 @@
-"""Schedules the reads of clients with keys in the peer's thread, so that they delay neither writes nor heartbeats."""
+"""Schedules clients' read requests, so that they delay neither writes nor heartbeats.
+
+These reads run in the peer's thread, between its other work. Each client is identified by its public *key*, and each
+key has a *budget* of time for its reads; see `ReadBudget`. Requests on connections without a key are not scheduled.
+"""
 
 from __future__ import annotations
 
@@ -15,21 +19,23 @@ from zmqraft.server.engine.engine import Engine
 
 #: Maximum number of waiting requests per key.
 _COUNT_MAX: Final = 8192
-#: Maximum total bytes of those requests per key.
+#: Maximum total bytes of the waiting requests per key.
 _SIZE_MAX: Final = 32 * 1024 * 1024
 #: The bytes of memory that a frame takes besides its contents.
 _FRAME_OVERHEAD: Final = 48
-#: Seconds after which an iteration starts no more reads.
+#: Seconds after which one call of `ReadScheduler.serve` starts no more reads.
 _SLICE_SECONDS: Final = 0.005
+#: Stands for the key of a writer whose key is not known, in `Engine.written_at`.
+_UNKNOWN_WRITER: Final = ""
 
 
 class ReadScheduler:
-    """The requests that wait for their turn. Keys take turns, regardless of how many connections they have.
+    """A queue of read requests. The keys take turns, regardless of how many connections each key has.
 
     Args:
-        engine: The peer.
-        identify: Returns the current holder of a key, or None if it is revoked.
-        handle: Passes a request to the engine, with the time and its sender.
+        engine: The engine that answers the requests.
+        identify: Returns the name and role that a key has now, or None if the key has been revoked.
+        handle: Passes a request to the engine, given its frames, the current time and its sender.
         now: Returns the monotonic time in seconds.
     """
 
@@ -49,16 +55,20 @@ class ReadScheduler:
         self._queue = FairQueue[tuple[str, Sequence[bytes], int]](self._budget)
         # The total size of the waiting requests, by key.
         self._sizes = Counter[str]()
+        # The log's last index at the previous `serve`. A change shows that some client has written.
         self._last_index = engine.log.last_index
-        #: When `serve` is due.
+        #: The monotonic time at which to call `serve`, or math.inf if no request is waiting.
         self.deadline = math.inf
 
     def add(self, key: str, frames: Sequence[bytes]) -> None:
         """Queue a request, or drop it if its key has too many."""
-        if len(self._queue.by_key.get(key, ())) >= _COUNT_MAX or self._sizes[key] >= _SIZE_MAX:
+        waiting = self._queue.by_key.get(key, ())
+        if len(waiting) >= _COUNT_MAX or self._sizes[key] >= _SIZE_MAX:
             self._engine.dropped["too many waiting reads"] += 1
-            # Even dropping takes time, so the connection is closed if this continues.
-            self._engine.malformed[frames[0]] += 1
+            # Even dropping a request takes time. So count it as malformed: `PeerSockets` disconnects a client that
+            # sends too many malformed messages.
+            routing_id = frames[0]
+            self._engine.malformed[routing_id] += 1
             return
         size = sum(map(len, frames)) + len(frames) * _FRAME_OVERHEAD
         self._queue.put(key, (key, frames, size))
@@ -71,11 +81,16 @@ class ReadScheduler:
         budget = self._budget
         now = self._now()
         if self._last_index != engine.log.last_index and engine.open_commands is None:
-            # Only the leader of replicated objects knows whose writes these are.
-            engine.written_at[""] = now
+            # Reads are limited only while other clients write, so the budget must learn of the new entries. The leader
+            # of replicated objects, which has a queue of commands, records each writer's key itself. Any other peer
+            # does not know who wrote.
+            engine.written_at[_UNKNOWN_WRITER] = now
         self._last_index = engine.log.last_index
         end = now + _SLICE_SECONDS
-        while now < end and (request := self._queue.take(now)) is not None:
+        while now < end:
+            request = self._queue.take(now)
+            if request is None:
+                break
             key, frames, size = request
             self._sizes[key] -= size
             caller = self._identify(key)
@@ -83,13 +98,17 @@ class ReadScheduler:
                 engine.dropped["not allowed"] += 1
                 continue
             started_at = now
-            pending_size = engine.unread.pending_size
+            pending_size_before = engine.unread.pending_size
             self._handle(frames, now, caller)
-            if REQUEST_ENTRIES in frames[2:3]:
-                engine.clients.streams.report_deferred((frames[0], frames[1]), partial(self._charge_deferred, caller))
+            # The frames begin with the routing id, the message id and the message type.
+            if len(frames) > 2 and frames[2] == REQUEST_ENTRIES:
+                # This request opens a stream, which may send some of its replies later. Charge for those replies too.
+                route = (frames[0], frames[1])
+                engine.clients.streams.report_deferred(route, partial(self._charge_deferred, caller))
             now = self._now()
-            reply_size = engine.unread.pending_size - pending_size
-            budget.charge(caller, now - started_at + transfer_seconds(size + reply_size), now)
+            reply_size = engine.unread.pending_size - pending_size_before
+            cost_seconds = now - started_at + transfer_seconds(size + reply_size)
+            budget.charge(caller, cost_seconds, now)
         self.deadline = self._queue.ready_at()
 
     def _charge_deferred(self, caller: Caller, size: int) -> None:

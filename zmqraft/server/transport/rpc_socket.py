@@ -1,7 +1,7 @@
-"""The link to one other peer (docs/protocol.md, "Peer RPCs").
+"""A *link*: the outgoing connection over which this peer sends its RPCs to one other peer.
 
-Sending never blocks: a message that cannot be sent immediately is dropped or queued. The engine tracks the requests in
-flight and retransmits them.
+See docs/protocol.md, "Peer RPCs". Sending never blocks: a message that cannot be sent immediately is dropped or queued.
+Dropping is safe, because the engine tracks the requests in flight and retransmits them.
 """
 
 from __future__ import annotations
@@ -24,9 +24,10 @@ from zmqraft.server.engine.peers.remote_peer import Message
 
 logger = get_logger(__name__)
 
-#: Maximum frame size of a response, in bytes. Members receive only a few integers, but learners receive entries and the
-#: request ids of a snapshot.
+#: Maximum frame size of a response to a member, in bytes. Such responses contain only a few integers.
 _REPLY_SIZE_MAX = 65536
+#: Maximum frame size of a response to a learner, in bytes. A learner is not a member yet, and fetches the log itself,
+#: so its responses contain entries and the request ids of a snapshot.
 _LEARNER_REPLY_SIZE_MAX = 1 << 30
 #: Maximum number of queued outgoing messages. The oldest are dropped first.
 _PENDING_MAX = 8
@@ -55,9 +56,10 @@ class ZmqRpcSocket(OutgoingConnection):
         watcher: Notified when a socket is opened or closed, so that it can update its poller.
     """
 
-    # A failover waits for the first attempt to reconnect; see `take_refusal`.
+    # Reconnect almost at once. A refused attempt shows that the other peer's process has ended (see `take_refusal`), so
+    # this delay adds to the time of a failover.
     _backoff_min_s = 0.002
-    # A longer backoff would let a flapping connection cause an election timeout.
+    # Keep the backoff after a lost connection short, so that a flapping connection does not cause an election timeout.
     _disconnect_backoff_max_s = 0.04
 
     def __init__(
@@ -78,13 +80,15 @@ class ZmqRpcSocket(OutgoingConnection):
         self._pending: deque[Message] = deque(maxlen=_PENDING_MAX)
         # The socket, while it is connected.
         self._connected_socket: zmq.Socket[bytes] | None = None
+        # The monotonic time since which the link has been disconnected, or math.inf while it is connected.
         self._down_since = math.inf
-        # Send time of the oldest request since the last response.
+        # Send time of the oldest request since the last response, or math.inf if there is no such request.
         self._unanswered_since = math.inf
         # Send time of the latest request.
         self._sent_at = -math.inf
+        # The failures that have been logged since the last response.
         self._reported: set[Failure] = set()
-        # The value of `established` at the last refusal.
+        # The number of successful handshakes (`established`) when `take_refusal` last returned True.
         self._refused_after = 0
 
     def _open_socket(self, address: str) -> None:
@@ -114,6 +118,7 @@ class ZmqRpcSocket(OutgoingConnection):
                 self._report(self.failure)
         if self.state is not ConnectionState.WAITING or self.socket is None:
             return None
+        # The state is WAITING but the socket is still open, so its connection has just ended.
         responses = self.receive()
         self._pending.clear()
         self._close_socket()
@@ -122,7 +127,8 @@ class ZmqRpcSocket(OutgoingConnection):
     def take_refusal(self) -> bool:
         """Return True, once per lost connection, if an attempt to reconnect was refused.
 
-        A reset alone says nothing about the other peer. If nothing listens on its port either, its process has ended.
+        A lost connection alone does not show that the other peer is down. But if a new connection is refused too, then
+        nothing listens on the port, so the peer's process has ended.
         """
         if self.failure is not Failure.REFUSED or self._refused_after == self.established:
             return False
@@ -148,18 +154,24 @@ class ZmqRpcSocket(OutgoingConnection):
         """
         if not self._pending and self._send(frames, entries):
             return True
-        if keep or (self._connected_socket is None and not self._pending):
+        is_first_before_connect = self._connected_socket is None and not self._pending
+        if keep or is_first_before_connect:
             self._pending.append((list(frames), entries))
         return False
 
     def _send(self, frames: Sequence[bytes], entries: EntryBatch | None) -> bool:
         if self._connected_socket is None or not send_message(self._connected_socket, frames, entries):
             return False
-        if len(frames[1]) == 1:  # Extensions have longer types, and zmq-raft peers do not respond to them.
+        # Expect a response only to the RPCs of zmq-raft, whose types are one byte long. The types of zmqraft's
+        # extensions are longer, and a zmq-raft peer does not respond to them.
+        message_type = frames[1]
+        if len(message_type) == 1:
             now = time.monotonic()
-            # Restart the timer after a long gap: the last request may have needed no response, or this process was
-            # suspended.
-            if now < self._unanswered_since or now > self._sent_at + _REPORT_AFTER_S:
+            is_first_unanswered = now < self._unanswered_since
+            # Silence during a long gap between requests proves nothing: the last request may have needed no response,
+            # or this process may have been suspended.
+            follows_long_gap = now > self._sent_at + _REPORT_AFTER_S
+            if is_first_unanswered or follows_long_gap:
                 self._unanswered_since = now
             elif now > self._unanswered_since + _REPORT_AFTER_S:
                 self._report(Failure.NO_RESPONSE)
@@ -228,13 +240,14 @@ class ZmqRpcSocket(OutgoingConnection):
         if self.socket is None or self.address is None:
             return
         if self.state is ConnectionState.CONNECTED:
-            # The wrong process may be listening at this address.
+            # Try the host's other addresses first, because the wrong process may be listening at this one.
             self.endpoint.demote(self.address)
             self._close_socket()
             self.state = ConnectionState.WAITING
             self.deadline = self._started_at + _RESET_INTERVAL_MIN_S
         elif now > self._started_at + _STALLED_S:
-            # Time out now, or periodic resets would keep the link from ever trying the next address.
+            # Count the stalled attempt as failed, so that the link moves on to the next address. If each reset merely
+            # restarted the attempt, periodic resets would keep it from ever timing out.
             self._time_out(now)
         else:
             self._attempt(self.address, now)

@@ -1,4 +1,13 @@
-"""Socket management and polling for a peer: its ROUTER and one link (DEALER connection) per remote peer."""
+"""Socket management and polling for a peer.
+
+A peer receives the requests of clients and other peers on one ROUTER socket. It sends its own requests over *links*:
+one DEALER connection per remote peer (see `ZmqRpcSocket`). A request on the ROUTER begins with three frames: the
+routing id of its connection, the message id and the message type.
+
+The peer's thread runs in *iterations*, each of which polls the sockets once and passes the messages to the `Engine`.
+While nothing unusual happens, the compiled *commit loop* runs the iterations instead, on the same sockets. It returns
+control to the Python code whenever there is something that it cannot handle.
+"""
 
 from __future__ import annotations
 
@@ -54,16 +63,18 @@ _KEYS_INTERVAL = 1.0
 _REVOKED_GRACE = 3.0
 #: Entries per batch at which the I/O threads switch to SCHED_BATCH, trading latency for throughput.
 _BUSY_ENTRIES_MIN = 32
+#: The callers of any number of requests, for a peer without keys.
 _ALL_ANONYMOUS = itertools.repeat(ANONYMOUS)
 
 
 class IoThreads:
     """Keeps libzmq's I/O threads from preempting a busy peer, by switching them to SCHED_BATCH.
 
-    Preemption costs two context switches per small batch of replies. Under light load the threads keep the default
-    policy, because clients wait for each message.
+    Under the default scheduling policy, an I/O thread preempts the peer for every small batch of replies, which costs
+    two context switches. Under light load the threads keep the default policy, because latency matters more then.
 
-    Create it before the context opens its first socket, or the thread names lack the prefix that identifies them.
+    Create this object before the context opens its first socket. It finds the threads by a prefix in their names, and
+    libzmq names the threads when it starts them for that socket.
     """
 
     _numbers = itertools.count(1)
@@ -77,11 +88,12 @@ class IoThreads:
     def ids(self) -> list[int]:
         """The thread ids, once the threads are running. Empty except on Linux."""
         thread_ids = []
-        for name in Path("/proc/self/task").glob("*/comm"):
+        # Each thread's name is in the file /proc/self/task/THREAD_ID/comm.
+        for name_file in Path("/proc/self/task").glob("*/comm"):
             # An unrelated thread may exit during the scan.
             with contextlib.suppress(OSError):
-                if name.read_text().startswith(f"{self._prefix}/"):
-                    thread_ids.append(int(name.parent.name))
+                if name_file.read_text().startswith(f"{self._prefix}/"):
+                    thread_ids.append(int(name_file.parent.name))
         return thread_ids
 
     def update_policy(self, entry_count: int) -> None:
@@ -90,10 +102,12 @@ class IoThreads:
         if is_busy is self._is_busy or not hasattr(os, "SCHED_BATCH"):
             return
         self._is_busy = is_busy
+        policy = os.SCHED_BATCH if is_busy else os.SCHED_OTHER
         for thread_id in self.ids:
             with contextlib.suppress(OSError):
+                # Leave a thread alone if somebody has given it another policy.
                 if os.sched_getscheduler(thread_id) in (os.SCHED_OTHER, os.SCHED_BATCH):
-                    os.sched_setscheduler(thread_id, os.SCHED_BATCH if is_busy else os.SCHED_OTHER, os.sched_param(0))
+                    os.sched_setscheduler(thread_id, policy, os.sched_param(0))
 
 
 class PeerSockets:
@@ -103,7 +117,7 @@ class PeerSockets:
 
     Args:
         engine: Receives the messages.
-        queues: Ends `receive`, or the wait of the commit loop.
+        queues: The wake-up signal of the engine's queues. It interrupts the poll in `receive` or in the commit loop.
         on_wake: Called by `receive` after a `wake`.
         leader_count_max: The number of messages that a leader reads from the ROUTER per iteration.
     """
@@ -121,25 +135,28 @@ class PeerSockets:
         self._wakeup = Wakeup()
         #: Makes `receive` call ``on_wake`` and return.
         self.wake = self._wakeup.set
+        # The commit loop's `SocketIo`, or None if the commit loop is not used.
         self._loop_io: Any = None
         # The roles by public key, or None if connections are not authenticated.
         self._access = None
         if settings.keys is not None:
             self._access = Access(settings.keys, allow_plaintext=settings.plain_url is not None)
         self.update_keys()
-        # Only now, because nothing would close these descriptors after an error above.
+        # `fileno` opens the descriptors. Call it after the steps that can fail, because nothing would close the
+        # descriptors if this constructor raised an error.
         self._queues_fd = queues.fileno()
         self._wakeup_fd = self._wakeup.fileno()
         if self._access is not None:
-            # The commit loop has a copy of the roles, so it must leave.
+            # The commit loop works on a copy of the roles. Interrupt it when they change, so that it takes a new copy.
             self._access.on_change = self.wake
         self._message_size_max = settings.message_size_max
         self._reads = ReadScheduler(engine, self.identify, self._serve_read, time.monotonic)
         #: Milliseconds that closing the ROUTER waits for unsent replies.
         self.linger_ms = 0
         self._authenticator: ZapAuthenticator | None = None
+        #: The links, by the id of the remote peer.
         self.links: dict[str, ZmqRpcSocket] = {}
-        #: The earliest deadline of any link.
+        #: The monotonic time at which the links next need maintenance. -math.inf means at once, and math.inf never.
         self.link_deadline = math.inf
         self._poller = zmq.Poller()
         # Set when memory use has grown, possibly because a client is sending an oversized message.
@@ -165,7 +182,7 @@ class PeerSockets:
         self.router = router
         stack.callback(lambda: router.close(self.linger_ms))
         stack.callback(self._close_links)
-        # This limits the frame size. `RequestReader` limits the total message size.
+        # Despite its name, MAXMSGSIZE limits each frame. `RequestReader` limits the total message size.
         router.setsockopt(zmq.MAXMSGSIZE, self._message_size_max)
         router.sndhwm = _ROUTER_SNDHWM
         set_options(router, DEAD_CONNECTION_TIMEOUTS)
@@ -204,12 +221,14 @@ class PeerSockets:
 
     @property
     def is_steady(self) -> bool:
-        """Whether messages need no other checks than those of the commit loop."""
-        return not self._must_check_sizes and max(self._engine.malformed.values(), default=0) < _MALFORMED_MAX
+        """Whether the commit loop may run. It cannot check message sizes, or drop a flood of malformed messages."""
+        if self._must_check_sizes:
+            return False
+        return max(self._engine.malformed.values(), default=0) < _MALFORMED_MAX
 
     @property
     def has_waiting_reads(self) -> bool:
-        """Whether the reads of some key wait for its budget, so that the commit loop must not let others pass."""
+        """Whether the `ReadScheduler` has queued reads. If so, the commit loop must not serve newer reads first."""
         return self._reads.deadline < math.inf
 
     @property
@@ -223,7 +242,7 @@ class PeerSockets:
         return None if self._access is None else self._access.roles
 
     def identify(self, key: str) -> Caller | None:
-        """See `Platform.identify`."""
+        """Return the name and role that a public key has now, or None if the key is not authorized."""
         return ANONYMOUS if self._access is None else self._access.identify(key)
 
     # --- receiving --------------------------------------------------------------------------------------------------
@@ -235,7 +254,8 @@ class PeerSockets:
         started_at = time.monotonic()
         deadline = min(deadline, self.link_deadline)
         if io is not None and io.has_left:
-            # The commit loop has already waited, and may have read a message that it could not handle.
+            # The commit loop has just returned. It has already waited in its own poll, so do not wait again. It may
+            # also have read a reply that it could not handle.
             deadline = -math.inf
             reply = io.unhandled_reply
             io.has_left = False
@@ -243,7 +263,9 @@ class PeerSockets:
             if reply is not None:
                 peer_id, frames = reply
                 engine.receive_reply(peer_id, frames, started_at)
-        wait_ms = min(math.ceil(max(deadline - started_at, 0.0) * 1000), _POLL_MS_MAX) if deadline > 0 else 0
+        wait_ms = 0
+        if deadline > started_at:
+            wait_ms = min(math.ceil((deadline - started_at) * 1000), _POLL_MS_MAX)
         readable = dict(self._poller.poll(wait_ms))
         if self._queues_fd in readable:
             self._queues.clear()
@@ -252,20 +274,26 @@ class PeerSockets:
             self._on_wake()
         for peer_id, link in self.links.items():
             if link.socket in readable:
-                if link.has_pending and link.flush():
-                    self._update_poll_events(link)
+                if link.has_pending:
+                    is_flushed = link.flush()
+                    if is_flushed:
+                        self._update_poll_events(link)
                 for frames in link.receive():
                     engine.receive_reply(peer_id, frames, time.monotonic())
             if link.monitor_fd in readable:
+                # libzmq has reported an event of this connection, such as a completed handshake or a disconnect.
                 self.link_deadline = -math.inf
-        if self.link_deadline < math.inf and (now := time.monotonic()) >= self.link_deadline:
-            self._maintain_links(now, started_at)
+        if self.link_deadline < math.inf:
+            now = time.monotonic()
+            if now >= self.link_deadline:
+                self._maintain_links(now, started_at)
+        # The reader may hold frames that the commit loop has taken from the ROUTER but not handled.
         if self.router in readable or self._must_check_sizes or engine.clients.reader.held_count:
             self._drain_router()
         if self._reads.deadline <= time.monotonic():
             self._reads.serve()
 
-    def _drain_router(self) -> None:
+    def _drain_router(self) -> None:  # noqa: C901 (helpers would add calls to the hot path)
         """Pass the ROUTER's messages to the engine."""
         engine = self._engine
         access = self._access
@@ -279,24 +307,32 @@ class PeerSockets:
                 self._check_connections(reader)
             callers = _ALL_ANONYMOUS if access is None else map(access.identify, reader.sender_keys)
             for (frames, entries), caller in zip(requests, callers, strict=False):
+                # ``malformed`` is nearly always empty, so testing that first saves a lookup.
                 if malformed and malformed[frames[0]] >= _MALFORMED_MAX:
                     engine.dropped["flood"] += 1
                     continue
-                if caller and caller.key and (caller.role is KeyRole.READER or OBJECT_QUERY in frames[2:3]):
+                # The reads of a client with a key wait for their turn: all requests of a reader, and all queries.
+                is_read = False
+                if caller and caller.key:
+                    is_query = len(frames) > 2 and frames[2] == OBJECT_QUERY
+                    is_read = is_query or caller.role is KeyRole.READER
+                if caller and is_read:
                     self._reads.add(caller.key, frames)
                 else:
                     engine.receive_request(frames, entries, now, caller)
                 if malformed and malformed[frames[0]] >= _MALFORMED_MAX:
-                    # Forcing a reconnect throttles the sender.
+                    # This request was one malformed message too many. Forcing a reconnect throttles the sender.
                     limits.disconnect_clients({frames[0]})
             if reader.denied or reader.flood_count:
                 self._handle_rejected(reader, now)
             if not reader.is_skipping:
                 return
-            # No legitimate message has this many frames.
-            limits.disconnect(source_of(self.router.recv(copy=False)))
-            # A follower keeps reading: the leader's heartbeats are queued behind this message, so an iteration now
-            # could start an election. A leader must return to send its own heartbeats.
+            # The reader has stopped in the middle of a message that has more frames than any legitimate one. Read one
+            # more frame to find out which connection sent it.
+            frame = self.router.recv(copy=False)
+            limits.disconnect(source_of(frame))
+            # A leader must return now, to send its heartbeats. A follower keeps reading, because the leader's
+            # heartbeats are queued behind this message. If it returned without them, it could start an election.
             if engine.raft.is_leader:
                 return
 
@@ -304,9 +340,14 @@ class PeerSockets:
         """Mark the new connections as authenticated, and check for oversized messages if that is due."""
         for identity, descriptor in reader.new_connections:
             limits.mark_authenticated(descriptor, identity)
-        if self._must_check_sizes and not cast(int, self.router.getsockopt(zmq.EVENTS)) & zmq.POLLIN:
+        if not self._must_check_sizes:
+            return
+        # Check only after all complete messages have been read, or their bytes would count as an incomplete message.
+        events = cast(int, self.router.getsockopt(zmq.EVENTS))
+        if not events & zmq.POLLIN:
             self._must_check_sizes = False
             limits.disconnect_oversized(self._engine.dropped)
+            # The next check must know which connections complete a message from now on, so have all reported anew.
             reader.forget_connections()
 
     def _handle_rejected(self, reader: RequestReader, now: float) -> None:
@@ -314,24 +355,29 @@ class PeerSockets:
         engine = self._engine
         access = self._access
         if access is not None:
-            for key, count, frames in reader.denied:
-                engine.deny(frames, access.explain(key, frames[2], count))
+            for key, frame_count, frames in reader.denied:
+                routing_id = frames[0]
+                message_type = frames[2]
+                engine.deny(frames, access.explain(key, message_type, frame_count))
                 if key not in access.roles:
-                    self._revoked.setdefault(frames[0], now + _REVOKED_GRACE)
+                    self._revoked.setdefault(routing_id, now + _REVOKED_GRACE)
         if reader.flood_count:
             engine.dropped["flood"] += reader.flood_count
             if not limits.is_authenticated(reader.flood_source):
                 limits.disconnect(reader.flood_source)
 
     def _serve_read(self, frames: Sequence[bytes], now: float, caller: Caller) -> None:
-        self._engine.receive_request(frames, None, now, caller)
-        if self._engine.malformed.get(frames[0], 0) >= _MALFORMED_MAX:
-            limits.disconnect_clients({frames[0]})
+        """Pass a read to the engine, once the `ReadScheduler` has given it its turn."""
+        no_entries = None
+        self._engine.receive_request(frames, no_entries, now, caller)
+        routing_id = frames[0]
+        if self._engine.malformed.get(routing_id, 0) >= _MALFORMED_MAX:
+            limits.disconnect_clients({routing_id})
 
     # --- links ------------------------------------------------------------------------------------------------------
 
     def send(self, actions: list[LinkAction]) -> None:
-        """Send messages to other peers, and reset links."""
+        """Send the message of each action to its peer. An action without a message resets the link instead."""
         for action in actions:
             link = self.links.get(action.peer_id)
             if link is None:
@@ -344,7 +390,9 @@ class PeerSockets:
 
     def send_to(self, link: ZmqRpcSocket, message: Message, keep: bool) -> None:
         """Send a message on a link. With ``keep``, queue it until the link is writable."""
-        if not link.send(*message, keep=keep) and link.has_pending:
+        frames, entries = message
+        is_sent = link.send(frames, entries, keep=keep)
+        if not is_sent and link.has_pending:
             self._update_poll_events(link)
 
     def update_links(self) -> None:
@@ -352,6 +400,7 @@ class PeerSockets:
         engine = self._engine
         urls = self._settings.link_urls(engine.link_urls)
         is_learner = engine.raft.role is Role.LEARNER
+        # `Settings.link_urls` has left out the peers whose URLs are invalid.
         for peer_id in engine.link_urls.keys() - urls.keys():
             logger.warning(
                 "%s: cannot connect to peer %s, because its URL %s is invalid; remove it from the cluster",
@@ -360,7 +409,7 @@ class PeerSockets:
                 shown(engine.link_urls[peer_id]),
             )
         for peer_id, link in list(self.links.items()):
-            if (urls.get(peer_id), is_learner) != (link.url, link.is_learner):
+            if link.url != urls.get(peer_id) or link.is_learner != is_learner:
                 link.close()
                 del self.links[peer_id]
                 if peer_id in urls:
@@ -378,6 +427,7 @@ class PeerSockets:
         """Advance connection attempts and handle socket events."""
         for peer_id, link in self.links.items():
             if (responses := link.maintain(now)) is not None:
+                # The connection has ended, and these are its last responses.
                 for frames in responses:
                     self._engine.receive_reply(peer_id, frames, polled_at)
                 self._engine.link_lost(peer_id, now)
@@ -391,7 +441,8 @@ class PeerSockets:
     def watch(self, socket: zmq.Socket[bytes], monitor_fd: int) -> None:
         """Start polling the socket of a link."""
         self._poller.register(socket, zmq.POLLIN)
-        # Polling the monitor's descriptor costs no extra system call, unlike polling the monitor socket.
+        # A link learns of connects and disconnects through a libzmq monitor socket. Poll that socket's descriptor,
+        # because polling the socket itself would cost an extra system call.
         self._poller.register(monitor_fd, zmq.POLLIN)
 
     def unwatch(self, socket: zmq.Socket[bytes], monitor_fd: int) -> None:
@@ -400,7 +451,11 @@ class PeerSockets:
         self._poller.unregister(monitor_fd)
 
     def _update_poll_events(self, link: ZmqRpcSocket) -> None:
-        self._poller.register(link.socket, zmq.POLLIN | zmq.POLLOUT if link.has_pending else zmq.POLLIN)
+        """Poll a link for writability only while it has queued messages."""
+        if link.has_pending:
+            self._poller.register(link.socket, zmq.POLLIN | zmq.POLLOUT)
+        else:
+            self._poller.register(link.socket, zmq.POLLIN)
 
     # --- keys, limits and status ------------------------------------------------------------------------------------
 
@@ -410,19 +465,22 @@ class PeerSockets:
         self.wake()
 
     def update_keys(self) -> None:
-        """Accept the keys of all members, and this peer's own key unless the cluster has replaced it."""
+        """Update the roles of the peers' keys from the cluster configuration."""
         if self._access is None:
             return
         settings = self._settings
         keys = self._access.keys
         members = {*self._engine.members(time.monotonic())}
         member_keys = settings.keys_of(members)
+        # Accept this peer's own key too. But if this peer is a member, the configuration decides, because the cluster
+        # may have replaced that key.
         if not any(peer_id == settings.id for peer_id, _ in members):
             member_keys |= {keys.public}
         keys.members = member_keys
         learners = self._engine.learners(time.monotonic()).items()
         keys.learners = settings.keys_of(learners)
-        keys.presumed_members = settings.keys_of(self._engine.presumed_members(time.monotonic()).items())
+        presumed_members = self._engine.presumed_members(time.monotonic()).items()
+        keys.presumed_members = settings.keys_of(presumed_members)
         peer_ids = {keys.public: settings.id}
         for peer_id, url in [*learners, *members]:
             for key in settings.keys_of([(peer_id, url)]):
@@ -432,7 +490,8 @@ class PeerSockets:
         moved = settings.moved_urls
         configuration = self._engine.raft.configuration
         if moved and not configuration.is_joint:
-            # Drop the overrides that the cluster has adopted, because a member may move back.
+            # `Settings.moved_urls` redirects a member's old URL to its new one. Drop each redirection once the cluster
+            # configuration has the new URL, because the member may move back to the old URL later.
             adopted = [old_url for old_url, new_url in moved.items() if new_url in configuration.urls.values()]
             for old_url in adopted:
                 del moved[old_url]
@@ -447,15 +506,17 @@ class PeerSockets:
                 self._engine.dropped["refused connection"] = self._authenticator.rejected
 
     def enforce_limits(self, now: float) -> float:
-        """Evict excess, stalled and revoked clients. Return when an iteration is due, or math.inf."""
+        """Evict excess, stalled and revoked clients. Return the latest time for the next iteration, or math.inf."""
         if now >= self._next_connection_check:
             self._is_flooded = limits.limit_connections()
             self._next_connection_check = now + (_FLOOD_INTERVAL if self._is_flooded else _LIMITS_INTERVAL)
         if now >= self._next_client_check:
             self._next_client_check = now + _LIMITS_INTERVAL
             self._engine.malformed.clear()
-            if due := {identity for identity, close_at in self._revoked.items() if now >= close_at}:
-                self._revoked = {identity: self._revoked[identity] for identity in self._revoked.keys() - due}
+            due = {identity for identity, close_at in self._revoked.items() if now >= close_at}
+            if due:
+                for identity in due:
+                    del self._revoked[identity]
                 limits.disconnect_clients(due)
             if self._engine.unread.is_full:
                 limits.disconnect_stalled()

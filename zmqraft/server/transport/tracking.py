@@ -1,4 +1,8 @@
-"""Sends replies with libzmq message tracking, so that `UnreadReplies` can measure the queued data."""
+"""Sends replies with libzmq message tracking, so that `UnreadReplies` can measure the queued data.
+
+libzmq does not tell how much data it has queued for a slow client. But pyzmq can *track* a frame that is sent without
+copying: it reports when libzmq has released the frame. At that point, the client's earlier messages have left too.
+"""
 
 from __future__ import annotations
 
@@ -17,10 +21,12 @@ _prepare_lock = threading.Lock()
 def prepare_tracking() -> None:
     """Start pyzmq's tracking thread, once per process.
 
-    Otherwise pyzmq starts it lazily for the first large reply, when the process may be out of file descriptors. The
-    lazy start is also not thread-safe: two threads would share one socket, which can hang or crash the process.
+    pyzmq would start that thread lazily, for the first large reply. By then, the process may be out of file
+    descriptors. The lazy start is also not thread-safe: two threads could share one socket, which can hang or crash the
+    process.
     """
     with _prepare_lock:
+        # Creating a tracked frame starts the thread.
         zmq.Frame(b"", track=True, copy=False, copy_threshold=0)
 
 
@@ -28,15 +34,21 @@ def send_tracked(
     unread: UnreadReplies, socket: zmq.Socket[bytes], frames: Sequence[bytes], entries: EntryBatch | None = None
 ) -> None:
     """Send ``frames`` followed by one frame per entry, and count the message in ``unread``."""
+    # On a ROUTER, the first two frames are the routing id and the message id. In a broadcast, the first is the topic.
+    recipient = frames[0]
     size = sum(map(len, frames[2:])) if entries is None else entries.size
-    if not unread.add_sent(frames[0], size):
+    must_track = unread.add_sent(recipient, size)
+    if not must_track:
         send_message(socket, frames, entries)
         return
+    # Track only the last frame, which leaves after all others. Send the rest of the message as usual.
     if entries is None:
         last_frame = frames[-1]
         send_message(socket, frames[:-1], more=True)
     else:
         (last_frame,) = entries.slice(entries.last_index, entries.last_index).frames()
-        send_message(socket, frames, entries.slice(entries.first_index, entries.last_index - 1), more=True)
+        other_entries = entries.slice(entries.first_index, entries.last_index - 1)
+        send_message(socket, frames, other_entries, more=True)
     frame = zmq.Frame(last_frame, track=True, copy=False, copy_threshold=0)
-    unread.track(frames[0], socket.send(frame, zmq.DONTWAIT, copy=False, track=True))
+    tracker = socket.send(frame, zmq.DONTWAIT, copy=False, track=True)
+    unread.track(recipient, tracker)

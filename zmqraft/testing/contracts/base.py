@@ -1,4 +1,4 @@
-"""Assertion helpers for the contracts."""
+"""Assertion helpers for the contract tests. The argument ``what`` names the checked value in a failure message."""
 
 from __future__ import annotations
 
@@ -11,6 +11,11 @@ def check(found: object, expected: object, what: str) -> None:
     """Raise AssertionError with both values unless ``found == expected``."""
     if found != expected:
         raise AssertionError(f"{what}: expected {shown(expected)}, found {shown(found)}")
+
+
+def check_true(condition: bool, what: str) -> None:
+    """Raise AssertionError unless ``condition`` is True."""
+    check(condition, True, what)
 
 
 def check_raises(error: type[Exception], what: str, call: Callable[..., object], *arguments: object) -> None:

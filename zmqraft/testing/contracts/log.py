@@ -1,6 +1,10 @@
 """Contract tests for `zmqraft.api.LogBase`.
 
 The tests check only the documented guarantees, so any log that passes can replace `FileLog`.
+
+Besides its entries, a log indexes their request ids, to recognize a client's retries. Old ids expire. The *watermark*,
+`LogBase.requests_expired_until`, is the timestamp up to which ids may have been dropped. *Compaction* replaces a prefix
+of the log with a snapshot, and *pruning* later deletes the stored entries of that prefix.
 """
 
 from __future__ import annotations
@@ -15,14 +19,16 @@ from zmqraft.api.log import LogBase
 from zmqraft.api.snapshot import SnapshotBase, SnapshotContext
 from zmqraft.errors import StorageError
 from zmqraft.protocol import EntryBatch, EntryType, LogEntry
-from zmqraft.testing.contracts.base import check, check_raises
+from zmqraft.testing.contracts.base import check, check_raises, check_true
 from zmqraft.testing.contracts.entries import (
+    START_SECONDS,
     batch_of,
     expire_request_ids,
     make_entry,
     random_entry,
     read_all,
     request_id_at,
+    timestamp_of,
 )
 
 _PEERS = [("1", "tcp://127.0.0.1:8047"), ("2", "tcp://127.0.0.1:8147")]
@@ -30,10 +36,28 @@ _PEERS = [("1", "tcp://127.0.0.1:8047"), ("2", "tcp://127.0.0.1:8147")]
 
 def compact_log(log: LogBase, index: int, data: bytes) -> None:
     """Take a snapshot, and compact the log with it."""
-    context = SnapshotContext(_PEERS, 1, log.packed_requests(index), 7)
-    snapshot = log.begin_snapshot(index, context)([data])
-    log.begin_compaction(snapshot)()
+    # Each ``begin_`` method returns a function that does the slow part of the work.
+    write_snapshot = log.begin_snapshot(index, _context_at(log, index))
+    snapshot = write_snapshot([data])
+    activate = log.begin_compaction(snapshot)
+    activate()
     log.compact(snapshot)
+
+
+def _context_at(log: LogBase, index: int) -> SnapshotContext:
+    """Return the context that `compact_log` gives a snapshot. Apart from the request ids, the values are arbitrary."""
+    return SnapshotContext(_PEERS, peers_index=1, request_ids=log.packed_requests(index), requests_expired_until=7)
+
+
+def _packed_request(request_id: bytes, index: int) -> bytes:
+    """Return one record of `SnapshotContext.request_ids`."""
+    return request_id + index.to_bytes(8, "little")
+
+
+def _check_previous_snapshot(snapshot: SnapshotBase) -> None:
+    """Check that a replaced snapshot is still readable. A log's initial snapshot has index 0 and no data."""
+    expected = b"state at %d" % snapshot.index if snapshot.index else b""
+    check(snapshot.read(0, 100), expected, "the previous snapshot")
 
 
 def receive_snapshot(log: LogBase, index: int, term: int, data: bytes, context: SnapshotContext) -> SnapshotBase:
@@ -82,13 +106,19 @@ class LogContract(ABC):
             action = random.random()
             if action < 0.6:
                 entries = []
-                for index in range(log.last_index + 1, log.last_index + 1 + random.choice([1, 1, 2, 5, 12, 30])):
-                    term += random.random() < 0.05
+                first = log.last_index + 1
+                count = random.choice([1, 1, 2, 5, 12, 30])
+                for index in range(first, first + count):
+                    if random.random() < 0.05:
+                        term += 1
                     entries.append(random_entry(random, index, term))
                 log.append(EntryBatch.from_entries(entries))
                 model.entries += entries
             elif action < 0.75:
-                index = random.randint(0, log.last_index) if random.random() < 0.3 else max(log.last_index - 3, 0)
+                # Usually remove only the last three entries, so that the log can grow.
+                index = max(log.last_index - 3, 0)
+                if random.random() < 0.3:
+                    index = random.randint(0, log.last_index)
                 log.truncate_after(index)
                 del model.entries[index:]
             elif action < 0.85:
@@ -101,36 +131,38 @@ class LogContract(ABC):
         log.close()
 
     def test_request_id_is_found_or_expired(self) -> None:
-        """Every request id is indexed or below the expiry watermark, which never decreases, even with clock skew."""
+        """Every request id is found or has expired, and the watermark never decreases, even with clock skew."""
         for seed in self.seeds:
             self._run_expiry(Random(seed), f"expiry-{seed}")
 
     def _run_expiry(self, random: Random, name: str) -> None:
         log = self.open_log(name)
         entries: list[LogEntry] = []
-        now = 1_700_000_000
+        now = START_SECONDS
         expired_until = 0
         for _ in range(30):
             now += random.choice([0, 1, 100, 3600, 40_000])
             for _ in range(random.choice([1, 5, 20])):
-                seconds = now + random.choice([0, 0, 0, -5, 300, -100_000, 100_000])
+                clock_skew = random.choice([0, 0, 0, -5, 300, -100_000, 100_000])
                 index = log.last_index + 1
-                entries.append(LogEntry(index, 1, EntryType.STATE, request_id_at(seconds, index), b"data"))
-                log.append(batch_of(entries[-1]))
+                request_id = request_id_at(now + clock_skew, index)
+                entry = LogEntry(index, term=1, type=EntryType.STATE, request_id=request_id, data=b"data")
+                entries.append(entry)
+                log.append(batch_of(entry))
             if random.random() < 0.2:
-                log.truncate_after(log.last_index - random.randint(0, min(len(entries), 9)))
+                removed_count = random.randint(0, min(len(entries), 9))
+                log.truncate_after(log.last_index - removed_count)
                 del entries[log.last_index :]
             if random.random() < 0.2:
                 log.sync()
                 log = self.open_log(name)
-                expired_until = 0
-            check(log.requests_expired_until >= expired_until, True, "requests_expired_until does not decrease")
+                expired_until = 0  # A reopened log may start with a lower watermark.
+            check_true(log.requests_expired_until >= expired_until, "requests_expired_until does not decrease")
             expired_until = log.requests_expired_until
             for entry in entries:
                 index_found = log.find_request(entry.request_id)
                 if index_found is None:
-                    seconds = int.from_bytes(entry.request_id[:4], "big")
-                    check(seconds <= expired_until, True, f"the id of {entry} is expired")
+                    check_true(timestamp_of(entry.request_id) <= expired_until, f"the id of {entry} is expired")
                 else:
                     check(index_found, entry.index, f"find_request of {entry}")
         log.close()
@@ -154,17 +186,18 @@ class LogContract(ABC):
     def test_synced_entries_survive_restart(self) -> None:
         """Unsynced entries may be lost, but are never altered and leave no gap."""
         log = self.open_log("synced")
-        entries = [make_entry(index, 1 + index // 10, b"%d" % index) for index in range(1, 41)]
+        entries = [make_entry(index, term=1 + index // 10, data=b"%d" % index) for index in range(1, 41)]
         log.append(batch_of(*entries[:25]))
         log.sync()
         log.append(batch_of(*entries[25:]))
         log = self.open_log("synced")
         found = read_all(log)
-        check(found, entries[: max(len(found), 25)], "the entries after reopening")
+        expected_count = max(len(found), 25)  # The 25 synced entries are required, and any others are optional.
+        check(found, entries[:expected_count], "the entries after reopening")
         log.close()
 
     def test_begin_sync(self) -> None:
-        """The returned function syncs the existing entries in another thread, concurrently with appends."""
+        """The function that ``begin_sync()`` returns can run in another thread, while more entries are appended."""
         log = self.open_log("begin-sync")
         entries = [make_entry(index) for index in range(1, 11)]
         log.append(batch_of(*entries[:5]))
@@ -182,7 +215,7 @@ class LogContract(ABC):
         log.close()
 
     def test_append_batch_slice(self) -> None:
-        """A slice shares its bytes with the rest of the batch."""
+        """Appending a slice stores only its own entries, although it shares a buffer with the rest of the batch."""
         log = self.open_log("slice")
         whole = batch_of(*(make_entry(index, data=b"%d" % index) for index in range(1, 21)))
         log.append(whole.slice(1, 5))
@@ -196,7 +229,9 @@ class LogContract(ABC):
         entries = [make_entry(index, data=b"x" * index) for index in range(1, 11)]
         log.append(batch_of(*entries))
         sizes = [len(entry.to_bytes()) for entry in entries]
-        for size_max, count in ((0, 1), (sizes[0], 1), (sum(sizes[:3]) - 1, 2), (sum(sizes[:3]), 3), (1 << 30, 10)):
+        size_of_three = sum(sizes[:3])
+        counts_by_size = {0: 1, sizes[0]: 1, size_of_three - 1: 2, size_of_three: 3, 1 << 30: 10}
+        for size_max, count in counts_by_size.items():
             check(list(log.read(1, 10, size_max)), entries[:count], f"the entries that fit in {size_max} bytes")
         check(list(log.read(4, 6, 1 << 30)), entries[3:6], "entries 4 to 6")
         for first, last in ((0, 1), (1, 11), (11, 11), (5, 4)):
@@ -206,21 +241,22 @@ class LogContract(ABC):
     def test_rejects_non_contiguous_append(self) -> None:
         """Entries with the wrong index or a lower term are rejected without side effects."""
         log = self.open_log("rejected")
-        log.append(batch_of(make_entry(1, 2), make_entry(2, 3)))
+        log.append(batch_of(make_entry(1, term=2), make_entry(2, term=3)))
         for bad in (
-            batch_of(make_entry(2, 3)),
-            batch_of(make_entry(4, 3)),
-            batch_of(make_entry(3, 2)),
-            batch_of(make_entry(3, 5), make_entry(4, 4)),
+            batch_of(make_entry(2, term=3)),  # The index exists already.
+            batch_of(make_entry(4, term=3)),  # The index leaves a gap.
+            batch_of(make_entry(3, term=2)),  # The term is lower than the log's last term.
+            batch_of(make_entry(3, term=5), make_entry(4, term=4)),  # The term decreases within the batch.
         ):
             check_raises(ValueError, f"appending {bad}", log.append, bad)
             state = (log.last_index, log.last_term, log.term_runs())
             check(state, (2, 3, [(1, 2), (2, 3)]), "last_index, last_term, term_runs")
+            # Only the first bad batch repeats an entry of the log, so only its request id is known.
             expected = 2 if bad.first_index == 2 else None
             check(log.find_request(bad.request_id(0)), expected, "find_request of a rejected entry")
         log.append(EntryBatch.empty(3))
-        log.append(batch_of(make_entry(3, 3)))
-        check(read_all(log), [make_entry(1, 2), make_entry(2, 3), make_entry(3, 3)], "the entries")
+        log.append(batch_of(make_entry(3, term=3)))
+        check(read_all(log), [make_entry(1, term=2), make_entry(2, term=3), make_entry(3, term=3)], "the entries")
         log.close()
 
     def test_truncate(self) -> None:
@@ -232,11 +268,8 @@ class LogContract(ABC):
         log.truncate_after(5)
         check(log.last_index, 2, "last_index")
         log.truncate_after(1)
-        check(
-            (log.last_index, log.find_request(make_entry(2).request_id)),
-            (1, None),
-            "last_index and the id of truncated entry 2",
-        )
+        found_index = log.find_request(make_entry(2).request_id)
+        check((log.last_index, found_index), (1, None), "last_index and the id of truncated entry 2")
         log.truncate_after(0)
         check((log.last_index, log.last_term), (0, 0), "last_index and last_term")
         log.close()
@@ -247,11 +280,12 @@ class LogContract(ABC):
         log.append(batch_of(*(make_entry(index) for index in range(1, 31))))
         log.sync()
         log.truncate_after(5)
-        new = [make_entry(6, 2, b"new"), make_entry(7, 2, b"x" * 100, EntryType.CONFIG)]
+        new = [make_entry(6, term=2, data=b"new"), make_entry(7, term=2, data=b"x" * 100, type=EntryType.CONFIG)]
         log.append(batch_of(*new))
         log.sync()
         log = self.open_log("replacing")
-        check(read_all(log), [*(make_entry(index) for index in range(1, 6)), *new], "the entries")
+        kept = [make_entry(index) for index in range(1, 6)]
+        check(read_all(log), kept + new, "the entries")
         check(log.config_indexes(), [7], "config_indexes")
         check(log.find_request(make_entry(20).request_id), None, "find_request of a truncated entry")
         log.close()
@@ -264,13 +298,13 @@ class LogContract(ABC):
         check([log.term_at(index) for index in (49, 50, 51)], [None, 6, None], "term_at 49 to 51")
         check((log.snapshot.index, log.snapshot.term, log.snapshot.size), (50, 6, 8), "the snapshot")
         check(log.snapshot.read(4, 100), b"shot", "the snapshot data")
-        check_raises(ValueError, "a term below the snapshot's", log.append, batch_of(make_entry(51, 5)))
-        log.append(batch_of(make_entry(51, 6), make_entry(52, 7)))
+        check_raises(ValueError, "a term below the snapshot's", log.append, batch_of(make_entry(51, term=5)))
+        log.append(batch_of(make_entry(51, term=6), make_entry(52, term=7)))
         check(log.term_runs(), [(51, 6), (52, 7)], "term_runs")
         check_raises(ValueError, "truncating below the snapshot", log.truncate_after, 49)
         log.sync()
         log = self.open_log("above", (50, 6, b"snapshot"))
-        check(read_all(log), [make_entry(51, 6), make_entry(52, 7)], "the entries after reopening")
+        check(read_all(log), [make_entry(51, term=6), make_entry(52, term=7)], "the entries after reopening")
         log.truncate_after(50)
         check((log.last_index, log.last_term), (50, 6), "last_index and last_term")
         log.close()
@@ -278,7 +312,7 @@ class LogContract(ABC):
     def test_compact(self) -> None:
         """The log begins after the new snapshot, request ids are kept, and the old snapshot can still be read."""
         log = self.open_log("compacting")
-        entries = [make_entry(index, 1 + index // 15) for index in range(1, 31)]
+        entries = [make_entry(index, term=1 + index // 15) for index in range(1, 31)]
         log.append(batch_of(*entries))
         log.sync()
         sizes = [len(entry.to_bytes()) for entry in entries]
@@ -288,8 +322,8 @@ class LogContract(ABC):
             check((log.first_index, log.last_index), (index + 1, 30), "first_index and last_index")
             check((log.snapshot.index, log.snapshot.term), (index, entries[index - 1].term), "the snapshot")
             check(log.snapshot.read(0, 100), b"state at %d" % index, "the snapshot data")
-            check(log.snapshot.context, SnapshotContext(_PEERS, 1, log.packed_requests(index), 7), "the context")
-            check(before.read(0, 100), b"state at %d" % before.index if before.index else b"", "the previous snapshot")
+            check(log.snapshot.context, _context_at(log, index), "the context")
+            _check_previous_snapshot(before)
             check([log.term_at(i) for i in (index - 1, index)], [None, log.snapshot.term], "term_at the snapshot")
             check(log.size_between(index + 1, 30), sum(sizes[index:]), "size_between")
             check(log.find_request(entries[0].request_id), 1, "find_request of an entry below the snapshot")
@@ -306,11 +340,12 @@ class LogContract(ABC):
         log.sync()
         for index in (-1, 0, 11):
             check_raises(ValueError, f"a snapshot at {index}", log.begin_snapshot, index, SnapshotContext())
-        stale = log.begin_snapshot(8, SnapshotContext())([b"state"])
+        write_snapshot = log.begin_snapshot(8, SnapshotContext())
+        stale = write_snapshot([b"state"])
         log.truncate_after(6)
         for call in (log.begin_compaction, log.compact):
             check_raises(ValueError, "a snapshot above the last index", call, stale)
-        log.append(batch_of(make_entry(7, 2), make_entry(8, 2)))
+        log.append(batch_of(make_entry(7, term=2), make_entry(8, term=2)))
         log.sync()
         for call in (log.begin_compaction, log.compact):
             check_raises(ValueError, "a snapshot of another term", call, stale)
@@ -324,14 +359,15 @@ class LogContract(ABC):
         log.append(batch_of(*entries))
         log.sync()
         compact_log(log, 50, b"state")
-        for expired in (20, 60):
-            expire_request_ids(log, int.from_bytes(entries[expired - 1].request_id[:4], "big") + 1)
+        for expired_count in (20, 60):
+            last_expired = entries[expired_count - 1]
+            expire_request_ids(log, before_seconds=timestamp_of(last_expired.request_id) + 1)
             remove = log.begin_prune()
             if remove is not None:
                 remove()
-            for _ in range(2):
-                found = [log.find_request(entry.request_id) for entry in entries[expired:]]
-                check(found, [*range(expired + 1, 61)], "the unexpired ids")
+            for _ in ("before reopening", "after reopening"):
+                found = [log.find_request(entry.request_id) for entry in entries[expired_count:]]
+                check(found, [*range(expired_count + 1, 61)], "the unexpired ids")
                 log = self.open_log("pruning")
             check(read_all(log), entries[50:], "the entries")
         log.close()
@@ -361,7 +397,7 @@ class LogContract(ABC):
         entries = [make_entry(index) for index in range(1, 11)]
         log.append(batch_of(*entries))
         log.sync()
-        receiver = log.begin_receive(20, 2, 8, SnapshotContext(_PEERS, 15))
+        receiver = log.begin_receive(20, 2, 8, SnapshotContext(_PEERS, peers_index=15))
         state = (receiver.index, receiver.term, receiver.size, receiver.offset)
         check(state, (20, 2, 8, 0), "index, term, size, offset of the receiver")
         receiver.write(b"snap")
@@ -376,6 +412,7 @@ class LogContract(ABC):
         receiver.abort()
         check_raises(StorageError, "a chunk after finish", receiver.write, b"")
         check((log.snapshot.index, read_all(log)), (0, entries), "the log")
+        # Each ``begin_receive()`` supersedes any earlier snapshot that has not been installed.
         other = log.begin_receive(21, 2, 1, SnapshotContext())
         check_raises(ValueError, "installing a superseded snapshot", log.install, received)
         other.abort()
@@ -391,27 +428,33 @@ class LogContract(ABC):
     def test_rejects_invalid_incoming_snapshot(self) -> None:
         """An incoming snapshot must be newer than the current snapshot and have a valid context."""
         log = self.open_log("not received", (50, 6, b"state"))
-        ids = request_id_at(1_700_000_001, 1) + (7).to_bytes(8, "little")
-        for what, arguments in {
+        ids = _packed_request(request_id_at(START_SECONDS + 1, number=1), index=7)
+        # Each case has the arguments of ``begin_receive()``: index, term, size and context.
+        cases = {
             "a stale index": (50, 6, 1, SnapshotContext()),
             "a lower term": (51, 5, 1, SnapshotContext()),
             "a negative size": (51, 6, -1, SnapshotContext()),
-            "a configuration index beyond the snapshot": (51, 6, 1, SnapshotContext(_PEERS, 52)),
+            "a configuration index beyond the snapshot": (51, 6, 1, SnapshotContext(_PEERS, peers_index=52)),
             "a partial request id": (51, 6, 1, SnapshotContext(request_ids=ids[:-1])),
             "request ids out of order": (51, 6, 1, SnapshotContext(request_ids=ids + ids)),
-        }.items():
+        }
+        for what, arguments in cases.items():
             check_raises(ValueError, what, log.begin_receive, *arguments)
         log.close()
 
     def test_install_replaces_log(self) -> None:
         """If the log ends before the snapshot or conflicts with its term, only the snapshot remains."""
+        # The log has 30 entries, whose term is 1 up to index 14, 2 up to index 29, and 3 at index 30.
         for name, index, term in (("above", 50, 7), ("next", 31, 3), ("conflict", 12, 2), ("last", 30, 4)):
             log = self.open_log(f"installing {name}")
-            entries = [make_entry(i, 1 + i // 15) for i in range(1, 31)]
+            entries = [make_entry(i, term=1 + i // 15) for i in range(1, 31)]
             log.append(batch_of(*entries))
             log.sync()
-            known_id = request_id_at(1_700_000_005, 5)
-            context = SnapshotContext(_PEERS, 9, known_id + (11).to_bytes(8, "little"), 1_600_000_000)
+            known_id = request_id_at(START_SECONDS + 5, number=5)
+            request_ids = _packed_request(known_id, index=11)
+            context = SnapshotContext(
+                _PEERS, peers_index=9, request_ids=request_ids, requests_expired_until=1_600_000_000
+            )
             log.install(receive_snapshot(log, index, term, b"state of the leader", context))
             for phase in ("", "after reopening"):
                 what = f"({name}) {phase}"
@@ -423,13 +466,14 @@ class LogContract(ABC):
                 check((log.term_at(index), log.term_at(index + 1)), (term, None), f"term_at {what}")
                 check(log.find_request(known_id), 11, f"an id from the snapshot {what}")
                 check(log.find_request(entries[3].request_id), None, f"an id from the replaced log {what}")
+                # The only retained request id is that of entry 11, so the entries up to 10 may be pruned.
                 check(
                     (log.prune_index, log.requests_expired_until),
                     (10, 1_600_000_000),
                     f"prune_index and the watermark {what}",
                 )
                 log = self.open_log(f"installing {name}")
-            new = [make_entry(i, term + 1) for i in range(index + 1, index + 30)]
+            new = [make_entry(i, term=term + 1) for i in range(index + 1, index + 30)]
             for entry in new:
                 log.append(batch_of(entry))
             log.sync()
@@ -438,12 +482,12 @@ class LogContract(ABC):
             log.close()
 
     def test_install_without_context(self) -> None:
-        """Request ids that the snapshot may cover are not accepted as new, even after a restart."""
+        """After a snapshot without request ids, all earlier ids count as expired, even after a restart."""
         log = self.open_log("without context")
         log.append(batch_of(make_entry(1)))
         log.sync()
-        log.install(receive_snapshot(log, 9, 2, b"", SnapshotContext.unknown(1_700_000_100)))
-        for _ in range(2):
+        log.install(receive_snapshot(log, index=9, term=2, data=b"", context=SnapshotContext.unknown(1_700_000_100)))
+        for _ in ("before reopening", "after reopening"):
             check((log.last_index, log.snapshot.context.peers), (9, None), "last_index, the configuration")
             check(log.requests_expired_until, 1_700_000_100, "requests_expired_until")
             check(log.find_request(make_entry(1).request_id), None, "an id from the replaced log")
@@ -453,16 +497,17 @@ class LogContract(ABC):
     def test_install_keeps_matching_suffix(self) -> None:
         """If the log contains the snapshot's last entry, it keeps the later entries and all request ids."""
         log = self.open_log("installing a compaction")
-        entries = [make_entry(index, 1 + index // 15) for index in range(1, 31)]
+        entries = [make_entry(index, term=1 + index // 15) for index in range(1, 31)]
         log.append(batch_of(*entries[:20]))
         log.sync()
         log.append(batch_of(*entries[20:]))
         for index in (7, 25, 30):
-            context = SnapshotContext(_PEERS, 3, b"", 1_600_000_000)
+            context = SnapshotContext(_PEERS, peers_index=3, requests_expired_until=1_600_000_000)
             before = log.snapshot
-            log.install(receive_snapshot(log, index, entries[index - 1].term, b"state at %d" % index, context))
-            check(before.read(0, 100), b"state at %d" % before.index if before.index else b"", "the previous snapshot")
-            for _ in range(2):
+            term = entries[index - 1].term
+            log.install(receive_snapshot(log, index, term, b"state at %d" % index, context))
+            _check_previous_snapshot(before)
+            for _ in ("before reopening", "after reopening"):
                 check((log.snapshot.index, log.snapshot.read(0, 100)), (index, b"state at %d" % index), "the snapshot")
                 check(read_all(log), entries[index:], "the entries after the snapshot")
                 check([log.find_request(entry.request_id) for entry in entries], [*range(1, 31)], "the ids")
@@ -476,23 +521,26 @@ class LogContract(ABC):
         log.append(batch_of(*entries))
         log.sync()
         compact_log(log, 40, b"state")
-        expire_request_ids(log, 1_700_000_000 + 61)
+        expire_request_ids(log, before_seconds=START_SECONDS + 61)
+        # Begin a prune, a compaction and a snapshot. All three are finished only after the install.
         remove = log.begin_prune()
-        stale = log.begin_snapshot(50, SnapshotContext())([b"state at 50"])
+        write_stale = log.begin_snapshot(50, SnapshotContext())
+        stale = write_stale([b"state at 50"])
         activate = log.begin_compaction(stale)
-        late = log.begin_snapshot(55, SnapshotContext())
-        log.install(receive_snapshot(log, 100, 2, b"state at 100", SnapshotContext()))
+        write_late = log.begin_snapshot(55, SnapshotContext())
+        log.install(receive_snapshot(log, index=100, term=2, data=b"state at 100", context=SnapshotContext()))
         activate()
         check_raises(ValueError, "a superseded compaction", log.compact, stale)
         if remove is not None:
             remove()
-        check_raises(ValueError, "a compaction below the snapshot", log.begin_compaction, late([b"state at 55"]))
+        late = write_late([b"state at 55"])
+        check_raises(ValueError, "a compaction below the snapshot", log.begin_compaction, late)
         if log.needs_preallocation:
             log.preallocate()
-        new = [make_entry(index, 2) for index in range(101, 131)]
+        new = [make_entry(index, term=2) for index in range(101, 131)]
         log.append(batch_of(*new))
         log.sync()
-        for _ in range(2):
+        for _ in ("before reopening", "after reopening"):
             state = (log.snapshot.index, log.snapshot.read(0, 100), read_all(log))
             check(state, (100, b"state at 100", new), "the log")
             log = self.open_log("superseded")
@@ -506,25 +554,34 @@ class _Model:
         self.entries: list[LogEntry] = []
 
     def find(self, request_id: bytes) -> int | None:
-        """Return the index of the first entry with a request id."""
-        same = (entry.index for entry in self.entries if entry.request_id == request_id and not entry.is_checkpoint)
-        return next(same, None) if any(request_id) else None
+        """Return the index of the first entry with ``request_id``, or None. The zero id is never found."""
+        if request_id == bytes(12):
+            return None
+        for entry in self.entries:
+            if entry.request_id == request_id and not entry.is_checkpoint:
+                return entry.index
+        return None
 
     def check(self, log: LogBase, random: Random) -> None:
+        """Compare ``log`` with the model: its summary values, and five random ranges of entries."""
         entries = self.entries
         check((log.first_index, log.last_index), (1, len(entries)), "first_index and last_index")
-        check(log.last_term, entries[-1].term if entries else 0, "last_term")
-        check(log.term_runs(), EntryBatch.from_entries(entries).term_runs() if entries else [], "term_runs")
+        last_term = entries[-1].term if entries else 0
+        check(log.last_term, last_term, "last_term")
+        term_runs = EntryBatch.from_entries(entries).term_runs() if entries else []
+        check(log.term_runs(), term_runs, "term_runs")
         check(log.config_indexes(), [entry.index for entry in entries if entry.is_config], "config_indexes")
         check((log.term_at(0), log.term_at(len(entries) + 1)), (0, None), "term_at before and after the entries")
-        for _ in range(5 if entries else 0):
+        if not entries:
+            return
+        for _ in range(5):
             first = random.randint(1, len(entries))
             last = random.randint(first, len(entries))
             size_max = random.choice([0, 1, 50, 200, 10_000])
             batch = log.read(first, last, size_max)
             check(list(batch), entries[first - 1 : batch.last_index], f"entries {first} to {batch.last_index}")
-            check(first <= batch.last_index <= last, True, f"reading {first} to {last} stays in range")
-            check(len(batch) == 1 or batch.size <= size_max, True, f"{batch} is at most {size_max} bytes")
+            check_true(first <= batch.last_index <= last, f"reading {first} to {last} stays in range")
+            check_true(len(batch) == 1 or batch.size <= size_max, f"{batch} is at most {size_max} bytes")
             joined = [entry for batch in log.batches(first, last, size_max) for entry in batch]
             check(joined, entries[first - 1 : last], f"entries {first} to {last} in batches")
             entry = entries[first - 1]

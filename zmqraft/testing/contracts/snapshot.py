@@ -7,7 +7,7 @@ from random import Random
 
 from zmqraft.api.snapshot import SnapshotBase
 from zmqraft.constants import INTEGER_MAX
-from zmqraft.testing.contracts.base import check
+from zmqraft.testing.contracts.base import check, check_true
 
 
 class SnapshotContract(ABC):
@@ -44,8 +44,9 @@ class SnapshotContract(ABC):
                 offset = random.randrange(size + 2)
                 length = random.choice([0, 1, 100, 65536, size])
                 part = snapshot.read(offset, length)
-                check(part == data[offset : offset + length], True, f"{length} of {size} bytes from {offset} match")
-            check(b"".join(snapshot.read(pos, 4096) for pos in range(0, size, 4096)) == data, True, "the data matches")
+                check_true(part == data[offset : offset + length], f"{length} of {size} bytes from {offset} match")
+            chunks = [snapshot.read(start, 4096) for start in range(0, size, 4096)]
+            check_true(b"".join(chunks) == data, "the data matches")
             check((snapshot.read(size, 10), snapshot.read(size + 100, 10)), (b"", b""), "the data after the end")
             snapshot.close()
 

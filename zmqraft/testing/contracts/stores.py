@@ -16,7 +16,7 @@ from zmqraft.api import LogBase, LogStore, SnapshotContext
 from zmqraft.constants import INTEGER_MAX
 from zmqraft.protocol import EntryType, LogEntry
 from zmqraft.storage.log.store_log import StoreLog, close_store
-from zmqraft.testing.contracts.base import check
+from zmqraft.testing.contracts.base import check, check_true
 from zmqraft.testing.contracts.entries import batch_of, make_entry
 from zmqraft.testing.contracts.log import LogContract, compact_log, receive_snapshot
 
@@ -25,7 +25,8 @@ class LogStoreContract(LogContract):
     """Contract tests for a `LogStore`, and for its `SnapshotStore` if it has one.
 
     Subclass it under a name that pytest collects, and implement `open_store`. The tests call the store directly, and
-    run those of `LogContract` on top of it. They cannot simulate a power failure, so they miss a missing ``fsync``.
+    also run the tests of `LogContract` on a log that uses the store. They cannot simulate a power failure, so they do
+    not detect a missing ``fsync``.
 
     Attributes:
         is_local: Whether a store keeps all its data in its directory. If so, the tests also copy the directory of an
@@ -68,8 +69,10 @@ class LogStoreContract(LogContract):
         directory = self._directory(name)
         log = StoreLog(self.open_store(directory), directory / "snap")
         self._cleanup.callback(log.close)
-        if name not in self._logs and snapshot[0]:
-            log.install(receive_snapshot(log, *snapshot, SnapshotContext()))
+        index, term, data = snapshot
+        is_new = name not in self._logs
+        if is_new and index:
+            log.install(receive_snapshot(log, index, term, data, SnapshotContext()))
         self._logs[name] = log
         return log
 
@@ -83,12 +86,22 @@ class LogStoreContract(LogContract):
 
     @contextlib.contextmanager
     def _writing(self, entries: list[LogEntry], values: dict[str, bytes], what: str) -> Iterator[LogStore]:
-        """Open the store for a write, and check that it then has these contents, even after a kill or a restart."""
+        """Open the store for the block's writes, and then check its contents, also after a kill and after a restart.
+
+        Args:
+            entries: The entries that the store must have after the block.
+            values: The values that its `SnapshotStore` must have after the block, by key.
+            what: Describes the writes in failure messages.
+
+        Yields:
+            The open store. All calls within one test use the same directory.
+        """
         directory = self._directory("store")
         with self._opened(directory) as store:
             yield store
             _check_contents(store, entries, values, f"after {what}")
             if self.is_local:
+                # A copy of the open store's directory is what a killed process would leave behind.
                 copy = shutil.copytree(directory, tempfile.mkdtemp(dir=self._root), dirs_exist_ok=True)
                 with self._opened(Path(copy)) as survivor:
                     _check_contents(survivor, entries, values, f"after {what} and a kill")
@@ -130,18 +143,22 @@ class LogStoreContract(LogContract):
             executor.submit(_check_contents, store, entries, {}, "in another thread").result()
 
     def test_store_keeps_snapshots(self) -> None:
-        """A snapshot of several MiB survives a restart. In a `SnapshotStore`, so does each write."""
+        """A snapshot of several MiB survives a restart. If there is a `SnapshotStore`, each write to it does too."""
         data = Random(1).randbytes(2_500_000)
         log = self.open_log("large")
         log.append(batch_of(make_entry(1)))
         log.sync()
         compact_log(log, 1, data)
-        check(b"".join(self.open_log("large").snapshot.chunks(100_000)) == data, True, "the snapshot's data matches")
+        log = self.open_log("large")
+        check_true(b"".join(log.snapshot.chunks(100_000)) == data, "the snapshot's data matches")
 
+        # Each write is a key and a value. The value None deletes the key.
         writes = [("1-0", data[: 1 << 20]), ("1-01", b"\0"), ("current", b"old"), ("current", b"new"), ("1-0", None)]
+        # `_writing` reads this dict after the block, so it sees the updates that the block makes.
         values: dict[str, bytes] = {}
         for key, value in writes:
-            with self._writing([], values, f"{'delete' if value is None else 'put'}({key!r})") as store:
+            method = "delete" if value is None else "put"
+            with self._writing([], values, f"{method}({key!r})") as store:
                 if store.snapshots is None:
                     return
                 if value is None:
@@ -154,7 +171,10 @@ class LogStoreContract(LogContract):
 
 def _check_contents(store: LogStore, entries: list[LogEntry], values: dict[str, bytes], when: str) -> None:
     bounds = store.bounds()
-    check(bounds and tuple(bounds), (entries[0].index, entries[-1].index) if entries else None, f"bounds() {when}")
+    # Accept any sequence, such as a row from a database driver.
+    found_bounds = tuple(bounds) if bounds else bounds
+    expected_bounds = (entries[0].index, entries[-1].index) if entries else None
+    check(found_bounds, expected_bounds, f"bounds() {when}")
     for part in (entries, entries[:1], entries[1:-1], entries[-1:]):
         if part:
             first = part[0].index
