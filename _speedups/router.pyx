@@ -815,7 +815,7 @@ cdef class RequestReader:
     cdef uint64_t *_seen_slot(self, Span name, uint64_t *identity) noexcept nogil:
         """Return the slot of the cache for a connection, by Fibonacci hashing.
 
-        ``identity`` is set to the bytes of ``name`` as an integer, or to 0 if libzmq cannot have generated that name.
+        ``identity`` is set to the bytes of ``name`` as an integer, or to 0 if ``name`` does not have 5 bytes.
         """
         identity[0] = 0
         if name.size == GENERATED_IDENTITY_SIZE:

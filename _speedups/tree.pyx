@@ -376,6 +376,8 @@ cdef inline tuple _split_leaf(bytes leaf, bint appended):
     cdef bint is_past_middle
     # Find the first item of the right part. That is the last item at the latest, and never the first item.
     item.high = 0
+    item.key.data = NULL  # The leaf is never empty, but the C compiler cannot know that.
+    item.key.size = 0
     while _next(leaf, &item):
         if item.high == size:
             break

@@ -237,7 +237,7 @@ def _typical_calls(
 
     take_sample(sample_size)  # Discard the calls of the preparation, and those that fill caches.
     busy_samples = [take_sample(sample_size) for _ in range(sample_count)]
-    # Taking a sample makes calls, too.
+    # Taking a sample makes calls, too. Their median is subtracted, so that noise can only lower the result.
     idle_samples = [take_sample(0) for _ in range(_IDLE_SAMPLE_COUNT)]
     results: list[Counts] = []
     for position in range(len(processes)):

@@ -105,8 +105,9 @@ class RaftRequests(ZmqProtocolSocket):
         Returns:
             The log index of the entry.
         """
-        future = await self._submit(self._updates, request_id, data, timeout)  # waits for in-flight capacity
-        index: int = await future
+        # The inner await waits for in-flight capacity, and the outer one for the reply. If the future were in a
+        # variable, a failure would create a reference cycle through its traceback.
+        index: int = await (await self._submit(self._updates, request_id, data, timeout))
         return index
 
     async def submit_update(
@@ -270,8 +271,8 @@ class ZmqRaftClient(ClusterClientBase, RaftRequests):
         Returns:
             What the state machine has returned.
         """
-        future = await self._submit(self._applies, request_id, data, timeout)  # waits for in-flight capacity
-        result: bytes | None = await future
+        # Wait for in-flight capacity, and then for the reply; see `request_update`.
+        result: bytes | None = await (await self._submit(self._applies, request_id, data, timeout))
         return result
 
     async def submit(
@@ -294,8 +295,8 @@ class ZmqRaftClient(ClusterClientBase, RaftRequests):
         Returns:
             What the state machine has returned.
         """
-        future = await self._submit(self._queries, request_id=None, data=data, timeout=timeout)
-        result: bytes | None = await future
+        # Wait for in-flight capacity, and then for the reply; see `request_update`.
+        result: bytes | None = await (await self._submit(self._queries, request_id=None, data=data, timeout=timeout))
         return result
 
     async def transfer_leadership(self, peer_id: str | None = None, *, timeout: float | None = None) -> str:

@@ -424,8 +424,8 @@ class IoThread(Driver):
         commands = self._commands
         # Commands that are added during this loop wait for the next iteration.
         for _ in range(len(commands)):
-            command = commands.popleft()
-            command(now)
+            # A variable would keep the last command, and the client that it refers to, alive during the poll.
+            commands.popleft()(now)
         deadline = self.step(now)
         dealer_events = zmq.POLLIN
         if self.blocked:

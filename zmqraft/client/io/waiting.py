@@ -100,7 +100,7 @@ class InFlightLimit:
             self._reserve(size)
             return True
         with self._callers_lock:
-            must_wait = self._waiting or not self._has_capacity(size)
+            must_wait = bool(self._waiting) or not self._has_capacity(size)
             if must_wait and not self.is_exempt():
                 return False
             self._taken_count += 1

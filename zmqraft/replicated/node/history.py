@@ -68,7 +68,7 @@ class History:
         first = max(index, self._log.first_index)
         last = min(index + _SEARCH_MAX, state.position.log_index)
         for each in range(first, last + 1):
-            batch = self._log.read(each, each, size_max=0)
+            batch = self._log.read(each, each, 0)  # One entry is read despite the size limit.
             header = entries.read_header(batch.payload(0))
             if header is not None:
                 self._cached_index = index

@@ -632,7 +632,7 @@ def _first_chunk(snapshot: SnapshotBase) -> bytes:
 def _first_payload(log: LogBase, indexes: Iterable[int]) -> bytes:
     """Return the data of the first STATE entry in the order of ``indexes``, or empty bytes if there is none."""
     for index in indexes:
-        batch = log.read(index, index, size_max=0)
+        batch = log.read(index, index, 0)  # One entry is read despite the size limit.
         if batch.type(0) == EntryType.STATE:
             return batch.payload(0)
     return b""

@@ -238,7 +238,7 @@ def remove_timer(writes: WriteSet, timer_id: int) -> TimerRecord | None:
         writes.put(TIMERS, timer_id.to_bytes(_TIMER_ID_SIZE), None)
         writes.put(index, key, None)
         if queue_key:
-            # The timer was queued because its lease has ended. Queue the next timer of that lease in its place.
+            # The timer was queued because its lease has ended. Append the next timer of that lease to the queue.
             writes.put(ENDED, queue_key, None)
             _queue_next_bound(writes, timer.object_name, lease_key=key[:_SIZE])
     elif (timer := read_timer(writes.space(FAILED), timer_id)) is not None:

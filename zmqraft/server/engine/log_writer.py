@@ -106,7 +106,7 @@ class LogWriter:
                 # The log has no entry for this configuration, so there is no request id or index to store.
                 stored.update_peers(peers, None, None)
         elif stored.peers_index != index or stored.peers != peers:
-            entry = self._log.read(index, index, size_max=0).entry(0)
+            entry = self._log.read(index, index, 0).entry(0)  # One entry is read despite the size limit.
             stored.update_peers(peers, entry.request_id, index)
         self.stored_configuration = configuration
 

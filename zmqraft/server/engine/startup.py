@@ -97,7 +97,8 @@ def recover_configurations(settings: Settings, log: LogBase, persistence: Persis
     for index in log.config_indexes():
         if index >= log.first_index:
             try:
-                configurations += configurations_of(log.read(index, index, size_max=0))
+                batch = log.read(index, index, 0)  # One entry is read despite the size limit.
+                configurations += configurations_of(batch)
             except RemoteProtocolError as error:
                 raise CorruptionError(f"the log contains an invalid configuration: {error}") from error
     context = log.snapshot.context

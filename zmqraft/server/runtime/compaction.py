@@ -634,7 +634,7 @@ def configuration_at(
     """
     for config_index in reversed(log.config_indexes()):
         if config_index <= index:
-            batch = log.read(config_index, config_index, size_max=0)
+            batch = log.read(config_index, config_index, 0)  # One entry is read despite the size limit.
             peers = decode_json(batch.payload(0))
             return ClusterConfiguration.from_value(peers), config_index
     _, base_index = base

@@ -83,10 +83,8 @@ def split_error(error: BaseException, classes: _Classes, encode: Callable[[Any],
     with suppress(BaseException):
         message = str(error)[:_TEXT_LENGTH_MAX]
     with suppress(BaseException):
-        all_args: Any = error.args
-        if isinstance(error, OSError):
-            # The file names are not in `args`, but they are among the arguments with which pickle rebuilds the error.
-            all_args = OSError.__reduce__(error)[1]
+        # An OSError's file names are not in `args`, but they are among the arguments with which pickle rebuilds it.
+        all_args: Any = OSError.__reduce__(error)[1] if isinstance(error, OSError) else error.args
         for arg in all_args[:_COUNT_MAX]:
             data = try_encode(arg)
             if not data:
